@@ -1,1 +1,1 @@
-"""Benchmarks: throughput, latency and processor time."""
+"""Benchmarks of throughput, latency and CPU time."""

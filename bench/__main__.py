@@ -1,7 +1,7 @@
-"""`python -m bench`: single sends and consumption on three local nodes, both flush policies.
+"""`python -m bench`: measure sends and consumption on three local nodes with both flush policies.
 
-Three brokers, a name server and the load generator share this machine, so compare figures of one
-run only. Each row is the median of `--rounds` rounds, in which the policies take turns.
+Three brokers, a name server and the load generator share this machine, so only compare results from
+the same run. Each row is the median of `--rounds` rounds, in which the policies alternate.
 """
 
 import argparse
@@ -40,13 +40,13 @@ class Options:
 
 
 def main() -> int:
-    """Measure, print a table, and one JSON line per row with --json."""
+    """Run the benchmark and print a table, or one JSON line per row with --json."""
     parser = argparse.ArgumentParser(prog="bench", description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--flush", choices=("sync", "async", "both"), default="both")
     parser.add_argument("--body-bytes", type=int, default=1024)
-    parser.add_argument("--scale", type=float, default=1.0, help="multiplies the message counts")
-    parser.add_argument("--json", action="store_true", help="one JSON line per row instead")
+    parser.add_argument("--scale", type=float, default=1.0, help="scale the message counts")
+    parser.add_argument("--json", action="store_true", help="print one JSON line per row")
     options = parser.parse_args()
     logs.configure(level="error")
     policies = ("sync", "async") if options.flush == "both" else (options.flush,)
@@ -86,18 +86,18 @@ async def _one_round(cluster: LocalCluster, policy: str, plan: Options) -> list[
     rows = []
     for in_flight in IN_FLIGHT:
         count = max(100, int(SENDS[in_flight] * plan.scale))
-        words = ["send", "--topic", "Bench", "--in-flight", str(in_flight), "--count", str(count)]
-        words += ["--body-bytes", str(plan.body_bytes)]
-        rows.append(await _load(cluster, leader, address, words))
+        args = ["send", "--topic", "Bench", "--in-flight", str(in_flight), "--count", str(count)]
+        args += ["--body-bytes", str(plan.body_bytes)]
+        rows.append(await _load(cluster, leader, address, args))
         rows[-1] |= {"flush": policy, "load": f"send, {in_flight} in flight"}
     rows.append(await _load(cluster, leader, address, ["drain", "--topic", "Bench"]))
     rows[-1] |= {"flush": policy, "load": "consume what is stored"}
     return rows
 
 
-async def _load(cluster: LocalCluster, leader: str, address: str, words: list[str]) -> Row:
+async def _load(cluster: LocalCluster, leader: str, address: str, args: list[str]) -> Row:
     before = _cpu_seconds(cluster)
-    command = [sys.executable, "-m", "bench.load", *words, "--address", address]
+    command = [sys.executable, "-m", "bench.load", *args, "--address", address]
     done = await trio.run_process(command, capture_stdout=True)
     row: Row = json.loads(done.stdout)
     spent = {node: after - before[node] for node, after in _cpu_seconds(cluster).items()}
@@ -110,7 +110,7 @@ async def _load(cluster: LocalCluster, leader: str, address: str, words: list[st
 
 
 def _cpu_seconds(cluster: LocalCluster) -> Mapping[str, float]:
-    """Processor time of each broker, user and system."""
+    """Return the user and system CPU time of each broker."""
     found = {}
     for node, member in cluster.members.items():
         fields = Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()
@@ -159,8 +159,8 @@ def _print(rows: list[Row], plan: Options) -> None:
     console = Console(width=None if sys.stdout.isatty() else 120)
     console.print(table)
     console.print(
-        "flush sync: on disk (fdatasync) at a quorum before the answer;"
-        " async: in memory at a quorum.\nµs: processor time per message, user and system."
+        "flush sync: a quorum has the message on disk (fdatasync) before the response; async: a "
+        "quorum has it in memory.\nµs: user and system CPU time per message."
     )
 
 

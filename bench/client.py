@@ -1,9 +1,9 @@
-"""`python -m bench.client`: the processor time a send costs the program that sends.
+"""`python -m bench.client`: measure the client's CPU time per send.
 
-A local cluster with asynchronous flush runs in processes of its own. In this process, tasks send
-1 KiB with `await mq.send(...)`, wait for the answer and send again. The figures are the thread's
-user and system time for slices of some thousand messages: the median slice, and the quickest, which
-other programs on the machine disturbed least.
+A local cluster with asynchronous flush runs in separate processes. Tasks in this process send 1 KiB
+with `await mq.send(...)`, wait for the response, and send again. The thread's user and system time
+is measured over slices of a few thousand messages. The table shows the median slice and the
+quickest one, which other programs on the machine disturbed the least.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from dledger_py.runtime import logs
 
 IN_FLIGHT: Final = (1, 64, 256)
 SLICE: Final = 4096
-"""Messages of a slice; an eighth of it with one in flight."""
+"""The number of messages per slice. With one send in flight, a slice is an eighth of this."""
 
 TOPIC: Final = "Bench"
 
@@ -32,7 +32,7 @@ TOPIC: Final = "Bench"
 def main() -> int:
     """Measure under each event loop in turn, and print a table."""
     parser = argparse.ArgumentParser(prog="bench.client", description=__doc__)
-    parser.add_argument("--slices", type=int, default=20, help="of each row")
+    parser.add_argument("--slices", type=int, default=20, help="the number of slices per row")
     parser.add_argument("--body-bytes", type=int, default=1024)
     options = parser.parse_args()
     logs.configure(level="error")
@@ -42,7 +42,7 @@ def main() -> int:
 
 
 Slices = dict[tuple[str, int], list[tuple[float, float]]]
-"""By event loop and number in flight: CPU µs a message, and messages a second."""
+"""The CPU µs per message and the messages per second, keyed by event loop and sends in flight."""
 
 
 async def _measure(slices: int, body: bytes) -> Slices:
@@ -88,12 +88,12 @@ async def _send(mq: Client, count: int, body: bytes) -> None:
 
 
 def _print(rows: Slices) -> None:
-    table = Table(title="a send's processor time in the client, µs")
+    table = Table(title="client CPU time per send, µs")
     table.add_column("event loop")
     for name in ("in flight", "median", "quickest", "sends/s"):
         table.add_column(name, justify="right")
     for (loop, in_flight), slices in rows.items():
-        cpu = [each for each, _ in slices]
+        cpu = [cpu_us for cpu_us, _ in slices]
         rate = statistics.median(rate for _, rate in slices)
         table.add_row(
             loop,

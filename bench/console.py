@@ -1,11 +1,12 @@
-"""`python -m bench.console`: the console's pages over 10,000 topics, and what an open page costs.
+"""`python -m bench.console`: measure the console's load times and overhead with 10,000 topics.
 
-Three nodes, flush async, 60 of the topics with messages and a consumer group each.
-The load is 1 KiB messages, 64 in flight.
-The cost of an open page is the processor time that its refreshes take in the console and the
-servers, as a share of what the servers use under that load. As a check, the rate of sends is
-measured in turn with the console stopped, and with the overview refreshed ten times as often as a
-browser does: the effect of one page is below the machine's noise.
+The cluster has three nodes with asynchronous flush. 60 of the topics have messages and a consumer
+group. The load is 1 KiB messages with 64 in flight.
+
+The cost of an open page is the CPU time that its refreshes use in the console and the servers, as a
+share of the servers' CPU time under that load. As a cross-check, the send rate is measured
+alternately with the console stopped and with the overview refreshed ten times as often as in a
+browser, because the effect of a single page is below the machine's noise.
 """
 
 import argparse
@@ -72,7 +73,7 @@ async def _run(cluster: LocalCluster, options: argparse.Namespace) -> None:
             assert console.stdout is not None
             address = (await console.stdout.receive_some()).decode().split("/")[2]
             states = read_state(cluster.directory).servers
-            servers = [each.process.pid for each in states if each.process]
+            servers = [state.process.pid for state in states if state.process]
             print(f"the first page: {_get(address, '/')[0]:.0f} ms")
             rows = [_measure(address, page, [console.pid, *servers]) for page in PAGES]
             cores = await _compare_rates(bench, console, address, options.rounds)
@@ -94,8 +95,8 @@ async def _fill(bench: Bench, topics: int) -> None:
         )
         body = encode_body(TopicConfigs(topic_config_list=configs))
         await admin.tell_masters(CreateTopics(), None, None, body)
-    words = ("--topics", GROUPS, "--queues", 4, "--count", 100 * GROUPS, "--in-flight", 64)
-    await bench.load("send", "Topic", *words)
+    args = ("--topics", GROUPS, "--queues", 4, "--count", 100 * GROUPS, "--in-flight", 64)
+    await bench.load("send", "Topic", *args)
     with trio.fail_after(60):
         while f"Topic-{topics - 1}" not in await admin.topic_list():  # noqa: ASYNC110
             await trio.sleep(0.5)
@@ -105,30 +106,30 @@ async def _fill(bench: Bench, topics: int) -> None:
 
 
 def _get(address: str, page: str) -> tuple[float, int]:
-    """The milliseconds that the page took, without reused answers, and its interval in seconds."""
+    """Return the page's uncached load time in milliseconds and its refresh interval in seconds."""
     began_s = time.perf_counter()
     with closing(HTTPConnection(address)) as connection:
         connection.request("GET", page)
         response = connection.getresponse()
         interval = re.search(rb'data-refresh="(\d+)"', response.read())
     if response.status != 200 or interval is None:
-        raise RuntimeError(f"{page} was answered with status {response.status}")
+        raise RuntimeError(f"{page} returned status {response.status}")
     return 1000 * (time.perf_counter() - began_s), int(interval[1])
 
 
 def _measure(address: str, page: str, pids: Sequence[int]) -> tuple[str, float]:
-    """A line about the page, and the cores that it uses while it is open."""
+    """Return a summary line for the page, and the number of cores that it uses while open."""
     before = look(pids)
     times_ms, intervals_s = zip(*(_get(address, page) for _ in range(LOADS)), strict=True)
     cpu_s = spent(before, look(pids), load_s=0).server_cpu_s / LOADS
     return (
         f"{page:<22} p50 {median(times_ms):4.0f} ms  max {max(times_ms):4.0f} ms  "
-        f"{1000 * cpu_s:4.0f} ms of processor every {intervals_s[0]:>2} s"
+        f"{1000 * cpu_s:4.0f} ms of CPU every {intervals_s[0]:>2} s"
     ), cpu_s / intervals_s[0]
 
 
 async def _compare_rates(bench: Bench, console: trio.Process, address: str, rounds: int) -> float:
-    """Print the rates; returns the cores that the loaded servers use."""
+    """Print the send rates, and return the number of cores that the loaded servers use."""
     rates: dict[bool, list[float]] = {False: [], True: []}
     before = look(bench.pids)
     for is_open in ([False, True, True, False] * rounds)[: 2 * rounds]:
@@ -136,14 +137,14 @@ async def _compare_rates(bench: Bench, console: trio.Process, address: str, roun
         async with trio.open_nursery() as nursery:
             if is_open:
                 nursery.start_soon(_keep_open, address)
-            words = ("--body-bytes", 1024, "--in-flight", 64, "--count", ROUND_SENDS)
-            rates[is_open].append((await bench.load("send", "Topic-0", *words))["per_s"])
+            args = ("--body-bytes", 1024, "--in-flight", 64, "--count", ROUND_SENDS)
+            rates[is_open].append((await bench.load("send", "Topic-0", *args))["per_s"])
             nursery.cancel_scope.cancel()
     used = spent(before, look(bench.pids), load_s=0)
-    for is_open, each in rates.items():
+    for is_open, samples in rates.items():
         print(
-            f"{'tenfold refreshes' if is_open else 'console stopped'}: {median(each):,.0f} sends/s"
-            f" ({min(each):,.0f} to {max(each):,.0f})"
+            f"{'tenfold refreshes' if is_open else 'console stopped'}:"
+            f" {median(samples):,.0f} sends/s ({min(samples):,.0f} to {max(samples):,.0f})"
         )
     ratio = median(a / b for a, b in zip(rates[True], rates[False], strict=True))
     print(f"median ratio of adjacent rounds: {ratio:.3f}")

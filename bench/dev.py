@@ -1,4 +1,4 @@
-"""`python -m bench.dev`: from the start of `dledger dev` to "ready", and to a stored message."""
+"""`python -m bench.dev`: measure how soon `dledger dev` is ready and has stored a message."""
 
 import json
 import os
@@ -15,7 +15,11 @@ RUNS = 7
 
 
 def start(nodes: int) -> tuple[float, float, float, float]:
-    """Seconds until ready, processor seconds and MB by then, and seconds until a send is stored."""
+    """Start `dledger dev` once, and return its startup measurements.
+
+    These are the seconds until it is ready, its CPU seconds and megabytes at that point, and the
+    seconds until the first message is stored.
+    """
     command = [sys.executable, *f"-m dledger_py.cli dev --json --port 0 --nodes {nodes}".split()]
     began = time.monotonic()
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
@@ -35,7 +39,7 @@ def start(nodes: int) -> tuple[float, float, float, float]:
 
 def main() -> None:
     print(f"medians of {RUNS} starts; {describe_interpreter()}")
-    row = "{:<12} ready {:.2f} s (processor {:.2f} s, {:.0f} MB); first message stored {:.2f} s"
+    row = "{:<12} ready {:.2f} s (CPU {:.2f} s, {:.0f} MB); first message stored {:.2f} s"
     for name, nodes in (("1 node", 1), ("3 nodes", 3)):
         runs = [start(nodes) for _ in range(RUNS)]
         print(row.format(name, *map(median, zip(*runs, strict=True))), flush=True)

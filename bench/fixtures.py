@@ -1,7 +1,7 @@
-"""What the pytest fixtures cost a new project: `python -m bench.fixtures [PYTHON]`.
+"""`python -m bench.fixtures [PYTHON]`: measure the cost of the pytest fixtures in a new project.
 
-PYTHON is an interpreter that has the package, pytest-asyncio and pytest-xdist; by default this one.
-Ends with 1 if a test fails or leaves something behind.
+PYTHON is an interpreter with this package, pytest-asyncio and pytest-xdist installed. It defaults
+to the current interpreter. The exit status is 1 if a test fails or leaks a resource.
 """
 
 import os
@@ -25,7 +25,7 @@ from dledger_py.client.sync import connect
 starts, used, folders = [], [], []
 
 def held():
-    children = [Path(each).read_text() for each in glob.glob("/proc/self/task/*/children")]
+    children = [Path(path).read_text() for path in glob.glob("/proc/self/task/*/children")]
     return threading.active_count(), len(os.listdir("/proc/self/fd")), "".join(children)
 
 @pytest.fixture(scope="module", autouse=True)
@@ -33,8 +33,8 @@ def nothing_is_left():
     before = held()
     yield
     assert before == held()
-    assert not any(each.exists() for each in folders)
-    Path("start").write_text("%.1f ms (%.1f of processor)" % (median(starts), median(used)))
+    assert not any(folder.exists() for folder in folders)
+    Path("start").write_text("%.1f ms (%.1f of CPU)" % (median(starts), median(used)))
 
 @pytest.mark.parametrize("number", range(200))
 def test_send(request, number):
@@ -45,17 +45,17 @@ def test_send(request, number):
     folders.append(rocketmq._bound("name_server").config.data_dir.parent)
     with connect(rocketmq.address) as mq:
         mq.send("Orders", b"%d" % number)
-    assert [b"%d" % number] == [each.body for each in rocketmq.messages("Orders")]
+    assert [b"%d" % number] == [message.body for message in rocketmq.messages("Orders")]
 """
 
 
 def manual_tests() -> list[str]:
-    """The manual's five tests: plain, and async."""
+    """Return the manual's five tests, in their plain and async versions."""
     return re.findall(r"```python\n(.*?)```", MANUAL.read_text(), re.DOTALL)
 
 
 def run(python: str, title: str, tests: str, *arguments: str) -> None:
-    """Print the time of a whole pytest process."""
+    """Run the tests in a new pytest process, and print its total time."""
     with TemporaryDirectory() as folder:
         Path(folder, "test_it.py").write_text(tests)
         began_s, used_s = time.monotonic(), sum(os.times()[2:4])
@@ -64,9 +64,9 @@ def run(python: str, title: str, tests: str, *arguments: str) -> None:
         if done.returncode:
             sys.exit(done.stdout + done.stderr)
         line = f"{title:24} {time.monotonic() - began_s:5.1f} s"
-        line += f", {sum(os.times()[2:4]) - used_s:4.1f} s of processor"
+        line += f", {sum(os.times()[2:4]) - used_s:4.1f} s of CPU"
         if (start := Path(folder, "start")).exists():
-            line += f"; median start {start.read_text()}; nothing left"
+            line += f"; median startup {start.read_text()}; no leaks"
         print(line)
 
 

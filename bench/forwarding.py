@@ -1,6 +1,6 @@
-"""The processor time of a send, by the share of sends that arrive at a follower.
+"""Measures how the CPU time per send depends on the share of sends that arrive at a follower.
 
-python -m bench.forwarding
+Run it with `python -m bench.forwarding`.
 """
 
 import statistics
@@ -43,7 +43,7 @@ async def main() -> None:
 
 
 async def _burst(generator: Path, addresses: Sequence[str], pids: Sequence[int]) -> list[float]:
-    """Send an equal share to each address; returns each process's µs per message."""
+    """Send an equal share to each address, and return each process's CPU µs per message."""
     command = [str(generator), "send", "--dialect", "remoting", "--topic", TOPIC]
     command += ["--body-bytes", "1024", "--count", str(MESSAGES // len(addresses))]
     command += ["--in-flight", str(IN_FLIGHT // len(addresses))]

@@ -1,11 +1,13 @@
-"""`python -m bench.grpc`: what gRPC clients cost `dledger proxy`. Needs java and mvn.
+"""`python -m bench.grpc`: measure the cost of gRPC clients in `dledger proxy`.
 
-One broker (flush async) on loopback. Two tables in Markdown:
+This needs java and mvn. It runs one broker with asynchronous flush on loopback, and prints two
+Markdown tables:
 
-- The proxy's processor time a send of 1 KiB, with 64 in flight on one plain connection, ours and
-  Apache's in turn. Apache's is warmed up first, and the time of its JIT compiler is left out.
-- The memory of a new proxy with 1,000 consumers of one group: each has a connection, a Telemetry
-  stream and a receive that waits.
+- The proxy's CPU time per 1 KiB send, with 64 in flight on one plaintext connection, alternating
+  between our proxy and Apache's. Apache's is warmed up first, and its JIT compilation time is
+  excluded.
+- The memory of a new proxy with 1,000 consumers in one consumer group. Each has a connection, a
+  Telemetry stream and a pending receive.
 """
 
 import argparse
@@ -39,13 +41,13 @@ EMPTY_TOPIC: Final = "Empty"
 GROUP: Final = "waiting"
 CONSUMERS: Final = 1000
 ROUND_S: Final = 5.0
-SETTLE_S: Final = 3.0  # until the last receive waits at the broker
+SETTLE_S: Final = 3.0  # Time for the last receive to reach the broker.
 START_S: Final = 180.0
 
 
 @frozen(kw_only=True)
 class Proxy:
-    """A proxy that serves."""
+    """A running proxy."""
 
     name: str
     port: int
@@ -68,7 +70,7 @@ class Launcher:
         await trio.to_thread.run_sync(measure_sends, proxy, 0.1)
         return proxy
 
-    async def start_apaches(self, cache: Path) -> Proxy:
+    async def start_apache(self, cache: Path) -> Proxy:
         jars = cache / f"rocketmq-proxy-{APACHE_VERSION}"
         artifact = f"org.apache.rocketmq:rocketmq-proxy:{APACHE_VERSION}"
         await fetch_jars([artifact], jars, system="Apache's proxy")
@@ -97,7 +99,7 @@ class Launcher:
 
 
 def measure_sends(proxy: Proxy, seconds: float) -> tuple[float, float]:
-    """µs of the proxy's processor time a send, and sends a second."""
+    """Return the proxy's CPU µs per send and the sends per second."""
     channel = Channel(proxy.port, None)
     with channel.socket:
         before_s = _cpu_without_jit_s(proxy.pid)
@@ -106,12 +108,15 @@ def measure_sends(proxy: Proxy, seconds: float) -> tuple[float, float]:
 
 
 def warm_up(proxy: Proxy, sends: float) -> None:
-    """By count, since the JIT compiler goes by counts. The lines show whether the cost settles."""
+    """Warm up with a number of sends, because the JIT compiler is triggered by call counts.
+
+    The printed lines show whether the cost has settled.
+    """
     while sends > 0:
         trio.from_thread.check_cancelled()
         cost_us, rate = measure_sends(proxy, 2 * ROUND_S)
         sends -= rate * 2 * ROUND_S
-        print(f"warming up: {cost_us:.0f} µs a send, {rate:,.0f} sends/s", file=sys.stderr)
+        print(f"warming up: {cost_us:.0f} µs per send, {rate:,.0f} sends/s", file=sys.stderr)
 
 
 def _cpu_without_jit_s(pid: int) -> float:
@@ -119,7 +124,7 @@ def _cpu_without_jit_s(pid: int) -> float:
     for thread in (PROC / str(pid) / "task").iterdir():
         try:
             name, _, fields = (thread / "stat").read_text().rpartition(")")
-        except OSError:  # it has ended
+        except OSError:  # The thread has exited.
             continue
         if "CompilerThre" in name:
             ticks += sum(map(int, fields.split()[11:13]))
@@ -127,10 +132,12 @@ def _cpu_without_jit_s(pid: int) -> float:
 
 
 def print_sends(proxies: list[Proxy], rounds: int) -> None:
-    results = [{each: measure_sends(each, ROUND_S) for each in proxies} for _ in range(rounds)]
+    results = [
+        {target: measure_sends(target, ROUND_S) for target in proxies} for _ in range(rounds)
+    ]
     print("| proxy | µs a send, median | each round | sends/s | MB |\n|---|---|---|---|---|")
     for proxy in proxies:
-        costs, rates = zip(*(each[proxy] for each in results), strict=True)
+        costs, rates = zip(*(result[proxy] for result in results), strict=True)
         each_round = ", ".join(f"{cost:.0f}" for cost in costs)
         print(
             f"| {proxy.name} | {median(costs):.0f} | {each_round} | {median(rates):,.0f} |"
@@ -145,7 +152,8 @@ def print_memory(proxy: Proxy, broker_name: str, tls: ssl.SSLContext | None) -> 
         for _ in range(CONSUMERS):
             channels.append(channel := Channel(proxy.port, tls))
             sockets.enter_context(channel.socket)
-        for channel in channels:  # after the handshakes: a receive waits for only 20 s
+        # Start after all handshakes, because a receive only waits for 20 s.
+        for channel in channels:
             channel.start_consumer(EMPTY_TOPIC, GROUP, broker_name)
         time.sleep(SETTLE_S)
         after_mb = rss_mb(proxy.pid)
@@ -168,7 +176,7 @@ async def run(folder: Path, ports: PortReservations, options: argparse.Namespace
             launcher = Launcher(cluster, children, ports)
             proxies = [await launcher.start_ours("dledger proxy")]
             if not options.only_ours:
-                proxies.append(await launcher.start_apaches(options.cache.absolute()))
+                proxies.append(await launcher.start_apache(options.cache.absolute()))
                 await trio.to_thread.run_sync(warm_up, proxies[-1], options.warm_up)
             await trio.to_thread.run_sync(print_sends, proxies, options.rounds)
         await update_group(admin, GROUP, {}, cluster=name)
@@ -183,9 +191,16 @@ def main() -> None:
     cache = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "dledger-bench"
     parser = argparse.ArgumentParser(prog="python -m bench.grpc", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--warm-up", type=int, default=600_000, help="sends for Apache's proxy")
-    parser.add_argument("--only-ours", action="store_true", help="needs no Java")
-    parser.add_argument("--cache", type=Path, default=cache, help="for Apache's jars")
+    parser.add_argument(
+        "--warm-up",
+        type=int,
+        default=600_000,
+        help="the number of sends that warm up Apache's proxy",
+    )
+    parser.add_argument(
+        "--only-ours", action="store_true", help="skip Apache's proxy (needs no Java)"
+    )
+    parser.add_argument("--cache", type=Path, default=cache, help="where to cache Apache's jars")
     options = parser.parse_args()
     raise_file_limit()
     with tempfile.TemporaryDirectory() as folder, closing(PortReservations()) as ports:

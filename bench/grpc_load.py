@@ -1,4 +1,4 @@
-"""A gRPC client for load. It costs little, and sends the headers of Apache's clients."""
+"""A lightweight gRPC load generator that sends the same headers as Apache's clients."""
 
 import secrets
 import socket
@@ -22,7 +22,7 @@ from dledger_py.proxy.proto import service_pb2 as service
 HOST: Final = "127.0.0.1"
 IN_FLIGHT: Final = 64
 BODY_BYTES: Final = 1024
-HEADER_BLOCKS: Final = 2000  # encoded before the measurement, and repeated
+HEADER_BLOCKS: Final = 2000  # These are encoded before the measurement and then reused.
 PREFIX_BYTES: Final = 5
 
 
@@ -38,7 +38,7 @@ class Channel:
         self._stream_ids = count(1, 2)
         self._window = frames.INITIAL_WINDOW_BYTES
         self._reader = frames.Http2FrameReader()
-        list(self._reader.read(frames.PREFACE))  # a server sends none
+        list(self._reader.read(frames.PREFACE))  # A server does not send the preface.
         self._out = [
             frames.PREFACE,
             encode_frame(frames.SETTINGS, 0, 0),
@@ -47,7 +47,10 @@ class Channel:
         self._flush()
 
     def send_messages(self, topic: str, seconds: float) -> int:
-        """Keep `IN_FLIGHT` sends open; how many were stored. **Raises** PeerFailed."""
+        """Keep `IN_FLIGHT` sends in flight, and return the number of stored messages.
+
+        **Raises** PeerFailed if a send fails.
+        """
         blocks = cycle([self._headers("SendMessage") for _ in range(HEADER_BLOCKS)])
         request = service.SendMessageRequest()
         message = request.messages.add(topic={"name": topic}, body=secrets.token_bytes(BODY_BYTES))
@@ -55,18 +58,18 @@ class Channel:
         properties.message_type, properties.body_encoding = definition.NORMAL, definition.IDENTITY
         properties.tag, properties.born_host = "TagA", "bench"
         properties.born_timestamp.GetCurrentTime()
-        answers: dict[int, bytes] = {}
+        responses: dict[int, bytes] = {}
         stored, until_s = 0, time.monotonic() + seconds
-        while (sending := time.monotonic() < until_s) or answers:
-            while sending and len(answers) < IN_FLIGHT and self._window > 2 * BODY_BYTES:
+        while (sending := time.monotonic() < until_s) or responses:
+            while sending and len(responses) < IN_FLIGHT and self._window > 2 * BODY_BYTES:
                 properties.message_id = f"01{secrets.token_hex(16).upper()}"
-                answers[self._call(next(blocks), request, frames.END_STREAM)] = b""
+                responses[self._call(next(blocks), request, frames.END_STREAM)] = b""
             for kind, flags, stream_id, payload in self._exchange():
                 if kind == frames.DATA:
-                    answers[stream_id] += payload
+                    responses[stream_id] += payload
                 elif flags & frames.END_STREAM:
-                    answer = answers.pop(stream_id)[PREFIX_BYTES:]
-                    _check(service.SendMessageResponse.FromString(answer).status)
+                    response = responses.pop(stream_id)[PREFIX_BYTES:]
+                    _check(service.SendMessageResponse.FromString(response).status)
                     stored += 1
         return stored
 
@@ -94,14 +97,17 @@ class Channel:
         self._flush()
 
     def check_waiting(self) -> None:
-        """The consumer has its settings, and no call ended before `ping`. **Raises** PeerFailed."""
+        """Check that the consumer has received its settings and that no call ended before `ping`.
+
+        **Raises** PeerFailed otherwise.
+        """
         missing = {(frames.PING, 0), (frames.DATA, 1)}
         while missing:
             for kind, flags, stream_id, payload in self._exchange():
                 if (stream_id > 1 and kind == frames.DATA) or (
                     stream_id and flags & frames.END_STREAM
                 ):
-                    raise PeerFailed(f"a consumer does not wait: {payload!r}")
+                    raise PeerFailed(f"a consumer's call ended early: {payload!r}")
                 if kind == frames.DATA:
                     _check(service.TelemetryCommand.FromString(payload[PREFIX_BYTES:]).status)
                 missing.discard((kind, stream_id))
@@ -109,7 +115,7 @@ class Channel:
                     return
 
     def _headers(self, method: str) -> bytes:
-        """Compressed as Go does it: every new value is Huffman-coded and added to the table."""
+        """Encode the headers as Go does: each new value is Huffman-coded and added to the table."""
         fields = {
             ":method": "POST",
             ":scheme": "http",
@@ -143,7 +149,7 @@ class Channel:
             self._out.clear()
 
     def _exchange(self) -> Iterator[frames.Frame]:
-        """Send and read once: DATA, HEADERS and answers to PING."""
+        """Flush the output, read once, and yield the DATA, HEADERS and PING response frames."""
         self._flush()
         received = b""
         if not self._reader.has_backlog and not (received := self.socket.recv(1 << 16)):
@@ -161,7 +167,7 @@ class Channel:
 
 
 def accepting_any_certificate() -> ssl.SSLContext:
-    """As the clients for Java and Go."""
+    """Return a TLS context that accepts any certificate, as the Java and Go clients do."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
@@ -170,4 +176,4 @@ def accepting_any_certificate() -> ssl.SSLContext:
 
 def _check(status: definition.Status) -> None:
     if status.code != definition.OK:
-        raise PeerFailed(f"the proxy answered {status.code}: {status.message}")
+        raise PeerFailed(f"the proxy responded with {status.code}: {status.message}")

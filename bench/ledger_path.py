@@ -1,11 +1,11 @@
-"""`python -m bench.ledger_path`: the ledger alone, in three processes on loopback.
+"""`python -m bench.ledger_path`: measure the ledger alone, in three processes on loopback.
 
     python -m bench.ledger_path --seconds 3
     python -m bench.ledger_path --seconds 3 --tls     # members with certificates
 
-One JSON line per load: rate, latency and each process's processor time per commit. The load is a
-closed loop inside the leader's process, so the leader's time includes it. With `--profile FILE` the
-leader's last load runs under cProfile.
+It prints one JSON line per load, with the rate, the latency and each process's CPU time per commit.
+The load is a closed loop inside the leader's process, so the leader's time includes it. With
+`--profile FILE`, the leader's last load runs under cProfile.
 """
 
 from __future__ import annotations
@@ -38,11 +38,13 @@ LOADS: tuple[tuple[int, int], ...] = (
     (1 << 10, 8),
     (1 << 10, 64),
 )
-"""(payload bytes, in flight): a turn's batch of a busy broker, and single messages."""
+"""Pairs of payload size and proposals in flight. They model the batches of a busy broker and single
+messages.
+"""
 
 
-class Counting:
-    """The cheapest machine there is."""
+class CountingMachine:
+    """A minimal state machine that only counts entries."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -53,7 +55,7 @@ class Counting:
 
 
 class Loop:
-    """Keeps a number of proposals in flight and notes how long each took."""
+    """Keeps a number of proposals in flight and records their latencies."""
 
     def __init__(self, ledger: Ledger, payload: bytes) -> None:
         self._ledger = ledger
@@ -96,11 +98,11 @@ async def member(
         tls_ca=f"{folder}/{name}.ca" if tls else "",
     )
     ready = trio.Event()
-    async with open_ledger(config, Counting()) as ledger:
+    async with open_ledger(config, CountingMachine()) as ledger:
         ledger.on_role_change(lambda view: ready.set() if view.ready else None)
         gc.freeze()
         await ready.wait()
-        await trio.sleep(0.5)  # the other followers find their leader
+        await trio.sleep(0.5)  # Let the followers discover the leader.
         print(json.dumps({"leader": name}), flush=True)
         while line := await trio.to_thread.run_sync(sys.stdin.readline):
             size, in_flight, seconds, last = json.loads(line)
@@ -147,37 +149,41 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=2.0)
     parser.add_argument("--flush", choices=("sync", "async"), default="sync")
-    parser.add_argument("--profile", default="", help="cProfile output of the leader's last load")
-    parser.add_argument("--load", action="append", help="payload bytes x in flight, as 1024x8")
+    parser.add_argument(
+        "--profile", default="", help="profile the leader's last load into this file"
+    )
+    parser.add_argument(
+        "--load", action="append", help="payload bytes x proposals in flight, such as 1024x8"
+    )
     parser.add_argument("--folder", default=None)
-    parser.add_argument("--tls", action="store_true", help="members speak TLS")
+    parser.add_argument("--tls", action="store_true", help="use TLS between members")
     parser.add_argument("--member", help=argparse.SUPPRESS)
     parser.add_argument("--peers", help=argparse.SUPPRESS)
-    chosen = parser.parse_args()
-    if chosen.member:
+    options = parser.parse_args()
+    if options.member:
         structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
-        peers = json.loads(chosen.peers)
-        run = partial(member, tls=chosen.tls)
-        trio.run(run, chosen.member, peers, chosen.folder, chosen.flush, chosen.profile)
+        peers = json.loads(options.peers)
+        run = partial(member, tls=options.tls)
+        trio.run(run, options.member, peers, options.folder, options.flush, options.profile)
         return
     loads = LOADS
-    if chosen.load:
-        loads = tuple((int(a), int(b)) for a, b in (load.split("x") for load in chosen.load))
+    if options.load:
+        loads = tuple((int(a), int(b)) for a, b in (load.split("x") for load in options.load))
     ports = PortReservations()
     peers = {f"n{number}": f"127.0.0.1:{ports.take_any()}" for number in range(3)}
-    with closing(ports), tempfile.TemporaryDirectory(dir=chosen.folder) as folder:
-        compare(folder, peers, loads, chosen)
+    with closing(ports), tempfile.TemporaryDirectory(dir=options.folder) as folder:
+        compare(folder, peers, loads, options)
 
 
 def compare(
     folder: str,
     peers: dict[str, str],
     loads: tuple[tuple[int, int], ...],
-    chosen: argparse.Namespace,
+    options: argparse.Namespace,
 ) -> None:
-    common = ["--peers", json.dumps(peers), "--folder", folder, "--flush", chosen.flush]
-    common += ["--profile", chosen.profile]
-    if chosen.tls:
+    common = ["--peers", json.dumps(peers), "--folder", folder, "--flush", options.flush]
+    common += ["--profile", options.profile]
+    if options.tls:
         common.append("--tls")
         certify(folder, peers)
     members = {
@@ -185,16 +191,16 @@ def compare(
             [sys.executable, "-m", "bench.ledger_path", "--member", name, *common],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            stderr=open(f"{folder}/{name}.txt", "w"),  # noqa: SIM115 - the child's for its life
+            stderr=open(f"{folder}/{name}.txt", "w"),  # noqa: SIM115 - owned by the child
             text=True,
         )
         for name in peers
     }
     try:
         leader = wait_leader(members)
-        for place, (size, in_flight) in enumerate(loads):
+        for number, (size, in_flight) in enumerate(loads):
             before = {name: cpu_s(process.pid) for name, process in members.items()}
-            load = (size, in_flight, chosen.seconds, place == len(loads) - 1)
+            load = (size, in_flight, options.seconds, number == len(loads) - 1)
             assert leader.stdin is not None
             assert leader.stdout is not None
             leader.stdin.write(json.dumps(load) + "\n")
@@ -207,8 +213,8 @@ def compare(
             line = {
                 "payload_bytes": size,
                 "in_flight": in_flight,
-                "flush": chosen.flush,
-                "tls": chosen.tls,
+                "flush": options.flush,
+                "tls": options.tls,
                 **result,
             }
             print(json.dumps(line), flush=True)
@@ -219,8 +225,8 @@ def compare(
 
 
 def certify(folder: str, names: Iterable[str]) -> None:
-    """A certificate for each member, of a CA made for this run."""
-    import trustme  # of the tests, and needed for this only
+    """Issue a certificate for each member from a CA that is created for this run."""
+    import trustme  # This is a test dependency, which only --tls needs.
 
     ca = trustme.CA()
     for name in names:
@@ -231,7 +237,7 @@ def certify(folder: str, names: Iterable[str]) -> None:
 
 
 def wait_leader(members: dict[str, subprocess.Popen[str]]) -> subprocess.Popen[str]:
-    """The leader: the only member that prints a line."""
+    """Wait for the leader, which is the only member that prints a line, and return it."""
     outputs = {process.stdout: process for process in members.values() if process.stdout}
     ready, _, _ = select.select(list(outputs), [], [], 20.0)
     assert ready, "no leader within 20 s"

@@ -1,12 +1,13 @@
-"""The load generator: one process, one or more connections, a fixed number of requests in flight.
+"""A single-process load generator that keeps a fixed number of requests in flight.
 
-It costs little, so that the figures are the broker's: it uses blocking sockets, makes frames from a
-template in which only the request id changes, and reads only the code and id of an answer.
+It is kept cheap so that the results reflect the broker. It uses blocking sockets, builds frames
+from a template in which only the request id changes, and reads only the code and id of each
+response.
 
     python -m bench.load send  --address 127.0.0.1:10911 --topic T --in-flight 64 --count 20000
     python -m bench.load drain --address 127.0.0.1:10911 --topic T --queues 4
 
-Prints one JSON line: rate, latencies, and the processor time it took itself.
+It prints one JSON line with the rate, the latencies, and its own CPU time.
 """
 
 import argparse
@@ -26,13 +27,13 @@ from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import encode_request
 
-FIRST_OPAQUE = 1_000_000_000  # ten digits: the id is overwritten in place
+FIRST_OPAQUE = 1_000_000_000  # The id always has ten digits, so it can be overwritten in place.
 RECEIVE_BYTES = 1 << 20
-FAILED_MAX = 10  # refused sends after which the run is given up
+FAILED_MAX = 10  # The run is aborted after this many rejected sends.
 
 
-class Answer(msgspec.Struct):
-    """What is read of an answer's header."""
+class ResponseHeader(msgspec.Struct):
+    """The fields of a response header that the generator reads."""
 
     code: int
     opaque: int
@@ -40,7 +41,7 @@ class Answer(msgspec.Struct):
     ext: dict[str, str] = msgspec.field(name="extFields", default_factory=dict)
 
 
-_decode = msgspec.json.Decoder(Answer).decode
+_decode = msgspec.json.Decoder(ResponseHeader).decode
 _PREFIX = struct.Struct(">II")
 
 
@@ -48,8 +49,8 @@ class Template:
     """A request whose id can be changed without encoding it again."""
 
     def __init__(self, request: schema.Request[Any], body: bytes = b"") -> None:
-        whole = encode_request(request.code, FIRST_OPAQUE, schema.encode(request), body)
-        self._parts = whole.split(b"%d" % FIRST_OPAQUE)
+        frame = encode_request(request.code, FIRST_OPAQUE, schema.encode(request), body)
+        self._parts = frame.split(b"%d" % FIRST_OPAQUE)
 
     def with_id(self, opaque: int) -> bytes:
         return (b"%d" % opaque).join(self._parts)
@@ -67,8 +68,8 @@ class Wire:
     def send(self, data: bytes) -> None:
         self._socket.sendall(data)
 
-    def answers(self) -> Iterator[tuple[Answer, int]]:
-        """All complete answers of one receive, with the size of their bodies."""
+    def responses(self) -> Iterator[tuple[ResponseHeader, int]]:
+        """Receive once, and yield each complete response with the size of its body."""
         data = self._socket.recv(RECEIVE_BYTES)
         if not data:
             raise ConnectionError("the broker closed the connection")
@@ -86,7 +87,7 @@ class Wire:
 
 
 def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) -> dict[str, float]:
-    """A closed loop of single sends. Raises: RuntimeError if sends are refused."""
+    """Run a closed loop of single sends. Raise RuntimeError if too many are rejected."""
     wire = Wire(address)
     body = b"x" * body_bytes
     templates = [
@@ -97,7 +98,7 @@ def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) 
                 queue_id=queue_id,
                 default_topic="TBW102",
                 born_timestamp=int(time.time() * 1000),
-                # As every Apache client but Node's, the message brings its unique id along.
+                # The message carries its unique id, as with every Apache client except Node's.
                 properties=f"UNIQ_KEY\x01{'0' * 22}{FIRST_OPAQUE}\x02TAGS\x01bench\x02",
             ),
             body,
@@ -126,14 +127,16 @@ def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) 
     while len(latencies) < count:
         done = 0
         now = clock()
-        for answer, _size in wire.answers():
+        for response, _size in wire.responses():
             now = now if done else clock()
-            latencies.append(now - began.pop(answer.opaque))
+            latencies.append(now - began.pop(response.opaque))
             done += 1
-            if answer.code != 0:
+            if response.code != 0:
                 refused += 1
                 if refused > FAILED_MAX:
-                    raise RuntimeError(f"sends are refused: {answer.code} {answer.remark}")
+                    raise RuntimeError(
+                        f"sends are being rejected: {response.code} {response.remark}"
+                    )
         wanted = min(done, count - (opaque - FIRST_OPAQUE))
         if wanted > 0:
             wire.send(more(wanted))
@@ -141,14 +144,14 @@ def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) 
 
 
 def _create(wire: Wire, template: Template) -> None:
-    """One send in advance, so that the topic exists."""
+    """Send one message in advance to create the topic."""
     wire.send(template.with_id(FIRST_OPAQUE))
-    while not list(wire.answers()):
+    while not list(wire.responses()):
         pass
 
 
 def drain(address: str, topic: str, queues: int) -> dict[str, float]:
-    """Read all queues from their beginning, one pull in flight for each."""
+    """Read all queues from the start, with one pull in flight per queue."""
     wire = Wire(address)
     offsets = dict.fromkeys(range(queues), 0)
 
@@ -172,13 +175,13 @@ def drain(address: str, topic: str, queues: int) -> dict[str, float]:
     wire.send(b"".join(pull(queue_id) for queue_id in offsets))
     open_queues = set(offsets)
     while open_queues:
-        for answer, size in list(wire.answers()):
-            queue_id = answer.opaque - 1
+        for response, size in list(wire.responses()):
+            queue_id = response.opaque - 1
             latencies.append(clock() - began[queue_id])
-            if answer.code != 0:
+            if response.code != 0:
                 open_queues.discard(queue_id)
                 continue
-            following = int(answer.ext["nextBeginOffset"])
+            following = int(response.ext["nextBeginOffset"])
             messages += following - offsets[queue_id]
             body_bytes += size
             offsets[queue_id] = following
@@ -207,7 +210,7 @@ def _figures(latencies: list[float], seconds: float, cpu_s: float) -> dict[str, 
 
 
 def main() -> int:
-    """Run one load and print its figures."""
+    """Run one load and print its results."""
     parser = argparse.ArgumentParser(prog="bench.load", description=__doc__)
     parser.add_argument("load", choices=("send", "drain"))
     parser.add_argument("--address", required=True)

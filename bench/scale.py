@@ -1,20 +1,20 @@
-"""`python -m bench.scale`: the cost of many queues, many connections and a large log.
+"""`python -m bench.scale`: measure the cost of many queues, many connections and a large log.
 
     python -m bench.scale queues              # 64 in flight over 100 … 10,000 queues
     python -m bench.scale snapshot            # one queue, during the first snapshot of 10,000
     python -m bench.scale connections         # one send in flight on 64 … 2,000 connections
-    python -m bench.scale log --gib 10        # with a log of 10 GiB: a send's cost, two starts
+    python -m bench.scale log --gib 10        # send cost and restart times with a 10 GiB log
     python -m bench.scale soak --minutes 60   # memory of each node, minute by minute
 
-A local cluster of three nodes, flush async unless `--flush sync`, 1 KiB messages, the load
-generator of `bench.peers` on the same machine. Costs are processor time of the three nodes for each
-message.
+The benchmarks use a local three-node cluster, asynchronous flush (unless `--flush sync` is given),
+1 KiB messages, and the load generator of `bench.peers` on the same machine. A cost is the CPU time
+of all three nodes per message.
 
-The machine's speed drifts, so each load takes turns with a reference: a second cluster that gets 64
-sends in flight, on one connection, to one queue. The cluster that waits is paused, so that its
-background work counts in its own turns. A line gives the cost against the reference's turns before
-and after: the median of the rounds, their range, and their mean, which includes rare work such as
-snapshots.
+The machine's speed drifts, so each load alternates with a reference load. The reference is a second
+cluster that receives 64 sends in flight on one connection and one queue. The idle cluster is
+paused, so that its background work is counted in its own turns. Each line shows the cost relative
+to the reference turns before and after it: the median of the rounds, their range, and their mean,
+which includes rare work such as snapshots.
 """
 
 import argparse
@@ -49,8 +49,9 @@ CONNECTIONS: Final = (64, 500, 2_000)
 ONE_QUEUE: Final = ("--in-flight", 64, "--queues", 1)
 
 SENDS: Final = 25_000
-"""In one turn: about a second of processor time, which is counted in ticks of 10 ms. Nine turns
-fill the log between two snapshots."""
+"""The number of sends per turn. This takes about a second of CPU time, which is counted in ticks of
+10 ms. Nine turns write as much log as lies between two snapshots.
+"""
 
 REFERENCE_SENDS: Final = 12_000
 SAMPLE_S: Final = 0.02
@@ -72,17 +73,20 @@ class Bench:
     cluster: LocalCluster
     generator: Path
 
-    async def load(self, kind: str, topic: str, *words: object) -> Row:
-        """Run the generator against the leader. **Raises** subprocess.CalledProcessError."""
+    async def load(self, kind: str, topic: str, *args: object) -> Row:
+        """Run the generator against the leader. Raise CalledProcessError if it fails."""
         leader = await self.cluster.wait_leader(timeout_s=START_TIMEOUT_S)
         command = [str(self.generator), kind, "--dialect", "remoting", "--topic", topic]
-        command += ["--address", self.cluster.members[leader].address, *map(str, words)]
+        command += ["--address", self.cluster.members[leader].address, *map(str, args)]
         done = await trio.run_process(command, capture_stdout=True, capture_stderr=True)
         row: Row = json.loads(done.stdout) if done.stdout.strip() else {}
         return row
 
-    async def cost(self, topic: str, *words: object, count: int) -> Row:
-        """Send to prepared topics. Adds `cost_us`, for a message, without the generator's start."""
+    async def cost(self, topic: str, *args: object, count: int) -> Row:
+        """Send to existing topics, and add the CPU time per message to the row as `cost_us`.
+
+        The generator's startup is not included.
+        """
         samples = []
 
         async def sample() -> None:
@@ -92,19 +96,23 @@ class Bench:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(sample)
-            words += ("--prepared", "--body-bytes", 1024, "--count", count)
-            row = await self.load("send", topic, *words)
+            args += ("--prepared", "--body-bytes", 1024, "--count", count)
+            row = await self.load("send", topic, *args)
             nursery.cancel_scope.cancel()
         samples.append(look(self.pids))
         used = spent(began(samples, seconds=row["seconds"]), samples[-1], load_s=0)
         return row | {"cost_us": used.server_cpu_s / used.seconds * 1e6 / row["per_s"]}
 
     async def create_topics(self, prefix: str, count: int) -> None:
-        """Many in one request: each request makes the brokers register all topics again."""
+        """Create topics in batches, because each request makes brokers re-register all topics."""
         await self.cluster.wait_leader()
-        each = QUEUES_PER_TOPIC
+        queue_count = QUEUES_PER_TOPIC
         configs = tuple(
-            TopicConfig(topic_name=f"{prefix}-{n}", read_queue_nums=each, write_queue_nums=each)
+            TopicConfig(
+                topic_name=f"{prefix}-{n}",
+                read_queue_nums=queue_count,
+                write_queue_nums=queue_count,
+            )
             for n in range(count)
         )
         for at in range(0, count, TOPICS_PER_REQUEST):
@@ -114,7 +122,7 @@ class Bench:
             await self.cluster.admin().tell_masters(CreateTopics(), None, None, body)
 
     async def discard(self, node: str) -> None:
-        """End a node without a snapshot, and remove its files."""
+        """Kill a node, so that it writes no snapshot, and remove its files."""
         await self.cluster.kill(node)
         await trio.to_thread.run_sync(shutil.rmtree, self.cluster.directory / node)
 
@@ -127,7 +135,7 @@ class Bench:
             self.cluster.resume(name)
 
     def has_snapshots(self) -> bool:
-        """Whether each node has written one."""
+        """Check whether every node has written a snapshot."""
         folders = (self.cluster.directory / name for name in self.cluster.members)
         return all(any((folder / snapshotter.FOLDER).iterdir()) for folder in folders)
 
@@ -136,23 +144,23 @@ class Bench:
         return [member.pid for member in self.cluster.members.values() if member.pid is not None]
 
     def memory(self) -> str:
-        """Of each node."""
+        """Return the resident memory of each node as text."""
         return " ".join(f"{rss_mb(pid):.0f}" for pid in self.pids) + " MB"
 
 
 @define
 class Comparison:
-    """Two clusters that take turns; between rounds the reference is paused."""
+    """Two clusters that are loaded alternately. The reference is paused between rounds."""
 
     bench: Bench
     reference: Bench
     _rows: list[Row] = field(factory=list, init=False)
     _reference_us: float = field(default=0.0, init=False)
 
-    async def run(self, topic: str, *words: object, rounds: int, count: int = SENDS) -> None:
+    async def run(self, topic: str, *args: object, rounds: int, count: int = SENDS) -> None:
         for _ in range(rounds):
             before_us = self._reference_us if self._rows else await self._run_reference()
-            row = await self.bench.cost(topic, *words, count=count)
+            row = await self.bench.cost(topic, *args, count=count)
             self._reference_us = await self._run_reference()
             row["ratio"] = row["cost_us"] / mean((before_us, self._reference_us))
             self._rows.append(row)
@@ -160,14 +168,14 @@ class Comparison:
     def report(self, title: str) -> None:
         """Print the rounds since the last report."""
         rows, self._rows = self._rows, []
-        of = {key: [row[key] for row in rows] for key in rows[0]}
-        ratios = of["ratio"]
+        columns = {key: [row[key] for row in rows] for key in rows[0]}
+        ratios = columns["ratio"]
         _say(
-            f"{title}: {median(ratios):.2f} of the reference ({min(ratios):.2f} to "
+            f"{title}: {median(ratios):.2f} times the reference ({min(ratios):.2f} to "
             f"{max(ratios):.2f}, mean {mean(ratios):.2f}, {len(rows)} rounds)  "
-            f"{median(of['cost_us']):.0f} µs a message  {median(of['per_s']):,.0f}/s  "
-            f"p50 {median(of['p50_ms']):.2f} ms  p99 {median(of['p99_ms']):.2f} ms  "
-            f"max {max(of['max_ms']):.0f} ms  RSS {self.bench.memory()}"
+            f"{median(columns['cost_us']):.0f} µs per message  {median(columns['per_s']):,.0f}/s "
+            f" p50 {median(columns['p50_ms']):.2f} ms  p99 {median(columns['p99_ms']):.2f} ms  "
+            f"max {max(columns['max_ms']):.0f} ms  RSS {self.bench.memory()}"
         )
 
     async def _run_reference(self) -> float:
@@ -184,8 +192,8 @@ async def _compared(bench: Bench) -> AsyncIterator[Comparison]:
     cluster = LocalCluster(bench.cluster.directory / "reference", flush=bench.cluster.flush)
     async with cluster.running():
         reference = Bench(cluster=cluster, generator=bench.generator)
-        for each in (bench, reference):
-            await each.load("send", "One", *ONE_QUEUE, "--count", REFERENCE_SENDS)
+        for target in (bench, reference):
+            await target.load("send", "One", *ONE_QUEUE, "--count", REFERENCE_SENDS)
         reference.pause()
         try:
             yield Comparison(bench, reference)
@@ -195,21 +203,22 @@ async def _compared(bench: Bench) -> AsyncIterator[Comparison]:
 
 
 async def queues(bench: Bench, _options: argparse.Namespace) -> None:
-    """The same load over ever more of 10,000 queues, whose files exist."""
-    await _begin_queues(bench)
-    await _for_all_nodes(bench, bench.cluster.stop)  # a stop creates the files without pauses
+    """Spread the same load over more and more of 10,000 queues whose files already exist."""
+    await _prepare_queues(bench)
+    # A shutdown creates the queue files without pausing between them.
+    await _for_all_nodes(bench, bench.cluster.stop)
     await _for_all_nodes(bench, bench.cluster.start)
-    await bench.load("send", "Many", *_over(QUEUES), "--prepared", "--count", QUEUES)
+    await bench.load("send", "Many", *_spread_args(QUEUES), "--prepared", "--count", QUEUES)
     async with _compared(bench) as comparison:
-        # The first two fill the log up to a snapshot, so that the last runs beside one.
+        # The first two loads fill the log up to a snapshot, so that the last one runs during it.
         for count, rounds, sends in ((100, 5, 18_000), (1_000, 5, 18_000), (QUEUES, 9, SENDS)):
-            await comparison.run("Many", *_over(count), rounds=rounds, count=sends)
+            await comparison.run("Many", *_spread_args(count), rounds=rounds, count=sends)
             comparison.report(f"{count:,} queues")
 
 
 async def snapshot(bench: Bench, options: argparse.Namespace) -> None:
-    """One queue, for as long as the first snapshot creates the files of 10,000 others."""
-    await _begin_queues(bench)
+    """Load one queue while the first snapshot creates the files of 10,000 others."""
+    await _prepare_queues(bench)
     async with _compared(bench) as comparison:
         await _fill(bench, LedgerSettings().snapshot_every_bytes, options.fill_bytes)
         for _ in range(SNAPSHOT_ROUNDS_MAX):
@@ -219,13 +228,13 @@ async def snapshot(bench: Bench, options: argparse.Namespace) -> None:
         comparison.report(f"one queue, during the first snapshot of {QUEUES:,}")
 
 
-async def _begin_queues(bench: Bench) -> None:
+async def _prepare_queues(bench: Bench) -> None:
     await bench.create_topics("Many", QUEUES // QUEUES_PER_TOPIC)
-    await bench.load("send", "Many", *_over(QUEUES), "--prepared", "--count", QUEUES)
+    await bench.load("send", "Many", *_spread_args(QUEUES), "--prepared", "--count", QUEUES)
 
 
-def _over(queues: int) -> tuple[object, ...]:
-    """The generator's words for so many queues; each message goes to the next topic."""
+def _spread_args(queues: int) -> tuple[object, ...]:
+    """Return the generator's arguments for this many queues. Messages rotate through the topics."""
     return "--in-flight", 64, "--topics", queues // QUEUES_PER_TOPIC, "--queues", QUEUES_PER_TOPIC
 
 
@@ -236,11 +245,11 @@ async def _for_all_nodes(bench: Bench, action: Callable[[str], Awaitable[object]
 
 
 async def connections(bench: Bench, _options: argparse.Namespace) -> None:
-    """Ever more connections, with one send in flight each."""
+    """Load more and more connections, each with one send in flight."""
     async with _compared(bench) as comparison:
         for count in CONNECTIONS:
-            words = ("--connections", count, "--in-flight", 1, "--queues", 1, "--warm", 2 * count)
-            await comparison.run("One", *words, rounds=7)
+            args = ("--connections", count, "--in-flight", 1, "--queues", 1, "--warm", 2 * count)
+            await comparison.run("One", *args, rounds=7)
             comparison.report(f"{count:,} connections")
 
 
@@ -258,45 +267,48 @@ async def log(bench: Bench, options: argparse.Namespace) -> None:
         serving_s = trio.current_time() - began_s
         await bench.load("send", "Log", "--count", 1)
         _say(
-            f"after {how}: {serving_s:.2f} s until all serve, {trio.current_time() - began_s:.2f} "
-            f"s until a send is answered, RSS {bench.memory()}"
+            f"after {how}: {serving_s:.2f} s until all nodes are ready, "
+            f"{trio.current_time() - began_s:.2f} s until a send is acknowledged, RSS "
+            f"{bench.memory()}"
         )
 
 
 async def _fill(bench: Bench, wanted: int, body_bytes: int) -> None:
     failures = 0
     batch = max(1, min(128, FILL_REQUEST_BYTES // body_bytes))
-    while (size := _bytes_of(bench.cluster)) < wanted:
+    while (size := _log_size_bytes(bench.cluster)) < wanted:
         count = min(FILL_STEP_BYTES, wanted - size) // body_bytes + 1
-        words = ("--body-bytes", body_bytes, "--batch", batch, "--in-flight", 8, "--count", count)
+        args = ("--body-bytes", body_bytes, "--batch", batch, "--in-flight", 8, "--count", count)
         try:
-            await bench.load("send", "Log", *words)
+            await bench.load("send", "Log", *args)
         except subprocess.CalledProcessError as error:
-            # The generator follows no leader, and the disk of three nodes deposes one at times.
+            # The generator does not follow leader changes, and the disk load of three nodes
+            # sometimes causes one.
             failures += 1
             if failures == FILL_FAILURES_MAX:
                 raise
-            _say(f"  broken off: {error.stderr.decode().strip()}")
-        _say(f"  {_bytes_of(bench.cluster) / 2**30:.1f} GiB on each node, RSS {bench.memory()}")
+            _say(f"  aborted: {error.stderr.decode().strip()}")
+        _say(
+            f"  {_log_size_bytes(bench.cluster) / 2**30:.1f} GiB on each node, RSS {bench.memory()}"
+        )
 
 
 async def soak(bench: Bench, options: argparse.Namespace) -> None:
-    """Messages at an even rate, sent and consumed, until the time is up."""
-    words = ("--rate", options.rate, "--body-bytes", 1024, "--queues", QUEUES_PER_TOPIC)
+    """Send and consume messages at a constant rate for the given number of minutes."""
+    args = ("--rate", options.rate, "--body-bytes", 1024, "--queues", QUEUES_PER_TOPIC)
     _say(f"minute {0:>3}: {bench.memory()}")
     for minute in range(1, options.minutes + 1):
-        # A new consumer and new connections each minute, as in a system that is used.
+        # Use a new consumer and new connections every minute, as a real deployment would.
         try:
-            row = await bench.load("e2e", "Soak", *words, "--seconds", 60)
+            row = await bench.load("e2e", "Soak", *args, "--seconds", 60)
         except subprocess.CalledProcessError as error:
-            # The generator follows no leader; a machine that stalls for a second deposes one.
-            _say(
-                f"minute {minute:>3}: {bench.memory()}  broken off: {error.stderr.decode().strip()}"
-            )
+            # The generator does not follow leader changes, and a one-second stall of the machine
+            # causes one.
+            _say(f"minute {minute:>3}: {bench.memory()}  aborted: {error.stderr.decode().strip()}")
             continue
         _say(
             f"minute {minute:>3}: {bench.memory()}  p50 {row['p50_ms']:.2f} ms  "
-            f"p99 {row['p99_ms']:.2f} ms  log {_bytes_of(bench.cluster) / 2**30:.1f} GiB"
+            f"p99 {row['p99_ms']:.2f} ms  log {_log_size_bytes(bench.cluster) / 2**30:.1f} GiB"
         )
 
 
@@ -310,17 +322,19 @@ RUNS: Final = {
 
 
 def main() -> int:
-    """Run one of them. 1 if the cluster refused it, 2 if the generator cannot be built."""
+    """Run one benchmark. Return 1 if a load fails, or 2 if the generator cannot be built."""
     parser = argparse.ArgumentParser(
         prog="bench.scale", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("run", choices=RUNS)
     parser.add_argument("--flush", choices=("sync", "async"), default="async")
-    parser.add_argument("--gib", type=float, default=10.0, help="of log on each node")
-    parser.add_argument("--fill-bytes", type=int, default=16384, help="of the bodies that fill it")
+    parser.add_argument("--gib", type=float, default=10.0, help="the log size on each node")
+    parser.add_argument(
+        "--fill-bytes", type=int, default=16384, help="the body size used to fill the log"
+    )
     parser.add_argument("--minutes", type=int, default=60)
-    parser.add_argument("--rate", type=int, default=500, help="messages a second while soaking")
-    parser.add_argument("--scratch", type=Path, help="where the nodes' folders go")
+    parser.add_argument("--rate", type=int, default=500, help="messages per second during the soak")
+    parser.add_argument("--scratch", type=Path, help="the directory for the nodes' data")
     options = parser.parse_args()
     logs.configure(level="error")
     try:
@@ -348,10 +362,10 @@ async def _run(options: argparse.Namespace, generator: Path) -> None:
             await _for_all_nodes(bench, bench.discard)
 
 
-def _bytes_of(cluster: LocalCluster) -> int:
-    """Of the largest node's log."""
+def _log_size_bytes(cluster: LocalCluster) -> int:
+    """Return the size of the largest log among the nodes."""
     return max(
-        sum(each.stat().st_size for each in (cluster.directory / node).glob("*.log"))
+        sum(segment.stat().st_size for segment in (cluster.directory / node).glob("*.log"))
         for node in cluster.members
     )
 

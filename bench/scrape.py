@@ -1,7 +1,7 @@
 """Measures a scrape of a leader with 100 and with 10,000 topics: `python -m bench.scrape`.
 
-Each topic has four queues with a message each, and a consumer group that has pulled one and is
-behind in all. Times are processor time of the event loop's thread.
+Each topic has four queues with one message each, and a consumer group that has pulled once and lags
+on all four. Times are the CPU time of the event loop's thread.
 """
 
 import argparse
@@ -33,7 +33,7 @@ CALLERS: Final = 50
 
 
 class Steps(trio.abc.Instrument):
-    """How long the task that made it keeps the loop each time."""
+    """Records how long each step of the creating task blocks the event loop."""
 
     def __init__(self) -> None:
         self.took_ms: list[float] = []
@@ -94,11 +94,11 @@ async def measure(count: int, folder: Path) -> None:
         await nursery.start(broker.run)
         process.freeze_heap()
         address = broker.context.server.addresses[0]
-        await trio.sleep(1)  # it creates the template of topics
+        await trio.sleep(1)  # Wait for the broker to create the template topic.
         async with open_connection(*address) as connection, trio.open_nursery() as callers:
             for first in range(CALLERS):
                 callers.start_soon(fill, connection, range(first, count, CALLERS))
-        await endpoint.answer("/metrics")  # imports
+        await endpoint.answer("/metrics")  # The first scrape triggers the imports.
         steps, totals_ms = Steps(), []
         trio.lowlevel.add_instrument(steps)
         for _ in range(SCRAPES):
@@ -110,9 +110,9 @@ async def measure(count: int, folder: Path) -> None:
         text = b"".join(pieces)
         series = sum(not line.startswith(b"#") for line in text.splitlines())
         print(
-            f"{count} topics and groups: {series} series, {len(text) / 1e6:.2f} MB,"
-            f" {statistics.median(totals_ms):.0f} ms; a slice"
-            f" {statistics.median(steps.took_ms):.1f} ms, the longest {max(steps.took_ms):.1f} ms"
+            f"{count} topics and groups: {series} series, {len(text) / 1e6:.2f} MB, "
+            f"{statistics.median(totals_ms):.0f} ms; median slice "
+            f"{statistics.median(steps.took_ms):.1f} ms, longest {max(steps.took_ms):.1f} ms"
         )
         nursery.cancel_scope.cancel()
 

@@ -24,11 +24,11 @@ from dledger_py.remoting.wire.schema import Request
 
 USER: Final = "bench"
 SETUP_TIMEOUT_S: Final = 60
-RETRY_S: Final = 0.1  # a new group refuses users until it has raised its feature level
+RETRY_S: Final = 0.1  # A new broker group rejects new users until it has raised its feature level.
 
 
 def enforcing_settings(key_file: Path) -> list[str]:
-    """The settings of the brokers, as `KEY=VALUE`."""
+    """Return the broker settings as `KEY=VALUE` strings."""
     return ["access.mode=enforcing", f"access.key_file={key_file}"]
 
 

@@ -1,9 +1,11 @@
-"""`python -m bench.tls`: what TLS for clients costs a broker, and what handshakes cost others.
+"""`python -m bench.tls`: measure a broker's cost of client TLS, and the impact of handshakes.
 
-One broker (flush async, TLS permissive) on loopback. Two tables in Markdown, medians of the rounds:
+This runs one broker on loopback, with asynchronous flush and permissive TLS. It prints two Markdown
+tables with the medians of the rounds:
 
-- The broker's processor time a send without and with TLS, beside what the `ssl` module alone takes
-  to decrypt the same requests and encrypt the same answers, in memory and in a tight loop.
+- The broker's CPU time per send with and without TLS. For comparison, it also shows the time that
+  the `ssl` module alone needs to decrypt the same requests and encrypt the same responses in a
+  tight in-memory loop.
 - The latency of sends over TLS while another process opens connections as fast as it can.
 """
 
@@ -31,7 +33,7 @@ from dledger_py.remoting.wire.frame import Framer, encode_request
 
 HOST: Final = "127.0.0.1"
 LOADS: Final = ((1, 1, 3_000), (1, 64, 1_000), (64, 8, 250))
-"""KiB of a body, sends in one write, writes in a round."""
+"""Each load's body size in KiB, sends per write, and writes per round."""
 
 HANDSHAKES: Final = 300
 STORM_THREADS: Final = 64
@@ -41,7 +43,7 @@ FIELDS.update(dict.fromkeys("efghj", "0"), k="false", m="false")
 
 @frozen(kw_only=True)
 class Target:
-    """The broker, and the folder of its certificate."""
+    """The broker, and the directory that contains its certificate."""
 
     port: int
     pid: int
@@ -49,7 +51,8 @@ class Target:
 
     def client_context(self) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=self.folder / "ca")
-        context.set_ecdh_curve("prime256v1")  # the default differs between machines, as its cost
+        # The default curve, and therefore its cost, differs between machines.
+        context.set_ecdh_curve("prime256v1")
         return context
 
     def connect(self, context: ssl.SSLContext | None) -> socket.socket:
@@ -61,8 +64,8 @@ class Target:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=1.0, help="of one storm")
-    parser.add_argument("--rsa", action="store_true", help="a key of RSA 2048, not of P-256")
+    parser.add_argument("--seconds", type=float, default=1.0, help="the duration of a storm")
+    parser.add_argument("--rsa", action="store_true", help="use an RSA 2048 key instead of P-256")
     with tempfile.TemporaryDirectory(prefix="dledger-bench-") as scratch:
         trio.run(_run, Path(scratch), parser.parse_args())
 
@@ -89,16 +92,19 @@ async def _run(folder: Path, options: argparse.Namespace) -> None:
 
 
 def _sends(size_kib: int, count: int) -> bytes:
-    """Each has an id of its own, as those of real clients."""
+    """Encode `count` sends, each with a unique id as a real client would use."""
     ids = (secrets.token_hex(16).upper() for _ in range(count))
-    headers = ({**FIELDS, "i": f"UNIQ_KEY\x01{each}\x02WAIT\x01true\x02"} for each in ids)
+    headers = ({**FIELDS, "i": f"UNIQ_KEY\x01{unique_id}\x02WAIT\x01true\x02"} for unique_id in ids)
     body = bytes(size_kib << 10)
-    return b"".join(encode_request(RequestCode.SEND_MESSAGE_V2, 1, each, body) for each in headers)
+    return b"".join(
+        encode_request(RequestCode.SEND_MESSAGE_V2, 1, header, body) for header in headers
+    )
 
 
 def _call(sock: socket.socket, requests: bytes, count: int) -> int:
-    """Returns the size of the answers."""
-    # Corked: `ssl` writes each record by itself, which would give the broker smaller batches.
+    """Send the requests, wait for the responses, and return their total size."""
+    # Cork the socket, because `ssl` writes each record separately, which would give the broker
+    # smaller batches.
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
     sock.sendall(requests)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
@@ -107,8 +113,8 @@ def _call(sock: socket.socket, requests: bytes, count: int) -> int:
         content = sock.recv(1 << 16)
         assert content, "the broker closed the connection"
         size += len(content)
-        for answer in framer.feed(content):
-            assert answer.code == 0, answer.remark
+        for response in framer.feed(content):
+            assert response.code == 0, response.remark
             count -= 1
     return size
 
@@ -123,16 +129,16 @@ def _print_costs(target: Target, rounds: int) -> None:
             row = []
             for context in (None, target.client_context()):
                 with target.connect(context) as sock:
-                    answers = bytes(_call(sock, _sends(size_kib, count), count))
+                    responses = bytes(_call(sock, _sends(size_kib, count), count))
                     began_s = cpu_s(target.pid)
                     for _ in range(writes):
                         _call(sock, _sends(size_kib, count), count)
                     row.append(cpu_s(target.pid) - began_s)
-            rows.append([*row, _library_s(target, requests, answers, writes)])
+            rows.append([*row, _library_s(target, requests, responses, writes)])
         plain, tls, alone = (
-            median(each) * 1e6 / writes / count for each in zip(*rows, strict=True)
+            median(column) * 1e6 / writes / count for column in zip(*rows, strict=True)
         )
-        figures = " | ".join(f"{each:.1f}" for each in (plain, tls, tls - plain, alone))
+        figures = " | ".join(f"{value:.1f}" for value in (plain, tls, tls - plain, alone))
         print(f"| {size_kib} KiB, {count} in flight | {figures} |")
     began_s = cpu_s(target.pid)
     context = target.client_context()
@@ -144,34 +150,38 @@ def _print_costs(target: Target, rounds: int) -> None:
 
 
 def _shake_hands(target: Target) -> tuple[float, ssl.SSLObject, Any, ssl.MemoryBIO, ssl.MemoryBIO]:
-    """In memory. Returns the server's seconds, both sides, and the buffers between them."""
+    """Perform a TLS handshake in memory.
+
+    Return the server's CPU seconds, the client, the server, and the two buffers between them.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(target.folder / "certificate", target.folder / "key")
     context.num_tickets = 0
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = target.client_context().wrap_bio(back, there, server_hostname=HOST)
-    server: Any = context.wrap_bio(there, back, server_side=True)  # stubs lack `read` into a buffer
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = target.client_context().wrap_bio(to_client, to_server, server_hostname=HOST)
+    # The type stubs have no `read` into a buffer.
+    server: Any = context.wrap_bio(to_server, to_client, server_side=True)
     took_s = dict.fromkeys((client, server), 0.0)
     for side in (client, server, client, server):
         began_s = time.thread_time()
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
         took_s[side] += time.thread_time() - began_s
-    return took_s[server], client, server, there, back
+    return took_s[server], client, server, to_server, to_client
 
 
-def _library_s(target: Target, requests: bytes, answers: bytes, writes: int) -> float:
-    _, client, server, there, back = _shake_hands(target)
+def _library_s(target: Target, requests: bytes, responses: bytes, writes: int) -> float:
+    _, client, server, to_server, to_client = _shake_hands(target)
     buffer, took_s = bytearray(1 << 16), []
     for _ in range(writes):
         client.write(requests)
-        arrived = there.read()
+        arrived = to_server.read()
         began_s = time.perf_counter()
-        there.write(arrived)
-        while there.pending:
+        to_server.write(arrived)
+        while to_server.pending:
             server.read(len(buffer), buffer)
-        server.write(answers)
-        back.read()
+        server.write(responses)
+        to_client.read()
         took_s.append(time.perf_counter() - began_s)
     return median(took_s) * writes
 
@@ -190,7 +200,7 @@ def _print_storms(target: Target, rounds: int, seconds: float) -> None:
         ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as other,
         target.connect(target.client_context()) as sock,
     ):
-        other.submit(_storm, target, 0, False, 0).result()  # waits for its imports
+        other.submit(_storm, target, 0, False, 0).result()  # Wait for the worker's imports.
         for name, threads, tls, count in storms:
             rows = []
             for _ in range(rounds):
@@ -202,16 +212,19 @@ def _print_storms(target: Target, rounds: int, seconds: float) -> None:
                     took_ms.append((time.perf_counter() - began_s) * 1000)
                 p99 = quantiles(took_ms, n=100, method="inclusive")[98]
                 rows.append((storm.result(), median(took_ms), p99, max(took_ms)))
-            per_s, *latencies = (median(each) for each in zip(*rows, strict=True))
-            print(f"| {name} | {per_s:.0f} | {' | '.join(f'{each:.2f}' for each in latencies)} |")
+            per_s, *latencies = (median(column) for column in zip(*rows, strict=True))
+            print(f"| {name} | {per_s:.0f} | {' | '.join(f'{ms:.2f}' for ms in latencies)} |")
 
 
 def _storm(target: Target, threads: int, tls: bool, seconds: float) -> float:
-    """Returns connections a second. Each waits until the broker has closed it."""
+    """Open connections for `seconds`, and return the number per second.
+
+    Each connection waits until the broker has closed it.
+    """
     context = target.client_context() if tls else None
     began_s = time.monotonic()
 
-    def connect_again_and_again(_: int) -> int:
+    def connect_repeatedly(_: int) -> int:
         count = 0
         while time.monotonic() < began_s + seconds:
             with target.connect(context) as sock:
@@ -221,7 +234,7 @@ def _storm(target: Target, threads: int, tls: bool, seconds: float) -> float:
         return count
 
     with ThreadPoolExecutor(STORM_THREADS) as pool:
-        return sum(pool.map(connect_again_and_again, range(threads))) / (time.monotonic() - began_s)
+        return sum(pool.map(connect_repeatedly, range(threads))) / (time.monotonic() - began_s)
 
 
 if __name__ == "__main__":

@@ -1,20 +1,22 @@
 """`python -m bench.versus`: compare the speed of this checkout with that of another.
 
-    git clone . ../before && make -C ../before setup     # and there: git checkout …
-    python -m bench.versus ../before                     # flush async; --flush sync
+    git clone . ../before && make -C ../before setup     # then, in that clone: git checkout …
+    python -m bench.versus ../before                     # asynchronous flush, unless --flush sync
     python -m bench.versus ../before . .:deduplication_messages=0
     python -m bench.versus ../before --signed            # the cost of access control
 
-Both clusters run all the time and are loaded in turn, for about a second each, so that other work
-on the machine affects both alike. A ratio compares two adjacent bursts; the result is the median
-ratio. An idle cluster takes some hundredths of a core.
+Both clusters run the whole time and are loaded alternately, for about a second each, so that other
+work on the machine affects both equally. A ratio compares two adjacent bursts, and the result is
+the median ratio. An idle cluster uses a few hundredths of a core.
 
-A folder may be followed by settings of its brokers. Each must have its environment in `.venv`. All
-figures are of single sends over one connection, of the kinds below; the first round does not count.
-Processor time is that of the leader, and the mean of the other two, for each message.
+A directory may be followed by settings for its brokers. Each checkout must have its virtual
+environment in `.venv`. The loads are single sends over one connection unless their title says
+otherwise, and the first round is not counted. CPU time is per message, for the leader and as the
+mean of the two followers.
 
-With `--signed`, all clusters but the first enforce access control, and a normal user sends to them.
-The generator signs before the clock starts: the figures hold the cost to brokers, not to clients.
+With `--signed`, all clusters except the first enforce access control, and a normal user sends to
+them. The generator signs its requests before the measurement starts, so the results show the cost
+to brokers but not to clients.
 """
 
 import argparse
@@ -43,7 +45,7 @@ ROUNDS: Final = 13
 TOPIC: Final = "Versus"
 
 Figures = tuple[float, float, float, float, float]
-"""Rate, p50 and p99 in ms, processor time of the leader and of a follower in µs a message."""
+"""The rate, p50 and p99 in ms, and the CPU µs per message of the leader and of a follower."""
 
 
 @frozen(kw_only=True)
@@ -52,7 +54,7 @@ class Kind:
 
     title: str
     words: Sequence[object]
-    """Arguments of `load send`."""
+    """The arguments for `load send`."""
     count: int
     body_bytes: int = 1_024
 
@@ -68,17 +70,17 @@ KINDS: Final = (
 
 @frozen(kw_only=True)
 class Side:
-    """A cluster of one checkout, while it runs."""
+    """The running cluster of one checkout."""
 
     name: str
     leader: str
-    """Its address."""
+    """The leader's address."""
     leader_pid: int
     follower_pids: Sequence[int]
     credentials: Credentials | None = None
 
     def burst(self, generator: Path, kind: Kind) -> Figures:
-        """Load it once. **Raises** subprocess.CalledProcessError."""
+        """Run one burst. Raise CalledProcessError if the generator fails."""
         command = [generator, "send", "--dialect", "remoting", "--topic", TOPIC]
         command += ["--address", self.leader, "--count", kind.count]
         command += ["--body-bytes", kind.body_bytes, *kind.words]
@@ -98,7 +100,7 @@ class Side:
         return row["per_s"], row["p50_ms"], row["p99_ms"], leader, follower
 
     def memory(self) -> str:
-        """Of the leader and the others."""
+        """Return the resident memory of the leader and the followers as text."""
         others = " and ".join(f"{rss_mb(pid):.0f}" for pid in self.follower_pids)
         return f"{rss_mb(self.leader_pid):.0f} MB (leader), {others} MB"
 
@@ -109,12 +111,15 @@ class Side:
 
 @contextmanager
 def running(given: str, flush: str, directory: Path, *more_settings: str) -> Iterator[Side]:
-    """A cluster of the checkout in a folder, with the settings behind it."""
+    """Run a cluster for `given`, which is a checkout directory with optional settings."""
     folder, _, settings = given.partition(":")
     program = [str(Path(folder).resolve() / ".venv" / "bin" / "dledger"), "cluster"]
     data = ["--data", str(directory)]
     options = [
-        word for each in (*settings.split(","), *more_settings) if each for word in ("--set", each)
+        word
+        for setting in (*settings.split(","), *more_settings)
+        if setting
+        for word in ("--set", setting)
     ]
     options += ["--flush", flush, "--ports", "free", "--detach"]
     subprocess.run(
@@ -131,7 +136,7 @@ def running(given: str, flush: str, directory: Path, *more_settings: str) -> Ite
 
 @contextmanager
 def running_signed(given: str, flush: str, directory: Path) -> Iterator[Side]:
-    """As `running`, with access control enforced."""
+    """Run a cluster like `running`, but with access control enforced."""
     key_file = directory.with_suffix(".key")
     keys = ClusterKeys.create(key_file)
     with running(given, flush, directory, *enforcing_settings(key_file)) as side:
@@ -140,7 +145,7 @@ def running_signed(given: str, flush: str, directory: Path) -> Iterator[Side]:
 
 
 def side_of(name: str, status: Mapping[str, Any]) -> Side:
-    """The status of a cluster that has a leader."""
+    """Build a `Side` from the status of a cluster that has a leader."""
     brokers = [server for server in status["servers"] if server["role"]]
     (leader,) = (server for server in brokers if server["role"] == "leader")
     return Side(
@@ -153,13 +158,13 @@ def side_of(name: str, status: Mapping[str, Any]) -> Side:
 
 @frozen
 class Comparison:
-    """The figures of a kind of burst: one a round for each side, the one compared with first."""
+    """The results of one kind of burst, for each side and round. The first side is the baseline."""
 
     kind: Kind
     by_side: Mapping[str, list[Figures]] = field(factory=dict)
 
     def lines(self) -> Iterator[str]:
-        """For people."""
+        """Yield the lines of the report."""
         yield self.kind.title
         base = next(iter(self.by_side.values()))
         for name, rounds in self.by_side.items():
@@ -176,7 +181,7 @@ class Comparison:
 def compared(
     sides: Sequence[Side], kinds: Sequence[Kind], rounds: int, generator: Path
 ) -> Iterator[Comparison]:
-    """Burst after burst, each round in the other order."""
+    """Run each kind of burst on all sides, reversing the order of the sides in each round."""
     for kind in kinds:
         found = Comparison(kind, {side.name: [] for side in sides})
         for number in range(rounds + 1):
@@ -188,7 +193,7 @@ def compared(
 
 
 def main() -> int:
-    """The exit code."""
+    """Run the comparison and return the exit code."""
     options = _options()
     try:
         generator = built_generator()
@@ -199,9 +204,11 @@ def main() -> int:
     with ExitStack() as stack:
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dledger-versus-")))
         clusters = []
-        for number, each in enumerate(sides):
+        for number, checkout in enumerate(sides):
             start = running_signed if options.signed and number else running
-            clusters.append(stack.enter_context(start(each, options.flush, scratch / str(number))))
+            clusters.append(
+                stack.enter_context(start(checkout, options.flush, scratch / str(number)))
+            )
         for side in clusters:
             print(f"idle: {side.memory()}   {side.name}", flush=True)
         for comparison in compared(clusters, KINDS, options.rounds, generator):
@@ -220,11 +227,15 @@ def _options() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "sides", nargs="+", metavar="FOLDER[:KEY=VALUE,…]", help="the first is compared with"
+        "sides", nargs="+", metavar="FOLDER[:KEY=VALUE,…]", help="the first is the baseline"
     )
     parser.add_argument("--flush", choices=("sync", "async"), default="async")
     parser.add_argument("--rounds", type=int, default=ROUNDS)
-    parser.add_argument("--signed", action="store_true", help="all but the first check signatures")
+    parser.add_argument(
+        "--signed",
+        action="store_true",
+        help="enforce access control on all clusters except the first",
+    )
     return parser.parse_args()
 
 

@@ -1,4 +1,4 @@
-# `make` builds ./load; `make SANITIZE=1` one that checks itself.
+# `make` builds ./load. `make SANITIZE=1` builds it with address and undefined-behaviour checks.
 CC ?= cc
 CFLAGS ?= -O2
 BINARY ?= load

@@ -1,8 +1,8 @@
-/* AMQP 0-9-1 as RabbitMQ speaks it: persistent messages into quorum queues, publisher confirms.
+/* RabbitMQ's AMQP 0-9-1, with persistent messages, quorum queues and publisher confirms.
  *
- * A message is published through the default exchange into the queue named like its topic, or, if
- * several groups shall each get it, into a fanout exchange with a queue for each group. The id of a
- * request is the delivery tag that both sides count, so nothing in a message changes at all. */
+ * A message is published through the default exchange to the queue named after its topic. If
+ * several groups must each receive it, it goes to a fanout exchange with one queue per group. The
+ * id of a request is the delivery tag, which both sides count, so every message is identical. */
 
 #include "generator.h"
 
@@ -17,7 +17,7 @@ enum {
     BODY = 3,
     HEARTBEAT = 8,
     FRAME_END = 0xCE,
-    FRAME_AROUND = 8,       /* type, channel, size; and the end */
+    FRAME_AROUND = 8,       /* type, channel, size and end marker */
     FRAME_BYTES = 131072,   /* RabbitMQ's default frame_max */
     PERSISTENT = 2,
     PREFETCH = 1000,
@@ -57,25 +57,25 @@ enum {
 
 struct frame {
     uint8_t type;
-    uint32_t method; /* of a method frame */
+    uint32_t method; /* only for method frames */
     const uint8_t *payload;
     size_t size;
 };
 
-/* What a connection is in the middle of. */
+/* The protocol state of a connection. */
 struct channel {
     char queue[NAME_MAX_BYTES];
     bool consumes, stored;
-    uint64_t tag, acked_tag;  /* of the last delivery, and of the last one acknowledged */
-    uint64_t body_left;       /* of the delivery that is coming in */
-    struct buffer body;       /* of one that comes in several frames */
-    int64_t fetched_ns;       /* when the last acknowledgement went out */
+    uint64_t tag, acked_tag;  /* the last delivery, and the last acknowledged one */
+    uint64_t body_left;       /* the remaining bytes of the current delivery */
+    struct buffer body;       /* a body that spans several frames */
+    int64_t fetched_ns;       /* when the last acknowledgement was sent */
 };
 
 static struct {
     struct buffer *methods; /* basic.publish, one for each topic */
     unsigned topics, place;
-    struct buffer content; /* header and body frames: the same for all */
+    struct buffer content; /* the header and body frames, which all messages share */
     size_t body_at;
 } publisher;
 
@@ -100,7 +100,7 @@ static void long_string(struct buffer *b, const char *text, size_t size) {
     buffer_put(b, text, size);
 }
 
-/* Sends a method and frees its arguments. */
+/* Send a method and free its arguments. */
 static void method_put(struct buffer *out, uint32_t method, struct buffer *arguments) {
     struct buffer payload = {0};
     buffer_u32(&payload, method);
@@ -110,7 +110,7 @@ static void method_put(struct buffer *out, uint32_t method, struct buffer *argum
     buffer_free(arguments);
 }
 
-/* The next complete frame; what it points to holds until the next receive. */
+/* Parse the next complete frame. Its pointers are valid until the next receive. */
 static bool next_frame(struct connection *c, struct frame *f) {
     size_t have = c->in.end - c->in.start;
     const uint8_t *at = c->in.bytes + c->in.start;
@@ -120,7 +120,7 @@ static bool next_frame(struct connection *c, struct frame *f) {
         return false;
     size_t size = read_u32(at + 3);
     if (size > FRAME_BYTES)
-        die("%s: an AMQP frame of %zu bytes, where %d were agreed", c->address, size, FRAME_BYTES);
+        die("%s: an AMQP frame of %zu bytes exceeds the agreed %d", c->address, size, FRAME_BYTES);
     if (have < size + FRAME_AROUND)
         return false;
     if (at[7 + size] != FRAME_END || (at[0] == METHOD && size < 4))
@@ -135,12 +135,12 @@ static bool next_frame(struct connection *c, struct frame *f) {
     return true;
 }
 
-/* The server's reason, if it closes the connection or the channel. */
+/* Check whether the server is closing the connection or the channel, and record its reason. */
 static bool is_close(struct connection *c, const struct frame *f) {
     if (f->type != METHOD || (f->method != CONNECTION_CLOSE && f->method != CHANNEL_CLOSE) ||
         f->size < 3 || f->size < 3u + f->payload[2])
         return false;
-    connection_fail(c, "the server closes: %d %.*s", read_u16(f->payload), f->payload[2],
+    connection_fail(c, "closed by the server: %d %.*s", read_u16(f->payload), f->payload[2],
                     (const char *)f->payload + 3);
     return true;
 }
@@ -188,10 +188,10 @@ static bool amqp_handshake(struct connection *c, const struct options *o, int64_
         return false;
     uint32_t frame_bytes = f.size < 8 ? 0 : read_u32(f.payload + 2);
     if (frame_bytes != 0 && frame_bytes < FRAME_BYTES)
-        return connection_fail(c, "frame_max %u: %d is needed", frame_bytes, FRAME_BYTES);
+        return connection_fail(c, "frame_max is %u, but %d is needed", frame_bytes, FRAME_BYTES);
     buffer_u16(&arguments, f.size < 2 ? 0 : read_u16(f.payload));
     buffer_u32(&arguments, FRAME_BYTES);
-    buffer_u16(&arguments, 0); /* no heartbeats: they would be traffic of their own */
+    buffer_u16(&arguments, 0); /* Disable heartbeats, which would add traffic. */
     method_put(&c->out, CONNECTION_TUNE_OK, &arguments);
     short_string(&arguments, "/");
     short_string(&arguments, "");
@@ -215,7 +215,8 @@ static bool declare_queue(struct connection *c, const char *queue, int64_t until
     return call(c, QUEUE_DECLARE, &arguments, QUEUE_DECLARE_OK, until_ns);
 }
 
-/* With the number of groups in the name: a run with fewer must not fill the queues of the rest. */
+/* The name includes the number of groups, so that a run with fewer groups does not fill the unused
+ * queues. */
 static void exchange_name(char *into, size_t size, const struct options *o) {
     snprintf(into, size, "%s.to-%u", o->topic, o->groups);
 }
@@ -289,7 +290,7 @@ static bool amqp_attach_consumer(struct connection *c, const struct options *o, 
 }
 
 static void amqp_consume(struct connection *c) {
-    enum { NO_WAIT = 8 }; /* the first delivery is answer enough */
+    enum { NO_WAIT = 8 }; /* The first delivery serves as the response. */
     struct channel *channel = c->own;
     struct buffer arguments = {0};
     buffer_u16(&arguments, 0);
@@ -350,7 +351,7 @@ static void amqp_compose(const struct options *o) {
 }
 
 static void amqp_publish(struct connection *c, uint64_t id, const struct stamp *stamp) {
-    (void)id; /* the server counts with us */
+    (void)id; /* The server counts the messages too. */
     const struct buffer *method = &publisher.methods[publisher.place];
     if (++publisher.place == publisher.topics)
         publisher.place = 0;
@@ -365,13 +366,13 @@ static void amqp_publish(struct connection *c, uint64_t id, const struct stamp *
 
 static void confirmed(struct connection *c, const struct frame *f) {
     if (f->size < 9)
-        die("%s: a confirm of %zu bytes", c->address, f->size);
+        die("%s: an invalid confirm of %zu bytes", c->address, f->size);
     uint64_t last = read_u64(f->payload), first = f->payload[8] & 1 ? c->window.oldest : last;
     if (last >= c->window.next)
         die("%s: confirms message %" PRIu64 " of %" PRIu64, c->address, last, c->window.next - 1);
     for (uint64_t id = first; id <= last; id++) {
         if (first != last && c->window.began_ns[id & c->window.mask] == 0)
-            continue; /* confirmed before, alone */
+            continue; /* It was already confirmed individually. */
         if (f->method == BASIC_ACK)
             c->listener->accepted(c, id);
         else
@@ -395,7 +396,7 @@ static void acknowledge(struct connection *c) {
 
 static void delivered(struct connection *c, const uint8_t *body, size_t size) {
     struct channel *channel = c->own;
-    channel->tag++; /* the server counts from 1 as well */
+    channel->tag++; /* The server also counts from 1. */
     c->listener->arrived(c, body, size);
     if (channel->stored && channel->tag - channel->acked_tag == ACK_EVERY)
         acknowledge(c);
@@ -404,10 +405,10 @@ static void delivered(struct connection *c, const uint8_t *body, size_t size) {
 static void body_came(struct connection *c, const struct frame *f) {
     struct channel *channel = c->own;
     if (f->size > channel->body_left)
-        die("%s: %zu bytes of a body where %" PRIu64 " were left", c->address, f->size,
+        die("%s: got %zu body bytes, but only %" PRIu64 " remained", c->address, f->size,
             channel->body_left);
     channel->body_left -= f->size;
-    if (channel->body_left == 0 && channel->body.end == 0) { /* nearly always: no copy */
+    if (channel->body_left == 0 && channel->body.end == 0) { /* the usual case, without a copy */
         delivered(c, f->payload, f->size);
         return;
     }
@@ -421,7 +422,7 @@ static void body_came(struct connection *c, const struct frame *f) {
 static void header_came(struct connection *c, const struct frame *f) {
     struct channel *channel = c->own;
     if (f->size < 12)
-        die("%s: a content header of %zu bytes", c->address, f->size);
+        die("%s: an invalid content header of %zu bytes", c->address, f->size);
     channel->body_left = read_u64(f->payload + 4);
     if (channel->body_left == 0)
         delivered(c, f->payload, 0);
@@ -440,9 +441,9 @@ static void amqp_receive(struct connection *c) {
         } else if (is_close(c, &f)) {
             c->lost = true;
             return;
-        } /* else deliver, whose tag is counted, or a heartbeat */
+        } /* Other frames are deliver methods, whose tags are counted, and heartbeats. */
     }
-    /* New messages are acknowledged when they came, all that one receive brought at once. */
+    /* Acknowledge new messages as they arrive, with one acknowledgement per receive. */
     if (channel->consumes && !channel->stored && channel->tag > channel->acked_tag)
         acknowledge(c);
 }
@@ -452,7 +453,7 @@ static bool amqp_finish_consumer(struct connection *c, int64_t until_ns) {
     struct buffer arguments = {0};
     if (channel->tag > channel->acked_tag)
         acknowledge(c);
-    /* The answer to close says that the acknowledgements before it have been seen. */
+    /* The response to close confirms that the server has processed the earlier acknowledgements. */
     buffer_u16(&arguments, 200);
     short_string(&arguments, "done");
     buffer_u32(&arguments, 0);

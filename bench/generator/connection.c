@@ -1,4 +1,4 @@
-/* Bytes in and out: buffers, requests in flight, sockets and the epoll set they share. */
+/* Network I/O: buffers, requests in flight, sockets, and the epoll set that they share. */
 
 #include "generator.h"
 
@@ -18,7 +18,7 @@
 
 enum {
     RECEIVE_BYTES = 256 << 10,
-    BUFFER_MAX = 256 << 20, /* more than all that may be in flight; a bound, not a size */
+    BUFFER_MAX = 256 << 20, /* a safety limit, above anything that can be in flight */
     READY_MAX = 256,
 };
 
@@ -53,7 +53,7 @@ uint8_t *buffer_room(struct buffer *b, size_t size) {
         while (capacity - b->end < size)
             capacity *= 2;
         if (capacity > BUFFER_MAX)
-            die("%zu bytes are waiting on one connection: at most %d may", b->end + size,
+            die("%zu bytes are buffered on one connection; the limit is %d", b->end + size,
                 BUFFER_MAX);
         b->bytes = realloc(b->bytes, capacity);
         if (!b->bytes)
@@ -65,7 +65,7 @@ uint8_t *buffer_room(struct buffer *b, size_t size) {
 
 void buffer_put(struct buffer *b, const void *bytes, size_t size) {
     if (size == 0)
-        return; /* memcpy from NULL is undefined even then */
+        return; /* memcpy from NULL is undefined even for a size of zero. */
     memcpy(buffer_room(b, size), bytes, size);
     b->end += size;
 }
@@ -142,7 +142,7 @@ bool json_integer(const uint8_t *text, size_t size, const char *key, int64_t *va
     const uint8_t *at = json_value(text, size, key), *end = text + size;
     if (!at)
         return false;
-    at += *at == '"'; /* remoting's extFields are strings throughout */
+    at += *at == '"'; /* Remoting's extFields are always strings. */
     bool negative = at < end && *at == '-';
     at += negative;
     if (at >= end || *at < '0' || *at > '9')
@@ -184,7 +184,8 @@ void stamp_write(const struct stamp *stamp, uint8_t *body) {
 /* -- requests in flight ----------------------------------------------------------------------- */
 
 void window_init(struct window *w, unsigned in_flight) {
-    /* A late answer holds the ring back, not the others at once: four times the room. */
+    /* One late response keeps the ring from advancing, so make it four times as large to let other
+     * requests continue. */
     uint64_t capacity = 1024;
     while (capacity < (uint64_t)in_flight * 4)
         capacity *= 2;
@@ -229,13 +230,13 @@ unsigned window_forget(struct window *w, int64_t before_ns) {
 bool connection_fail(struct connection *c, const char *format, ...) {
     va_list arguments;
     va_start(arguments, format);
-    vsnprintf(c->trouble, sizeof c->trouble, format, arguments);
+    vsnprintf(c->failure, sizeof c->failure, format, arguments);
     va_end(arguments);
     return false;
 }
 
 static void lose(struct connection *c, const char *why) {
-    if (!c->lost) /* the first reason is the cause */
+    if (!c->lost) /* Keep the first error, which is the cause. */
         connection_fail(c, "%s", why);
     c->lost = true;
 }
@@ -254,11 +255,11 @@ static bool wait_ready(int fd, short events, int64_t until_ns) {
     }
 }
 
-static int connect_to(const char *address, int64_t until_ns, char *trouble) {
+static int connect_to(const char *address, int64_t until_ns, char *failure) {
     char host[NAME_MAX_BYTES];
     const char *colon = strrchr(address, ':');
     if (!colon || (size_t)(colon - address) >= sizeof host)
-        die("an address is HOST:PORT, not '%s'", address);
+        die("an address must be HOST:PORT, not '%s'", address);
     memcpy(host, address, (size_t)(colon - address));
     host[colon - address] = 0;
     struct addrinfo hints = {.ai_socktype = SOCK_STREAM}, *found;
@@ -285,16 +286,16 @@ static int connect_to(const char *address, int64_t until_ns, char *trouble) {
     }
     freeaddrinfo(found);
     if (fd < 0)
-        snprintf(trouble, TROUBLE_MAX, "%s", strerror(error));
+        snprintf(failure, FAILURE_MAX, "%s", strerror(error));
     else
         setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
     return fd;
 }
 
 struct connection *connection_open(const struct options *o, unsigned number, const char *address,
-                                   double timeout_s, char *trouble) {
+                                   double timeout_s, char *failure) {
     int64_t until_ns = clock_ns() + (int64_t)(timeout_s * 1e9);
-    int fd = connect_to(address, until_ns, trouble);
+    int fd = connect_to(address, until_ns, failure);
     if (fd < 0)
         return NULL;
     struct connection *c = calloc(1, sizeof *c);
@@ -306,7 +307,7 @@ struct connection *connection_open(const struct options *o, unsigned number, con
     c->dialect = o->dialect;
     window_init(&c->window, o->in_flight);
     if (!c->dialect->handshake(c, o, until_ns)) {
-        snprintf(trouble, TROUBLE_MAX, "%s", c->trouble);
+        snprintf(failure, FAILURE_MAX, "%s", c->failure);
         connection_close(c);
         return NULL;
     }
@@ -323,7 +324,7 @@ void connection_close(struct connection *c) {
     free(c);
 }
 
-/* One send; what the socket does not take stays. */
+/* Send once. Anything that the socket does not accept stays in the buffer. */
 static void flush(struct connection *c) {
     if (c->lost || c->out.start == c->out.end)
         return;
@@ -335,7 +336,7 @@ static void flush(struct connection *c) {
         lose(c, strerror(errno));
 }
 
-/* One receive. False if nothing was there. */
+/* Receive once. Return false if no data was available. */
 static bool receive(struct connection *c) {
     uint8_t *room = buffer_room(&c->in, RECEIVE_BYTES);
     ssize_t got = recv(c->fd, room, c->in.capacity - c->in.end, 0);
@@ -356,7 +357,7 @@ bool connection_wait(struct connection *c, int64_t until_ns) {
             return false;
         bool more = c->out.start < c->out.end;
         if (!wait_ready(c->fd, more ? POLLIN | POLLOUT : POLLIN, until_ns))
-            return connection_fail(c, "no answer in time");
+            return connection_fail(c, "no response before the timeout");
         if (receive(c))
             return true;
         if (c->lost)
@@ -372,11 +373,11 @@ bool connection_flush(struct connection *c, int64_t until_ns) {
         if (c->out.start == c->out.end)
             return true;
         if (!wait_ready(c->fd, POLLOUT, until_ns))
-            return connection_fail(c, "the server takes nothing");
+            return connection_fail(c, "the server is not reading");
     }
 }
 
-/* -- all of them ------------------------------------------------------------------------------ */
+/* -- the event loop ---------------------------------------------------------------------------- */
 
 static void watch(struct connection *c, int operation) {
     struct epoll_event event = {.events = EPOLLIN | (c->waits_to_send ? EPOLLOUT : 0),
@@ -389,10 +390,10 @@ void loop_add(struct connection *c) {
     if (epoll_fd < 0 && (epoll_fd = epoll_create1(EPOLL_CLOEXEC)) < 0)
         die("epoll_create1: %s", strerror(errno));
     if (in_loop_count == CONNECTIONS_MAX)
-        die("at most %d connections", CONNECTIONS_MAX);
+        die("at most %d connections are supported", CONNECTIONS_MAX);
     in_loop[in_loop_count++] = c;
     watch(c, EPOLL_CTL_ADD);
-    if (c->in.start < c->in.end) /* setup may have read on */
+    if (c->in.start < c->in.end) /* Setup may have read ahead. */
         c->dialect->receive(c);
 }
 
@@ -405,8 +406,8 @@ void loop_remove(struct connection *c) {
         }
 }
 
-/* epoll_wait counts whole milliseconds, too coarse for a schedule, so that the last few are
- * waited for by ppoll on the set itself (epoll_pwait2 would need Linux 5.11). */
+/* epoll_wait counts whole milliseconds, which is too coarse for a send schedule. The last few
+ * milliseconds therefore use ppoll on the epoll set itself (epoll_pwait2 would need Linux 5.11). */
 static int wait_any(struct epoll_event *ready, int64_t until_ns) {
     int64_t left_ns = until_ns - clock_ns();
     if (left_ns > 5 * MS) {

@@ -1,5 +1,5 @@
-/* CRC-32C, by the processor's instruction where it has one: a table would take longer than all else
- * that the generator does for a message. */
+/* CRC-32C, using the CPU's instruction where available. A lookup table would take longer than all
+ * the generator's other work for a message. */
 
 #include "generator.h"
 

@@ -1,4 +1,4 @@
-/* Latencies, rates and the processor time of this process. */
+/* Latencies, rates and the CPU time of this process. */
 
 #include "generator.h"
 
@@ -7,7 +7,7 @@
 #include <string.h>
 #include <sys/resource.h>
 
-/* Values below 512 ns have a bucket each; above, each power of two is cut into 256. */
+/* Each value below 512 ns has its own bucket. Above that, each power of two has 256 buckets. */
 static unsigned bucket_of(uint64_t value) {
     if (value < 512)
         return (unsigned)value;
@@ -16,7 +16,7 @@ static unsigned bucket_of(uint64_t value) {
     return bucket < BUCKETS ? bucket : BUCKETS - 1;
 }
 
-/* The middle of a bucket. */
+/* Return the midpoint of a bucket. */
 static int64_t value_of(unsigned bucket) {
     if (bucket < 512)
         return bucket;
@@ -73,5 +73,5 @@ void figures_print(const struct figures *f, const struct options *o, const char 
            (double)histogram_at(h, 0.99) / 1e6, (double)histogram_at(h, 0.999) / 1e6,
            (double)h->max_ns / 1e6, f->cpu_ended_s - f->cpu_began_s, f->refused, f->bytes, more);
     if (fflush(stdout) != 0)
-        die("cannot write the figures");
+        die("cannot write the results");
 }

@@ -1,11 +1,11 @@
-/* The load generator: what its files share.
+/* Declarations shared by the files of the load generator.
  *
- * main.c reads the command line, loads.c decides what is sent and when, connection.c moves bytes,
- * figures.c counts, and remoting.c, amqp.c, nats.c and kafka.c know one protocol each. A load never
- * looks into a protocol and a protocol never looks at the clock, so that all kinds of servers are
- * measured by the same loop and the same statistics.
+ * main.c parses the command line, loads.c decides what is sent and when, connection.c does the I/O,
+ * and figures.c collects statistics. remoting.c, amqp.c, nats.c and kafka.c each implement one
+ * protocol. A load knows nothing about protocols and a protocol takes no measurements, so every
+ * kind of server is measured with the same loop and the same statistics.
  *
- * One thread, one epoll set. Setup may block; what is measured does not. */
+ * There is one thread and one epoll set. Setup may block, but the measured phase does not. */
 #ifndef GENERATOR_H
 #define GENERATOR_H
 
@@ -22,15 +22,15 @@ enum {
     TOPICS_MAX = 100000,
     BATCH_MAX = 4096,
     IN_FLIGHT_MAX = 65536,
-    BODY_BYTES_MAX = 4 << 20, /* what brokers take by default */
-    TROUBLE_MAX = 400,
+    BODY_BYTES_MAX = 4 << 20, /* the brokers' default limit */
+    FAILURE_MAX = 400,
     STAMP_BYTES = 24,
     ID_DIGITS = 10,
     SIGNATURE_BYTES = 28,
-    SECRET_BYTES_MAX = 64, /* HMAC would hash a longer one first */
+    SECRET_BYTES_MAX = 64, /* HMAC would have to hash a longer secret first. */
 };
 
-#define ID_FIRST 1000000000u /* ten digits, so that an id is overwritten in place */
+#define ID_FIRST 1000000000u /* Ids have ten digits, so they can be overwritten in place. */
 #define MS ((int64_t)1000000)
 #define S ((int64_t)1000000000)
 
@@ -43,31 +43,33 @@ struct options {
     const char *load;
     const char *addresses[ADDRESSES_MAX];
     unsigned address_count;
-    /* Where a node that a server calls by name is reached, as name=host:port; see leader(). */
+    /* The addresses of the nodes that a server refers to by name, as name=host:port. See
+     * leader(). */
     const char *named[ADDRESSES_MAX];
     unsigned named_count;
     const char *topic;
-    const char *access_key, *secret_key; /* NULL: sends are not signed */
+    const char *access_key, *secret_key; /* NULL if sends are not signed */
     unsigned connections, in_flight, batch, queues, topics, groups, replicas;
     uint64_t count, warm;
     size_t body_bytes;
     double rate, seconds, timeout_s;
-    bool prepared; /* `load prepare` has made the topics */
+    bool prepared; /* whether `load prepare` has already created the topics */
 };
 
-/* Ends the process with status 1 and this text on stderr. */
+/* Print the message to stderr and exit with status 1. */
 _Noreturn void die(const char *format, ...) __attribute__((format(printf, 1, 2)));
 
 /* -- buffers ---------------------------------------------------------------------------------- */
 
-/* Bytes from `start` to `end` are in use. Both directions are bounded: what goes out by the
- * requests in flight, what comes in by the largest frame. */
+/* A byte buffer, in which the bytes from `start` to `end` are in use. The output is bounded by the
+ * requests in flight, and the input by the largest frame. */
 struct buffer {
     uint8_t *bytes;
     size_t start, end, capacity;
 };
 
-uint8_t *buffer_room(struct buffer *b, size_t size); /* at least so much, at `end` */
+/* Ensure that at least `size` bytes are free at `end`. */
+uint8_t *buffer_room(struct buffer *b, size_t size);
 void buffer_put(struct buffer *b, const void *bytes, size_t size);
 void buffer_text(struct buffer *b, const char *format, ...) __attribute__((format(printf, 2, 3)));
 void buffer_u8(struct buffer *b, uint8_t value);
@@ -85,39 +87,39 @@ void write_digits(uint8_t *at, unsigned digits, uint64_t value);
 uint32_t crc32c(const uint8_t *at, size_t size);
 void signature_write(uint8_t *to, const char *secret, const uint8_t *content, size_t size);
 
-/* JSON is scanned, not parsed: a key with its quotes and colon cannot occur inside a string,
- * where its quotes would be escaped. `key` is given as "\"code\":". */
+/* Scan JSON for a key without parsing it. This is safe because a key with its quotes and colon
+ * cannot occur inside a string, where the quotes would be escaped. Pass `key` as "\"code\":". */
 bool json_integer(const uint8_t *text, size_t size, const char *key, int64_t *value);
-/* The string as it is written, "" if there is none; cut at `most`. */
+/* Copy a string value without unescaping it, truncated to `most`. A missing key gives "". */
 void json_text(const uint8_t *text, size_t size, const char *key, char *into, size_t most);
 
 /* -- requests in flight ----------------------------------------------------------------------- */
 
-/* Ids of a connection count from 1 without a hole (AMQP's delivery tags are made so), and each
- * has a place in a ring that holds when it began. */
+/* The requests in flight on a connection. Ids are consecutive from 1, like AMQP's delivery tags.
+ * Each has a slot in a ring that stores its start time. */
 struct window {
-    uint64_t next, oldest; /* oldest: no lower id is outstanding */
+    uint64_t next, oldest; /* No id below `oldest` is outstanding. */
     uint64_t mask;
     unsigned outstanding;
-    int64_t *began_ns; /* 0: not outstanding */
+    int64_t *began_ns; /* 0 if the request is not outstanding */
 };
 
 void window_init(struct window *w, unsigned in_flight);
 bool window_has_room(const struct window *w, unsigned in_flight);
 uint64_t window_open(struct window *w, int64_t began_ns);
-/* False if `id` is not outstanding, as after a request that was given up. */
+/* Complete a request. Return false if `id` is not outstanding, for example if it was abandoned. */
 bool window_complete(struct window *w, uint64_t id, int64_t *began_ns);
-/* Gives up what began before; returns how many. */
+/* Abandon the requests that started before `before_ns`, and return their number. */
 unsigned window_forget(struct window *w, int64_t before_ns);
 
-/* -- connections and their loop --------------------------------------------------------------- */
+/* -- connections and the event loop ------------------------------------------------------------ */
 
-/* What a load wants to hear from a protocol. Texts need not end in a zero. */
+/* The callbacks through which a protocol reports to a load. Strings need not be null-terminated. */
 struct listener {
     void (*accepted)(struct connection *c, uint64_t id);
     void (*refused)(struct connection *c, uint64_t id, const char *why);
     void (*arrived)(struct connection *c, const uint8_t *body, size_t size);
-    /* A request for messages has been answered, having been under way so long. */
+    /* Called when a fetch has completed, with its latency. */
     void (*fetched)(struct connection *c, int64_t took_ns);
 };
 
@@ -127,40 +129,43 @@ struct connection {
     const char *address;
     const struct dialect *dialect;
     const struct listener *listener;
-    void *own; /* the protocol's */
+    void *own; /* the protocol's private state */
     struct buffer in, out;
     struct window window;
     bool lost, waits_to_send;
-    char trouble[TROUBLE_MAX]; /* why it is lost, or why setup failed */
+    char failure[FAILURE_MAX]; /* why the connection was lost or setup failed */
 };
 
-extern int64_t woken_ns; /* when the loop last looked: after each wait and each receive */
+/* The loop's cached time, which is updated after each wait and each receive. */
+extern int64_t woken_ns;
 
 int64_t clock_ns(void);
-int64_t deadline_ns(const struct options *o); /* of what begins now */
+/* Return the deadline for an operation that starts now. */
+int64_t deadline_ns(const struct options *o);
 
-/* After its handshake, or NULL with the reason in `trouble`. Blocks. */
+/* Connect and perform the handshake. On failure, return NULL with the reason in `failure`. This
+ * function blocks. */
 struct connection *connection_open(const struct options *o, unsigned number, const char *address,
-                                   double timeout_s, char *trouble);
+                                   double timeout_s, char *failure);
 void connection_close(struct connection *c);
-/* Blocks until bytes came that no one has looked at, sending what is to be sent. For setup. */
+/* Send pending output and block until new input has arrived. This is only for setup. */
 bool connection_wait(struct connection *c, int64_t until_ns);
-/* Blocks until all is sent. For setup. */
+/* Block until all output has been sent. This is only for setup. */
 bool connection_flush(struct connection *c, int64_t until_ns);
-/* Always false, so that one can `return` it. */
+/* Record the reason for a failure. This always returns false, so a caller can return its result. */
 bool connection_fail(struct connection *c, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
 
 void loop_add(struct connection *c);
 void loop_remove(struct connection *c);
-/* One send for each connection that has something to send, one wait until `until_ns` at the
- * latest, one receive for each connection that has something to read. */
+/* Run one iteration: send once on each connection that has output, wait no longer than `until_ns`,
+ * and receive once on each readable connection. */
 void loop_iterate(int64_t until_ns);
 
 /* -- protocols -------------------------------------------------------------------------------- */
 
-/* The first bytes of a body whose way is timed. Other messages in the same queue, left by a run
- * before, have another `run`. */
+/* The first bytes of a body whose end-to-end latency is measured. Messages that an earlier run left
+ * in the same queue have a different `run`. */
 struct stamp {
     uint64_t run, sequence;
     int64_t due_ns;
@@ -171,50 +176,52 @@ void stamp_write(const struct stamp *stamp, uint8_t *body);
 
 struct dialect {
     const char *name;
-    /* Only the leader takes a message, so a refusal sends the client to another address; where
-     * any node takes it and passes it on, the client stays. */
+    /* Whether only the leader accepts messages, so that a rejection sends the client to another
+     * address. If any node accepts and forwards them, the client stays connected. */
     bool leader_only;
-    /* The handshake. This and the next three block, return false with `trouble` set, and may be
-     * called again after. */
+    /* Perform the handshake. This function and the next three block, return false with `failure`
+     * set on failure, and may be retried. */
     bool (*handshake)(struct connection *c, const struct options *o, int64_t until_ns);
-    /* Makes what the load needs: topics, queues, streams. Nothing happens if they are there. As
-     * there may be thousands, each has all of the timeout. */
+    /* Create the topics, queues or streams that the load needs, unless they exist. There may be
+     * thousands, so each one gets the full timeout. */
     bool (*declare)(struct connection *c, const struct options *o);
-    /* What this connection needs before it publishes. */
+    /* Prepare this connection for publishing. */
     bool (*attach_publisher)(struct connection *c, const struct options *o, int64_t until_ns);
-    /* What it needs before it consumes: everything stored (group < 0), or what comes from now
-     * on, as one of the groups that each get everything. */
+    /* Prepare this connection for consuming. If group < 0, it reads all stored messages. Otherwise
+     * it reads new messages as one of several groups that each receive every message. */
     bool (*attach_consumer)(struct connection *c, const struct options *o, int group,
                             int64_t until_ns);
-    /* Before all connections: templates of what is published. */
+    /* Build the templates for published messages. This is called before any connection is
+     * opened. */
     void (*compose)(const struct options *o);
-    /* Appends one request to what goes out, or keeps it for before_send. `stamp` may be NULL. */
+    /* Append one request to the output, or keep it for before_send. `stamp` may be NULL. */
     void (*publish)(struct connection *c, uint64_t id, const struct stamp *stamp);
-    /* Once in each turn of the loop: appends what publish has kept. May be NULL. */
+    /* Append the requests that publish has kept. This is called once per iteration, and may be
+     * NULL. */
     void (*before_send)(struct connection *c);
-    /* The first requests for messages; further ones follow by themselves. */
+    /* Send the first fetch requests. Later ones follow automatically. */
     void (*consume)(struct connection *c);
-    /* Takes all complete frames out of what came in and tells the listener. */
+    /* Process all complete frames in the input, and notify the listener. */
     void (*receive)(struct connection *c);
-    /* Acknowledges the rest and leaves nothing behind. Blocks. */
+    /* Acknowledge the remaining messages and clean up. This function blocks. */
     bool (*finish_consumer)(struct connection *c, int64_t until_ns);
-    /* The address of the node that leads the topic if it is known to be another one, or NULL.
-     * May be NULL itself. Blocks. */
+    /* Return the address of the topic's leader if that is known to be another node, and otherwise
+     * NULL. This function blocks. The pointer may be NULL. */
     const char *(*leader)(struct connection *c, const struct options *o, int64_t until_ns);
-    void (*forget)(struct connection *c); /* frees `own` */
+    void (*forget)(struct connection *c); /* Free `own`. */
 };
 
 extern const struct dialect remoting, amqp, nats, kafka;
 
-/* "T" if there is one topic, else "T-17"; in NATS a subject "T.17". */
+/* Write a topic's name: "T" if there is one topic, and otherwise "T-17" (in NATS, "T.17"). */
 void topic_name(char *into, size_t size, const struct options *o, unsigned number);
 enum { NAME_MAX_BYTES = 256 };
 
-/* -- figures ---------------------------------------------------------------------------------- */
+/* -- statistics -------------------------------------------------------------------------------- */
 
 enum { BUCKETS = 64 << 8 };
 
-/* Latencies in buckets 0.4 % wide, so that memory does not grow with the run. */
+/* A latency histogram with buckets 0.4 % wide, so that memory use does not grow during a run. */
 struct histogram {
     uint64_t buckets[BUCKETS];
     uint64_t count;
@@ -231,9 +238,10 @@ struct figures {
     uint64_t count, refused, bytes;
 };
 
-void figures_begin(struct figures *f, int64_t now_ns); /* forgets what was before */
+void figures_begin(struct figures *f, int64_t now_ns); /* Reset the statistics. */
 void figures_end(struct figures *f, int64_t now_ns);
-/* The one line on stdout. `more` is further members, as ",\"gap_ms\":3", or "". */
+/* Print the result line to stdout. `more` has extra JSON fields, such as ",\"gap_ms\":3", or is
+ * empty. */
 void figures_print(const struct figures *f, const struct options *o, const char *more);
 
 /* -- loads ------------------------------------------------------------------------------------ */

@@ -1,13 +1,14 @@
-/* Kafka's protocol: record batches with acks=all into topics of one partition, and fetches.
+/* Kafka's protocol: produces record batches with acks=all to single-partition topics, and fetches
+ * them.
  *
- * A broker handles one request of a connection at a time, so a request for each message would
- * measure round trips. As in Kafka's producers, messages wait until the loop sends; then all that
- * are ready go into one request, with one record batch for each topic. That is Java's producer with
- * linger.ms=0, a batch.size as large as a request, and neither compression nor idempotence.
- * A consumer reads its partition without joining a group, and commits nothing.
+ * A broker handles a connection's requests one at a time, so one request per message would only
+ * measure round trips. As in Kafka's producers, messages wait until the loop sends. All ready
+ * messages then go into one request, with one record batch per topic. This matches Java's producer
+ * with linger.ms=0, a batch.size as large as a request, and neither compression nor idempotence. A
+ * consumer reads its partition without joining a group, and commits nothing.
  *
- * The versions of the requests are ones without tagged fields that Kafka 4 takes. Their layouts are
- * in the folder common/message of the jar kafka-clients. */
+ * The request versions are ones that Kafka 4 accepts and that have no tagged fields. Their layouts
+ * are in the common/message directory of the kafka-clients jar. */
 
 #include "generator.h"
 
@@ -16,7 +17,7 @@
 #include <string.h>
 #include <time.h>
 
-/* A request's key and version, as they stand in its header. */
+/* A request's key and version, as they appear in its header. */
 enum api {
     PRODUCE = 0 << 16 | 3,
     FETCH = 1 << 16 | 4,
@@ -29,7 +30,7 @@ enum {
     UNKNOWN_TOPIC_OR_PARTITION = 3,
     NOT_LEADER_OR_FOLLOWER = 6,
     TOPIC_ALREADY_EXISTS = 36,
-    ABSENT = -1, /* a null string, no producer id, no replica */
+    ABSENT = -1, /* a null string, or no producer id or replica */
     ACKS_ALL = -1,
     LATEST = -1,
     EARLIEST = -2,
@@ -40,24 +41,24 @@ enum {
     FETCH_BYTES = 1 << 20,       /* max.partition.fetch.bytes */
     FETCH_WAIT_MS = 500,         /* fetch.max.wait.ms */
     FRAME_BYTES_MAX = 50 << 20,  /* fetch.max.bytes */
-    /* Places in a record batch. */
+    /* Offsets within a record batch. */
     BATCH_LENGTH_AT = 8,
     BATCH_CRC_AT = 17,
     BATCH_MAGIC = 2,
-    RECORD_EXTRA_MAX = 16, /* bytes of a record besides its value */
-    TOPIC_EXTRA_MAX = 256, /* bytes of a request for one topic besides its records */
-    DECLARE_TOPICS = 1000, /* at a time: a controller takes 10,000 records in one operation */
+    RECORD_EXTRA_MAX = 16, /* a record's overhead, excluding its value */
+    TOPIC_EXTRA_MAX = 256, /* a request's overhead per topic, excluding its records */
+    DECLARE_TOPICS = 1000, /* topics per request; a controller allows 10,000 records each */
     RETRY_NS = 20 * MS,
 };
 
-/* Sends with consecutive ids. Each is one record, or `--batch` of them. */
+/* A range of sends with consecutive ids. Each send is one record, or `--batch` records. */
 struct sends {
     uint64_t first, count;
 };
 
 struct session {
     const struct options *o;
-    uint32_t asked, answered; /* correlation ids: answers come in the order of requests */
+    uint32_t asked, answered; /* correlation ids; responses arrive in request order */
     struct sends ready, in_flight[REQUESTS_MAX];
     struct buffer stamps; /* STAMP_BYTES for each send that is ready, or empty */
     bool consumes;
@@ -66,7 +67,7 @@ struct session {
 
 static struct {
     struct buffer body;
-    uint64_t sends_max; /* in one request */
+    uint64_t sends_max; /* per request */
 } publisher;
 
 /* -- writing ---------------------------------------------------------------------------------- */
@@ -76,7 +77,7 @@ static void put_string(struct buffer *b, const char *text) {
     buffer_put(b, text, strlen(text));
 }
 
-/* A topic's name and the start of its list of partitions, which holds partition 0. */
+/* Write a topic's name and the start of its partition list, which contains partition 0. */
 static void put_partition(struct buffer *b, const struct options *o, unsigned number) {
     char topic[NAME_MAX_BYTES];
     topic_name(topic, sizeof topic, o, number);
@@ -85,7 +86,7 @@ static void put_partition(struct buffer *b, const struct options *o, unsigned nu
     buffer_u32(b, 0);
 }
 
-/* In zigzag encoding; returns its size. */
+/* Write a zigzag-encoded varint, and return its size. */
 static size_t write_varint(uint8_t *at, uint64_t value) {
     size_t size = 0;
     for (value <<= 1; value >= 0x80; value >>= 7)
@@ -94,7 +95,8 @@ static size_t write_varint(uint8_t *at, uint64_t value) {
     return size;
 }
 
-/* Room for the length of what follows. The place counts from `start`, as a buffer's bytes move. */
+/* Reserve a length field. Its position is relative to `start`, because a buffer's bytes can
+ * move. */
 static size_t length_begin(struct buffer *b) {
     buffer_u32(b, 0);
     return b->end - b->start;
@@ -104,7 +106,7 @@ static void length_end(struct buffer *b, size_t place) {
     write_u32(b->bytes + b->start + place - 4, (uint32_t)(b->end - b->start - place));
 }
 
-/* Returns the place for length_end(). */
+/* Start a request, and return the position to pass to length_end(). */
 static size_t request_begin(struct connection *c, enum api api) {
     struct session *session = c->own;
     size_t place = length_begin(&c->out);
@@ -123,7 +125,7 @@ static size_t produce_begin(struct connection *c, unsigned topics) {
     return place;
 }
 
-/* Returns the place for batch_end(). */
+/* Start a record batch, and return the position to pass to batch_end(). */
 static size_t batch_begin(struct buffer *b, uint32_t records) {
     struct timespec now;
     clock_gettime(CLOCK_REALTIME, &now);
@@ -166,7 +168,7 @@ static void put_record(struct buffer *b, uint32_t offset_delta, const void *valu
 
 /* -- reading ---------------------------------------------------------------------------------- */
 
-/* A part of an answer; what it points to holds until the next receive. */
+/* Part of a response. Its pointers are valid until the next receive. */
 struct reader {
     const char *address;
     const uint8_t *at;
@@ -175,7 +177,7 @@ struct reader {
 
 static struct reader take(struct reader *r, size_t size) {
     if (size > r->left)
-        die("%s: a field of %zu bytes with %zu left in the answer", r->address, size, r->left);
+        die("%s: a field of %zu bytes with %zu left in the response", r->address, size, r->left);
     struct reader part = {r->address, r->at, size};
     r->at += size;
     r->left -= size;
@@ -186,7 +188,7 @@ static int16_t take_i16(struct reader *r) { return (int16_t)read_u16(take(r, 2).
 static int32_t take_i32(struct reader *r) { return (int32_t)read_u32(take(r, 4).at); }
 static int64_t take_i64(struct reader *r) { return (int64_t)read_u64(take(r, 8).at); }
 
-/* Null, which has a negative size, is taken as empty. */
+/* A null value, which has a negative size, is treated as empty. */
 static struct reader take_nullable(struct reader *r, int64_t size) {
     return take(r, size < 0 ? 0 : (size_t)size);
 }
@@ -208,7 +210,7 @@ static void take_string(struct reader *r, char into[NAME_MAX_BYTES]) {
     *(char *)mempcpy(into, text.at, size) = 0;
 }
 
-/* The answer to put_partition() up to its error code, which is returned. */
+/* Read the response to put_partition() up to its error code, and return that code. */
 static int take_partition(struct reader *r, char topic[NAME_MAX_BYTES]) {
     take_string(r, topic);
     take(r, 8); /* one partition, number 0 */
@@ -221,11 +223,11 @@ static int take_produced(struct reader *r, char topic[NAME_MAX_BYTES]) {
     return error;
 }
 
-static void explain(char why[TROUBLE_MAX], const char *topic, int error) {
+static void explain(char why[FAILURE_MAX], const char *topic, int error) {
     const char *meaning = error == UNKNOWN_TOPIC_OR_PARTITION ? " (unknown topic)"
                           : error == NOT_LEADER_OR_FOLLOWER   ? " (not the leader)"
                                                               : "";
-    snprintf(why, TROUBLE_MAX, "topic %s: error code %d%s", topic, error, meaning);
+    snprintf(why, FAILURE_MAX, "topic %s: error code %d%s", topic, error, meaning);
 }
 
 static bool next_answer(struct connection *c, struct reader *answer) {
@@ -235,14 +237,14 @@ static bool next_answer(struct connection *c, struct reader *answer) {
         return false;
     size_t length = read_u32(c->in.bytes + c->in.start);
     if (length > FRAME_BYTES_MAX)
-        die("%s: an answer of %zu bytes: at most %d", c->address, length, FRAME_BYTES_MAX);
+        die("%s: a response of %zu bytes exceeds %d", c->address, length, FRAME_BYTES_MAX);
     if (have < length + 4)
         return false;
     *answer = (struct reader){c->address, c->in.bytes + c->in.start + 4, length};
     c->in.start += length + 4;
     uint32_t id = (uint32_t)take_i32(answer);
     if (id != session->answered || id == session->asked)
-        die("%s: answers request %u, which is not the oldest in flight", c->address, id);
+        die("%s: got a response to request %u, which is not the oldest in flight", c->address, id);
     session->answered++;
     return true;
 }
@@ -254,7 +256,7 @@ static void kafka_compose(const struct options *o) {
     send_bytes += o->topics > 1 ? TOPIC_EXTRA_MAX : 0;
     publisher.sends_max = (REQUEST_BYTES_MAX - TOPIC_EXTRA_MAX) / send_bytes;
     if (publisher.sends_max == 0)
-        die("%zu bytes in one request: Kafka takes at most %d", send_bytes + TOPIC_EXTRA_MAX,
+        die("%zu bytes in one request: Kafka accepts at most %d", send_bytes + TOPIC_EXTRA_MAX,
             REQUEST_BYTES_MAX);
     memset(buffer_room(&publisher.body, o->body_bytes), 'x', o->body_bytes);
 }
@@ -269,7 +271,7 @@ static void kafka_publish(struct connection *c, uint64_t id, const struct stamp 
     }
 }
 
-/* One request. A send goes to the topic whose number is its id modulo the number of topics. */
+/* Write one produce request. A send's topic number is its id modulo the number of topics. */
 static void produce(struct connection *c, struct sends sends) {
     struct session *session = c->own;
     const struct options *o = session->o;
@@ -305,12 +307,12 @@ static void kafka_before_send(struct connection *c) {
     }
 }
 
-/* A broker answers for the topics of a request in any order. */
+/* A response may list the topics of a request in any order. */
 static void produced(struct connection *c, struct reader *answer) {
     struct session *session = c->own;
     struct sends sends = session->in_flight[(session->answered - 1) % REQUESTS_MAX];
     unsigned topics = session->o->topics;
-    char topic[NAME_MAX_BYTES], why[TROUBLE_MAX];
+    char topic[NAME_MAX_BYTES], why[FAILURE_MAX];
     for (int32_t left = take_i32(answer); left > 0; left--) {
         int error = take_produced(answer, topic);
         if (error)
@@ -334,7 +336,7 @@ static void kafka_consume(struct connection *c) {
     size_t request = request_begin(c, FETCH);
     buffer_u32(&c->out, (uint32_t)ABSENT); /* replica id */
     buffer_u32(&c->out, FETCH_WAIT_MS);
-    buffer_u32(&c->out, 1); /* bytes at least */
+    buffer_u32(&c->out, 1); /* minimum bytes */
     buffer_u32(&c->out, FRAME_BYTES_MAX);
     buffer_u8(&c->out, 0);  /* isolation level */
     buffer_u32(&c->out, 1); /* topics */
@@ -360,7 +362,7 @@ static void each_record(struct connection *c, struct reader batch, int64_t base_
         int64_t offset = base_offset + take_varint(&record);
         take_nullable(&record, take_varint(&record)); /* key */
         struct reader value = take_nullable(&record, take_varint(&record));
-        if (offset < session->offset) /* a batch comes from its start */
+        if (offset < session->offset) /* A batch is always returned from its start. */
             continue;
         session->offset = offset + 1;
         c->listener->arrived(c, value.at, value.left);
@@ -369,7 +371,7 @@ static void each_record(struct connection *c, struct reader batch, int64_t base_
 
 static void fetched(struct connection *c, struct reader *answer) {
     struct session *session = c->own;
-    char topic[NAME_MAX_BYTES], why[TROUBLE_MAX];
+    char topic[NAME_MAX_BYTES], why[FAILURE_MAX];
     take(answer, 8); /* throttle time, one topic */
     int error = take_partition(answer, topic);
     if (error) {
@@ -384,7 +386,7 @@ static void fetched(struct connection *c, struct reader *answer) {
     while (batches.left >= BATCH_LENGTH_AT + 4) {
         int64_t base_offset = take_i64(&batches);
         size_t size = (uint32_t)take_i32(&batches);
-        if (size > batches.left) /* the broker cuts the last one at FETCH_BYTES */
+        if (size > batches.left) /* The broker truncates the last batch at FETCH_BYTES. */
             break;
         each_record(c, take(&batches, size), base_offset);
     }
@@ -403,7 +405,7 @@ static void kafka_receive(struct connection *c) {
 
 /* -- setup ------------------------------------------------------------------------------------ */
 
-/* Ends a request and waits for its answer. */
+/* Finish a request and wait for its response. */
 static bool call(struct connection *c, size_t request, struct reader *answer, int64_t until_ns) {
     length_end(&c->out, request);
     while (!next_answer(c, answer))
@@ -413,7 +415,7 @@ static bool call(struct connection *c, size_t request, struct reader *answer, in
 }
 
 static bool kafka_handshake(struct connection *c, const struct options *o, int64_t until_ns) {
-    (void)until_ns; /* a client that knows its versions needs no handshake */
+    (void)until_ns; /* A client that knows its versions needs no handshake. */
     struct session *session = c->own = calloc(1, sizeof *session);
     if (!session)
         die("out of memory");
@@ -421,7 +423,8 @@ static bool kafka_handshake(struct connection *c, const struct options *o, int64
     return true;
 }
 
-/* The ids of the brokers for a topic. That of this connection is the first, so that it leads. */
+/* Choose the broker ids for a topic. This connection's broker is first, which makes it the
+ * leader. */
 static bool find_replicas(struct connection *c, const struct options *o, int32_t *replicas) {
     char host[NAME_MAX_BYTES], rack[NAME_MAX_BYTES], address[NAME_MAX_BYTES + 16];
     struct reader answer;
@@ -460,10 +463,10 @@ static bool create_topics(struct connection *c, const struct options *o, unsigne
     for (unsigned number = first; number < first + count; number++) {
         topic_name(topic, sizeof topic, o, number);
         put_string(&c->out, topic);
-        buffer_u32(&c->out, (uint32_t)ABSENT); /* the numbers of partitions */
-        buffer_u16(&c->out, (uint16_t)ABSENT); /* and of replicas follow from */
-        buffer_u32(&c->out, 1);                /* one assignment, */
-        buffer_u32(&c->out, 0);                /* of partition 0 */
+        buffer_u32(&c->out, (uint32_t)ABSENT); /* partitions, taken from the assignment */
+        buffer_u16(&c->out, (uint16_t)ABSENT); /* replicas, taken from the assignment */
+        buffer_u32(&c->out, 1);                /* one assignment */
+        buffer_u32(&c->out, 0);                /* partition 0 */
         buffer_u32(&c->out, o->replicas);
         for (unsigned place = 0; place < o->replicas; place++)
             buffer_u32(&c->out, (uint32_t)replicas[place]);
@@ -484,8 +487,8 @@ static bool create_topics(struct connection *c, const struct options *o, unsigne
     return true;
 }
 
-/* Brokers open a topic's log after its creation is answered. Once a message is accepted, the leader
- * has done so and the followers fetch. */
+/* Brokers open a topic's log only after they have responded to its creation. Once a message is
+ * accepted, the leader has opened the log and the followers are fetching. */
 static bool send_first_messages(struct connection *c, const struct options *o, unsigned first,
                                 unsigned count) {
     char topic[NAME_MAX_BYTES];
@@ -505,7 +508,7 @@ static bool send_first_messages(struct connection *c, const struct options *o, u
             error = take_produced(&answer, topic);
         if (!error)
             return true;
-        explain(c->trouble, topic, error);
+        explain(c->failure, topic, error);
         nanosleep(&(struct timespec){.tv_nsec = RETRY_NS}, NULL);
     }
     return false;
@@ -541,7 +544,7 @@ static bool kafka_attach_consumer(struct connection *c, const struct options *o,
     take(&answer, 4); /* one topic */
     int error = take_partition(&answer, topic);
     if (error) {
-        explain(c->trouble, topic, error);
+        explain(c->failure, topic, error);
         return false;
     }
     take(&answer, 8); /* timestamp */

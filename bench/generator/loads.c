@@ -1,4 +1,5 @@
-/* What is sent when: closed loops, an open loop, and one that survives its server. */
+/* The loads, which decide what is sent and when: closed loops, an open loop, and a loop that
+ * survives the failure of its server. */
 
 #include "generator.h"
 
@@ -10,37 +11,37 @@
 #include <unistd.h>
 
 enum {
-    REFUSED_MIN = 10,           /* so many sends may be refused in any run, */
-    REFUSED_SHARE = 100,        /* and one in so many in a long one */
-    OPEN_LOOP_BYTES = 64 << 20, /* what waits for a stalled server before messages wait unsent */
-    DELIVERIES_MAX = INT32_MAX, /* a bit of memory each */
+    REFUSED_MIN = 10,           /* rejected sends that are tolerated in any run */
+    REFUSED_SHARE = 100,        /* A long run tolerates one rejection in this many sends. */
+    OPEN_LOOP_BYTES = 64 << 20, /* the most output that is buffered for a stalled server */
+    DELIVERIES_MAX = INT32_MAX, /* Each delivery needs one bit of memory. */
 };
 
 static struct {
     const struct options *o;
     struct figures figures;
-    uint64_t issued, accepted, refused, arrived; /* requests; messages for `arrived` */
+    uint64_t issued, accepted, refused, arrived; /* requests, but `arrived` counts messages */
     uint64_t warm, target;                       /* requests */
-    int64_t progress_ns;                         /* when something was last accepted or arrived */
+    int64_t progress_ns;                         /* the time of the last acceptance or arrival */
 } run;
 
 static int64_t timeout_ns(void) { return (int64_t)(run.o->timeout_s * 1e9); }
 
 static struct connection *open_or_die(const struct options *o, unsigned number,
                                       const char *address) {
-    char trouble[TROUBLE_MAX] = "";
-    struct connection *c = connection_open(o, number, address, o->timeout_s, trouble);
+    char failure[FAILURE_MAX] = "";
+    struct connection *c = connection_open(o, number, address, o->timeout_s, failure);
     if (!c)
-        die("%s: %s", address, trouble);
+        die("%s: %s", address, failure);
     return c;
 }
 
 static void done_or_die(bool done, const struct connection *c) {
     if (!done)
-        die("%s: %s", c->address, c->trouble);
+        die("%s: %s", c->address, c->failure);
 }
 
-/* Everything that is needed exists, and `address` is where to work. */
+/* Create everything that the load needs, and return the address to connect to. */
 static const char *declared(const struct options *o) {
     const char *address = o->addresses[0];
     struct connection *c = open_or_die(o, 0, address);
@@ -55,9 +56,9 @@ static const char *declared(const struct options *o) {
 
 static void stop_if_stuck(const struct connection *c) {
     if (c->lost)
-        die("%s: %s", c->address, c->trouble);
+        die("%s: %s", c->address, c->failure);
     if (woken_ns - run.progress_ns > timeout_ns())
-        die("%s: nothing for %g s; accepted %" PRIu64 " requests, arrived %" PRIu64 " messages",
+        die("%s: no progress for %g s; accepted %" PRIu64 " requests, got %" PRIu64 " messages",
             c->address, run.o->timeout_s, run.accepted, run.arrived);
 }
 
@@ -65,7 +66,7 @@ static void count_refusal(const struct connection *c, const char *why) {
     run.refused++;
     run.figures.refused++;
     if (run.refused > REFUSED_MIN && run.refused > run.accepted / REFUSED_SHARE)
-        die("%s refuses: %s (%" PRIu64 " of %" PRIu64 " requests)", c->address, why, run.refused,
+        die("%s rejected: %s (%" PRIu64 " of %" PRIu64 " requests)", c->address, why, run.refused,
             run.refused + run.accepted);
 }
 
@@ -87,7 +88,7 @@ static void send_more(struct connection *c) {
 static void send_accepted(struct connection *c, uint64_t id) {
     int64_t began_ns;
     if (!window_complete(&c->window, id, &began_ns))
-        die("%s: accepts request %" PRIu64 ", which is not under way", c->address, id);
+        die("%s: accepted request %" PRIu64 ", which is not in flight", c->address, id);
     run.progress_ns = woken_ns;
     if (++run.accepted > run.warm) {
         histogram_add(&run.figures.latencies, woken_ns - began_ns);
@@ -103,7 +104,7 @@ static void send_accepted(struct connection *c, uint64_t id) {
 static void send_refused(struct connection *c, uint64_t id, const char *why) {
     int64_t began_ns;
     if (window_complete(&c->window, id, &began_ns))
-        run.issued--; /* another one takes its place */
+        run.issued--; /* Send another request instead. */
     count_refusal(c, why);
 }
 
@@ -137,12 +138,12 @@ void load_send(const struct options *o) {
         connection_close(connections[number]);
 }
 
-/* -- drain: what is stored -------------------------------------------------------------------- */
+/* -- drain: read stored messages --------------------------------------------------------------- */
 
 static void drain_arrived(struct connection *c, const uint8_t *body, size_t size) {
     (void)c, (void)body;
     run.progress_ns = woken_ns;
-    if (run.arrived++ >= run.target) /* of the last answer more may come than was asked for */
+    if (run.arrived++ >= run.target) /* The last response may contain extra messages. */
         return;
     run.figures.count++;
     run.figures.bytes += size;
@@ -197,7 +198,7 @@ static struct {
     uint64_t run, total, warm, delivered, wanted, duplicates;
     int64_t first_due_ns;
     double interval_ns;
-    uint8_t *seen; /* a bit for each message of each group */
+    uint8_t *seen; /* one bit for each message and group */
 } e2e;
 
 static int64_t due_ns(uint64_t sequence) {
@@ -207,7 +208,7 @@ static int64_t due_ns(uint64_t sequence) {
 static void e2e_accepted(struct connection *c, uint64_t id) {
     int64_t began_ns;
     if (!window_complete(&c->window, id, &began_ns))
-        die("%s: accepts request %" PRIu64 ", which is not under way", c->address, id);
+        die("%s: accepted request %" PRIu64 ", which is not in flight", c->address, id);
     run.progress_ns = woken_ns;
     run.accepted++;
 }
@@ -215,7 +216,7 @@ static void e2e_accepted(struct connection *c, uint64_t id) {
 static void e2e_refused(struct connection *c, uint64_t id, const char *why) {
     int64_t began_ns;
     if (window_complete(&c->window, id, &began_ns))
-        e2e.wanted -= run.o->groups; /* this one will not come */
+        e2e.wanted -= run.o->groups; /* This message will not arrive. */
     count_refusal(c, why);
 }
 
@@ -230,7 +231,8 @@ static void e2e_arrived(struct connection *c, const uint8_t *body, size_t size) 
     }
     e2e.seen[bit / 8] |= (uint8_t)(1 << bit % 8);
     run.arrived++;
-    run.progress_ns = woken_ns; /* what has come before is none, or it might go on for ever */
+    /* Duplicates do not count as progress, or the run might never end. */
+    run.progress_ns = woken_ns;
     if (stamp.sequence < e2e.warm)
         return;
     e2e.delivered++;
@@ -245,7 +247,8 @@ static const struct listener CONSUMING = {nothing_accepted, consume_refused, e2e
                                           nothing_fetched};
 
 static void publish_due(struct connection *publisher) {
-    /* A stalled server is charged from when a message was due, sent or not. */
+    /* Latency counts from the time that a message was due, even if a stall kept it from being
+     * sent. */
     while (run.issued < e2e.total && due_ns(run.issued) <= woken_ns &&
            window_has_room(&publisher->window, run.o->in_flight)) {
         struct stamp stamp = {e2e.run, run.issued, due_ns(run.issued)};
@@ -262,9 +265,9 @@ static void e2e_prepare(const struct options *o) {
     e2e.wanted = e2e.total * o->groups;
     e2e.interval_ns = 1e9 / o->rate;
     if (e2e.total == o->warm)
-        die("%g/s for %g s make no message", o->rate, o->seconds);
+        die("a rate of %g/s for %g s sends no messages", o->rate, o->seconds);
     if (e2e.wanted > DELIVERIES_MAX)
-        die("%" PRIu64 " deliveries: at most %d are told apart", e2e.wanted, DELIVERIES_MAX);
+        die("%" PRIu64 " deliveries exceed the limit of %d", e2e.wanted, DELIVERIES_MAX);
     e2e.seen = calloc(1, e2e.wanted / 8 + 1);
     if (!e2e.seen)
         die("out of memory");
@@ -293,7 +296,8 @@ void load_e2e(const struct options *given) {
         loop_add(c);
     }
     woken_ns = run.progress_ns = clock_ns();
-    e2e.first_due_ns = woken_ns + 50 * MS; /* the consumers' first requests are there by then */
+    /* Allow time for the consumers' first requests to arrive. */
+    e2e.first_due_ns = woken_ns + 50 * MS;
     figures_begin(&run.figures, e2e.first_due_ns);
     while (run.arrived < e2e.wanted || run.accepted + run.refused < e2e.total) {
         publish_due(connections[0]);
@@ -320,22 +324,27 @@ void load_e2e(const struct options *given) {
     free(e2e.seen);
 }
 
-/* -- gap: how long nothing is accepted -------------------------------------------------------- */
+/* -- gap: the longest time without an accepted send -------------------------------------------- */
 
-static const int64_t STEADY_NS = S;             /* accepted for so long without a stop */
-static const int64_t PAUSE_NS = 5 * MS;         /* when all nodes have refused */
-static const int64_t PROBE_NS = 20 * MS;        /* while nothing is accepted, one more send each */
-static const int64_t GIVE_UP_NS = S;            /* a request without an answer is sent anew */
-static const int64_t LEADER_SILENT_NS = S;      /* after which another one is asked; where any */
-static const int64_t SERVER_SILENT_NS = 10 * S; /* node will do, silence is no reason to go, */
-static const int64_t REFUSING_NS = 100 * MS;    /* but nothing except refusals is */
+/* Sends must be accepted for this long to count as steady. */
+static const int64_t STEADY_NS = S;
+static const int64_t PAUSE_NS = 5 * MS;         /* the pause after all nodes have rejected a send */
+static const int64_t PROBE_NS = 20 * MS;        /* the interval of extra sends during a gap */
+/* An unanswered request is resent after this time. */
+static const int64_t GIVE_UP_NS = S;
+/* Switch nodes if the leader is silent for this long. */
+static const int64_t LEADER_SILENT_NS = S;
+static const int64_t SERVER_SILENT_NS = 10 * S; /* the same limit if any node accepts sends */
+/* Switch nodes after this long with only rejections. */
+static const int64_t REFUSING_NS = 100 * MS;
 static const double OPEN_MAX_S = 3;
 
 static struct {
     struct connection *c;
-    unsigned place, failures; /* address in use; addresses in a row that did not do */
+    unsigned place, failures; /* current address; consecutive addresses that failed */
     unsigned lost_connections;
-    unsigned opened; /* numbers the connections: with a number used before, sends are duplicates */
+    /* The connection counter. Reusing a number would make sends look like duplicates. */
+    unsigned opened;
     bool declared, steady, moves_on;
     int64_t accepted_ns, longest_ns, steady_from_ns, pause_until_ns, probe_ns, opened_ns;
 } gap;
@@ -351,7 +360,7 @@ static void gap_accepted(struct connection *c, uint64_t id) {
             gap.longest_ns = woken_ns - gap.accepted_ns;
     }
     gap.accepted_ns = woken_ns;
-    /* One that was given up may be accepted late: it counts, but its time says nothing. */
+    /* An abandoned request may be accepted late. It is counted, but its latency is meaningless. */
     if (window_complete(&c->window, id, &began_ns) && gap.steady)
         histogram_add(&run.figures.latencies, woken_ns - began_ns);
 }
@@ -391,7 +400,7 @@ static double open_s(void) {
 static bool gap_setup(struct connection *c) {
     int64_t until_ns = clock_ns() + (int64_t)(open_s() * 1e9);
     if (!gap.declared && !c->dialect->leader_only) {
-        /* Where only the leader takes messages, the first one makes the topic. */
+        /* If only the leader accepts messages, the first message creates the topic. */
         if (!c->dialect->declare(c, run.o))
             return false;
         gap.declared = true;
@@ -399,11 +408,11 @@ static bool gap_setup(struct connection *c) {
     return c->dialect->attach_publisher(c, run.o, until_ns);
 }
 
-static void gap_open(char *trouble) {
+static void gap_open(char *failure) {
     struct connection *c =
-        connection_open(run.o, gap.opened, run.o->addresses[gap.place], open_s(), trouble);
+        connection_open(run.o, gap.opened, run.o->addresses[gap.place], open_s(), failure);
     if (c && !gap_setup(c)) {
-        snprintf(trouble, TROUBLE_MAX, "%s", c->trouble);
+        snprintf(failure, FAILURE_MAX, "%s", c->failure);
         connection_close(c);
         c = NULL;
     }
@@ -421,8 +430,8 @@ static void gap_open(char *trouble) {
 static void gap_send(struct connection *c) {
     while (window_has_room(&c->window, run.o->in_flight))
         c->dialect->publish(c, window_open(&c->window, woken_ns), NULL);
-    /* A node that lost its leader may have lost what was in flight, and never says so. Without
-     * probes the end of the gap would be seen when the first request is given up. */
+    /* A node that has lost its leader may silently drop the requests in flight. Without probes, the
+     * end of the gap would only be seen when the first request is abandoned. */
     if (woken_ns - gap.accepted_ns > PROBE_NS && woken_ns - gap.probe_ns > PROBE_NS &&
         window_has_room(&c->window, UINT32_MAX)) {
         window_forget(&c->window, woken_ns - GIVE_UP_NS);
@@ -431,13 +440,13 @@ static void gap_send(struct connection *c) {
     }
 }
 
-static void gap_turn(char *trouble) {
+static void gap_turn(char *failure) {
     if (!gap.c) {
         int64_t left_ns = gap.pause_until_ns - clock_ns();
         if (left_ns > 0)
             nanosleep(&(struct timespec){.tv_nsec = left_ns}, NULL);
         woken_ns = clock_ns();
-        gap_open(trouble);
+        gap_open(failure);
         return;
     }
     struct connection *c = gap.c;
@@ -451,7 +460,7 @@ static void gap_turn(char *trouble) {
     int64_t silent_ns = c->dialect->leader_only ? LEADER_SILENT_NS : SERVER_SILENT_NS;
     if (c->lost || gap.moves_on || woken_ns - heard_ns > silent_ns) {
         bool silent = !c->lost && !gap.moves_on;
-        snprintf(trouble, TROUBLE_MAX, "%s", silent ? "no answer" : c->trouble);
+        snprintf(failure, FAILURE_MAX, "%s", silent ? "no response" : c->failure);
         gap.lost_connections += c->lost || silent;
         gap.steady_from_ns = woken_ns;
         gap_leave();
@@ -459,13 +468,13 @@ static void gap_turn(char *trouble) {
 }
 
 void load_gap(const struct options *o) {
-    char trouble[TROUBLE_MAX] = "", more[200];
+    char failure[FAILURE_MAX] = "", more[200];
     run.o = o;
     o->dialect->compose(o);
     woken_ns = clock_ns();
     int64_t ready_by_ns = woken_ns + timeout_ns(), end_ns = INT64_MAX;
     while (woken_ns < end_ns) {
-        gap_turn(trouble);
+        gap_turn(failure);
         if (gap.steady)
             continue;
         if (gap.accepted_ns == 0 || woken_ns - gap.accepted_ns > PROBE_NS * 5)
@@ -479,12 +488,12 @@ void load_gap(const struct options *o) {
             figures_begin(&run.figures, woken_ns);
             end_ns = woken_ns + (int64_t)(o->seconds * 1e9);
         } else if (woken_ns > ready_by_ns) {
-            die("not steady within %g s; the last trouble with %s: %s", o->timeout_s,
-                o->addresses[gap.place], trouble[0] ? trouble : "no answer");
+            die("no steady state within %g s; the last error from %s: %s", o->timeout_s,
+                o->addresses[gap.place], failure[0] ? failure : "no response");
         }
     }
     figures_end(&run.figures, woken_ns);
-    /* A gap that has not ended is as long as it has lasted. */
+    /* Count an unfinished gap with its length so far. */
     if (woken_ns - gap.accepted_ns > gap.longest_ns)
         gap.longest_ns = woken_ns - gap.accepted_ns;
     snprintf(more, sizeof more, ",\"gap_ms\":%.3f,\"lost_connections\":%u",

@@ -19,17 +19,17 @@ static const char USAGE[] =
     "load gap     --dialect D --address H:P,H:P,H:P --topic T [--in-flight K] [--seconds S]\n"
     "load prepare --dialect D --address H:P --topic T [--topics N] [--groups G]\n"
     "\n"
-    "D is remoting (RocketMQ), amqp (RabbitMQ), nats (JetStream) or kafka. All: [--timeout S]\n"
-    "without any answer, after which the run fails, [--replicas R] of a stream or a Kafka topic,\n"
-    "[--addresses NAME=H:P,…] to find the server that leads a stream. Several topics are T-0,\n"
-    "T-1, …: RocketMQ's and Kafka's topics, AMQP's queues, and in NATS subjects T.0, T.1, … of\n"
-    "one stream. RocketMQ's and Kafka's get a first message each, before the clock starts. Where\n"
-    "there are no batches (amqp, nats), a batch is one message as large as all of it. A Kafka\n"
-    "topic has one partition, led by the broker at --address; gap needs it prepared. Kafka gets\n"
-    "all sends that are ready in one request. Latencies are those of sends; in e2e from when a\n"
-    "message was due to its arrival at each group; in drain those of fetches.\n"
-    "--access-key (remoting) signs with the secret in DLEDGER_SECRET_KEY: the first million\n"
-    "requests before the clock starts, so that signing takes no processor from the servers.\n";
+    "D is remoting (RocketMQ), amqp (RabbitMQ), nats (JetStream) or kafka. All loads accept\n"
+    "[--timeout S] (fail after S seconds without a response), [--replicas R] (for a stream or a\n"
+    "Kafka topic) and [--addresses NAME=H:P,…] (to find the leader of a stream).\n"
+    "Multiple topics or AMQP queues are named T-0, T-1, …. NATS uses subjects T.0, T.1, … of one\n"
+    "stream. Each RocketMQ or Kafka topic receives one message before the measurement starts.\n"
+    "amqp and nats have no batches, so they send a batch as one large message. A Kafka topic has\n"
+    "one partition, whose leader is the broker at --address; run prepare before gap. Kafka gets\n"
+    "all sends that are ready in one request. Latencies are per send, except in drain (per fetch)\n"
+    "and e2e (from a message's scheduled time to its arrival at each group).\n"
+    "--access-key (remoting) signs with the secret in DLEDGER_SECRET_KEY. The first million\n"
+    "requests are signed in advance, so that signing takes no CPU time from the servers.\n";
 
 static const struct dialect *const DIALECTS[] = {&remoting, &amqp, &nats, &kafka};
 
@@ -58,14 +58,14 @@ static double number(const char *name, const char *text, double least, double mo
     char *end;
     double value = strtod(text, &end);
     if (end == text || *end || !(value >= least && value <= most))
-        die("--%s %s: a number from %g to %g", name, text, least, most);
+        die("--%s %s: expected a number from %g to %g", name, text, least, most);
     return value;
 }
 
 static double whole(const char *name, const char *text, double least, double most) {
     double value = number(name, text, least, most);
     if (value != floor(value))
-        die("--%s %s: a whole number", name, text);
+        die("--%s %s: expected a whole number", name, text);
     return value;
 }
 
@@ -73,18 +73,18 @@ static unsigned split(const char *name, char *text, const char **into) {
     unsigned count = 0;
     for (char *word = strtok(text, ","); word; word = strtok(NULL, ",")) {
         if (count == ADDRESSES_MAX)
-            die("--%s: at most %d", name, ADDRESSES_MAX);
+            die("--%s: at most %d addresses are allowed", name, ADDRESSES_MAX);
         into[count++] = word;
     }
     return count;
 }
 
-/* Names go into JSON, NATS subjects and topic names: what all of them allow. */
+/* Validate a name. It must be usable in JSON, in NATS subjects and in topic names. */
 static const char *plain(const char *name, const char *text) {
     size_t length = strspn(
         text, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-");
     if (length == 0 || text[length] || length > 100)
-        die("--%s %s: 1 to 100 letters, digits, _ and -", name, text);
+        die("--%s %s: expected 1 to 100 letters, digits, _ and -", name, text);
     return text;
 }
 
@@ -92,7 +92,7 @@ static const struct dialect *dialect_of(const char *name) {
     for (size_t place = 0; place < sizeof DIALECTS / sizeof *DIALECTS; place++)
         if (strcmp(DIALECTS[place]->name, name) == 0)
             return DIALECTS[place];
-    die("--dialect %s: there are remoting, amqp, nats and kafka", name);
+    die("--dialect %s: expected remoting, amqp, nats or kafka", name);
 }
 
 enum {
@@ -141,15 +141,16 @@ static void set(struct options *o, int option, const char *name, char *text) {
 static void check(const struct options *o) {
     bool counts = strcmp(o->load, "send") == 0 || strcmp(o->load, "drain") == 0;
     if (!o->dialect || !o->address_count || !o->topic || (counts && !o->count))
-        die("--dialect, --address, --topic%s are needed", counts ? " and --count" : "");
+        die("--dialect, --address, --topic%s are required", counts ? " and --count" : "");
     if (strcmp(o->load, "e2e") == 0 && o->body_bytes < STAMP_BYTES)
-        die("--body-bytes %zu: at least %d, for the time in it", o->body_bytes, STAMP_BYTES);
+        die("--body-bytes %zu: must be at least %d to fit a timestamp", o->body_bytes, STAMP_BYTES);
     if (strcmp(o->load, "send") != 0 && o->batch != 1)
-        die("--batch: batches are sent by `load send` only");
+        die("--batch: only `load send` supports batches");
     if (o->access_key && (strcmp(o->load, "send") != 0 || o->dialect != &remoting))
-        die("--access-key: only `load send --dialect remoting` signs");
+        die("--access-key: only `load send --dialect remoting` supports signing");
     if (o->access_key && (!o->secret_key || strlen(o->secret_key) > SECRET_BYTES_MAX))
-        die("--access-key: DLEDGER_SECRET_KEY is needed, of at most %d bytes", SECRET_BYTES_MAX);
+        die("--access-key: set DLEDGER_SECRET_KEY to a secret of at most %d bytes",
+            SECRET_BYTES_MAX);
 }
 
 void topic_name(char *into, size_t size, const struct options *o, unsigned place) {
@@ -177,7 +178,8 @@ int main(int count, char **words) {
         set(&o, option, option == '?' ? "" : NAMES[place].name, optarg);
     if (optind < count)
         die("%s: see load --help", words[optind]);
-    /* The kernel delays timers by 50 µs to save power: a tenth of what is measured here. */
+    /* The kernel delays timers by 50 µs to save power, which is a tenth of the latencies measured
+     * here. */
     prctl(PR_SET_TIMERSLACK, 1ul);
     for (size_t place = 0; place < sizeof LOADS / sizeof *LOADS; place++)
         if (strcmp(LOADS[place].name, o.load) == 0) {

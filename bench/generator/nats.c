@@ -1,12 +1,12 @@
-/* The NATS client protocol, with JetStream by its JSON requests: a stream in files, publishes with
- * a reply subject to which the stream's leader sends its acknowledgement, and durable pull
- * consumers that acknowledge all up to a message.
+/* The NATS client protocol and JetStream's JSON API. This uses a file-backed stream, publishes with
+ * a reply subject for the leader's acknowledgement, and durable pull consumers with cumulative
+ * acknowledgements.
  *
- * Several topics are several subjects of one stream, as a broker of ours keeps all its topics in
- * one log: a stream each would be a Raft group each.
+ * Multiple topics are subjects of one stream, just as our broker keeps all its topics in one log. A
+ * stream per topic would mean a Raft group per topic.
  *
- * Three subscriptions tell what comes in apart: acknowledgements of publishes, whose subject ends
- * in the request's id, answers to setup's requests, and messages. */
+ * Three subscriptions separate the incoming traffic: publish acknowledgements (whose subject ends
+ * in the request id), responses to setup requests, and messages. */
 
 #include "generator.h"
 
@@ -21,24 +21,24 @@ enum {
     SID_ACKNOWLEDGEMENTS = 1,
     SID_ANSWERS = 2,
     SID_MESSAGES = 3,
-    LINE_MAX_BYTES = 4096, /* the server's own limit of a control line */
+    LINE_MAX_BYTES = 4096, /* the server's limit for a control line */
     PULL_MESSAGES = 500,
-    PULLS = 2,             /* asked for ahead, so that no round trip stands between two batches */
-    ACK_PENDING_MAX = 10000, /* more than is ever asked for: acknowledging is not to hold it up */
+    PULLS = 2,             /* Pulls are pipelined to avoid a round trip between batches. */
+    ACK_PENDING_MAX = 10000, /* high enough that acknowledgements never limit delivery */
     CONNECTION_DIGITS = 4,
     ANSWER_MAX = 4096,
     RETRY_NS = 100 * MS,
 };
 
-/* A request without an answer, as while the cluster has no leader, is made anew. */
+/* A request is retried after this time without a response, for example if there is no leader. */
 static const int64_t CALL_NS = 5 * S;
 static const int64_t DECLARE_MAX_NS = 20 * S;
 
 struct session {
     char stream[NAME_MAX_BYTES], consumer[NAME_MAX_BYTES], last_reply[NAME_MAX_BYTES];
-    char answer[ANSWER_MAX]; /* the last of setup's, "" if none came yet */
+    char answer[ANSWER_MAX]; /* the last setup response, or "" if none has arrived */
     bool consumes, stored;
-    int64_t asked_for;    /* messages that pulls may still bring */
+    int64_t asked_for;    /* the messages that outstanding pulls may still return */
     uint64_t unacknowledged;
     int64_t fetched_ns;
     char leader[NAME_MAX_BYTES];
@@ -59,7 +59,8 @@ static struct {
     struct buffer body;
 } publisher;
 
-/* Of this process: subscriptions of two must not meet. */
+/* Return this process's inbox, which keeps its subscriptions apart from those of other
+ * processes. */
 static const char *inbox(void) {
     static char name[64];
     if (!name[0])
@@ -68,9 +69,9 @@ static const char *inbox(void) {
     return name;
 }
 
-/* -- what comes in ---------------------------------------------------------------------------- */
+/* -- receiving --------------------------------------------------------------------------------- */
 
-/* The words of a line, at most `most`; the last is cut at the line's end. */
+/* Split a line into at most `most` words. The last word stops at the end of the line. */
 static unsigned words_of(const char *line, const char *end, const char **words, size_t *sizes,
                          unsigned most) {
     unsigned count = 0;
@@ -95,8 +96,8 @@ static uint64_t number_of(const char *word, size_t size) {
     return value;
 }
 
-/* MSG subject sid [reply] size, or HMSG subject sid [reply] header-size size. False if it is not
- * all there yet. */
+/* Parse "MSG subject sid [reply] size" or "HMSG subject sid [reply] header-size size". Return false
+ * if the message is incomplete. */
 static bool message_of(struct connection *c, const char *line, const char *end, bool with_headers,
                        struct message *m) {
     const char *words[7];
@@ -124,8 +125,8 @@ static bool message_of(struct connection *c, const char *line, const char *end, 
     return true;
 }
 
-/* The next message; anything else is answered or remembered on the way. What it points to holds
- * until the next receive. */
+/* Parse the next message, handling any control lines before it. Its pointers are valid until the
+ * next receive. */
 static bool next_message(struct connection *c, struct message *m) {
     for (;;) {
         const char *line = (const char *)c->in.bytes + c->in.start;
@@ -135,7 +136,7 @@ static bool next_message(struct connection *c, struct message *m) {
         const char *end = memmem(line, have < LINE_MAX_BYTES ? have : LINE_MAX_BYTES, "\r\n", 2);
         if (!end) {
             if (have >= LINE_MAX_BYTES)
-                die("%s: no end of a line within %d bytes", c->address, LINE_MAX_BYTES);
+                die("%s: no line ending within %d bytes", c->address, LINE_MAX_BYTES);
             return false;
         }
         if (strncmp(line, "MSG ", 4) == 0)
@@ -158,7 +159,7 @@ static bool next_message(struct connection *c, struct message *m) {
     }
 }
 
-/* The status of a message that is none, such as 503, or 0. */
+/* Return the code of a status message, such as 503, or 0 for a normal message. */
 static int64_t status_of(const struct message *m) {
     static const char START[] = "NATS/1.0 ";
     if (m->headers_size < sizeof START + 2 || memcmp(m->headers, START, sizeof START - 1) != 0)
@@ -191,7 +192,7 @@ static bool await_answer(struct connection *c, int64_t until_ns) {
     }
 }
 
-/* One request of the JetStream API; false as well if it is answered by an error. */
+/* Make one JetStream API request. Return false if it fails or the response is an error. */
 static bool call_once(struct connection *c, const char *subject, const char *request,
                       int64_t until_ns) {
     struct session *session = c->own;
@@ -201,7 +202,7 @@ static bool call_once(struct connection *c, const char *subject, const char *req
                 CONNECTION_DIGITS, c->number, strlen(request), request);
     if (!await_answer(c, by_ns < until_ns ? by_ns : until_ns))
         return false;
-    char why[TROUBLE_MAX / 2];
+    char why[FAILURE_MAX / 2];
     if (!memmem(session->answer, strlen(session->answer), "\"error\":", 8))
         return true;
     json_text((const uint8_t *)session->answer, strlen(session->answer), "\"description\":", why,
@@ -209,7 +210,7 @@ static bool call_once(struct connection *c, const char *subject, const char *req
     return connection_fail(c, "%s: %s", subject, why);
 }
 
-/* The same until it succeeds: a stream that has just been made has no leader for a moment. */
+/* Retry a request until it succeeds, because a new stream briefly has no leader. */
 static bool call(struct connection *c, const char *subject, const char *request,
                  int64_t until_ns) {
     int64_t give_up_ns = clock_ns() + DECLARE_MAX_NS;
@@ -234,7 +235,7 @@ static bool nats_handshake(struct connection *c, const struct options *o, int64_
                 inbox(), CONNECTION_DIGITS, c->number, SID_ACKNOWLEDGEMENTS, inbox(),
                 CONNECTION_DIGITS, c->number, SID_ANSWERS, inbox(), CONNECTION_DIGITS, c->number,
                 SID_MESSAGES);
-    return await_answer(c, until_ns); /* the PONG: the subscriptions are known by then */
+    return await_answer(c, until_ns); /* The PONG confirms the subscriptions. */
 }
 
 static bool nats_declare(struct connection *c, const struct options *o) {
@@ -248,7 +249,7 @@ static bool nats_declare(struct connection *c, const struct options *o) {
     return call(c, subject, request, deadline_ns(o));
 }
 
-/* The server that leads the stream, if it was given an address by --addresses. */
+/* Return the address of the stream's leader, as listed in --addresses. */
 static const char *nats_leader(struct connection *c, const struct options *o,
                                int64_t until_ns) {
     struct session *session = c->own;
@@ -267,7 +268,7 @@ static const char *nats_leader(struct connection *c, const struct options *o,
                 o->named[place][size] == '=')
                 return o->named[place] + size + 1;
         if (size > 0)
-            die("stream %s is led by %s, which --addresses does not name", o->topic,
+            die("the leader of stream %s is %s, which is not in --addresses", o->topic,
                 session->leader);
         nanosleep(&(struct timespec){.tv_nsec = RETRY_NS}, NULL);
     }
@@ -287,7 +288,8 @@ static bool nats_attach_consumer(struct connection *c, const struct options *o, 
     session->consumes = true;
     session->stored = group < 0;
     snprintf(session->stream, sizeof session->stream, "%s", o->topic);
-    /* Of this run: where a consumer has been, it would go on. */
+    /* The name is unique to this run, because an existing consumer would resume where it
+     * stopped. */
     snprintf(session->consumer, sizeof session->consumer, "load-%s-%d", inbox() + 7, group);
     snprintf(subject, sizeof subject, "CONSUMER.DURABLE.CREATE.%s.%s", session->stream,
              session->consumer);
@@ -339,17 +341,17 @@ static void nats_publish(struct connection *c, uint64_t id, const struct stamp *
 }
 
 static void acknowledged(struct connection *c, const struct message *m) {
-    char why[TROUBLE_MAX];
+    char why[FAILURE_MAX];
     int64_t status = status_of(m);
     if (m->subject_size < ID_DIGITS)
-        die("%s: an acknowledgement to %.*s", c->address, (int)m->subject_size, m->subject);
+        die("%s: unexpected acknowledgement on %.*s", c->address, (int)m->subject_size, m->subject);
     uint64_t id = number_of(m->subject + m->subject_size - ID_DIGITS, ID_DIGITS);
     if (status == 0 && !memmem(m->body, m->body_size, "\"error\":", 8)) {
         c->listener->accepted(c, id);
         return;
     }
     json_text(m->body, m->body_size, "\"description\":", why, sizeof why);
-    if (status) /* 503: no stream's leader listens to the subject */
+    if (status) /* 503 means that no stream leader is listening on the subject. */
         snprintf(why, sizeof why, "status %d", (int)status);
     c->listener->refused(c, id, why);
 }
@@ -359,7 +361,7 @@ static void acknowledged(struct connection *c, const struct message *m) {
 static void pull_more(struct connection *c) {
     struct session *session = c->own;
     static const char REQUEST[] = "{\"batch\":500,\"expires\":30000000000}";
-    _Static_assert(PULL_MESSAGES == 500, "the same number as in REQUEST");
+    _Static_assert(PULL_MESSAGES == 500, "must match the number in REQUEST");
     while (session->asked_for <= (PULLS - 1) * PULL_MESSAGES) {
         buffer_text(&c->out, "PUB $JS.API.CONSUMER.MSG.NEXT.%s.%s %s.%0*u.pulled %zu\r\n%s\r\n",
                     session->stream, session->consumer, inbox(), CONNECTION_DIGITS, c->number,
@@ -381,13 +383,13 @@ static void acknowledge(struct connection *c) {
     session->fetched_ns = woken_ns;
 }
 
-/* A pull has ended: 408 after its time, 404 without messages, 409 and 503 by some trouble. */
+/* Handle the end of a pull: 408 is a timeout, 404 means no messages, and 409 and 503 are errors. */
 static void pull_ended(struct connection *c, const struct message *m) {
     static const char PENDING[] = "Nats-Pending-Messages: ";
     struct session *session = c->own;
-    char why[TROUBLE_MAX];
+    char why[FAILURE_MAX];
     int64_t status = status_of(m);
-    if (status == 100) /* a sign of life */
+    if (status == 100) /* a heartbeat */
         return;
     const uint8_t *at = memmem(m->headers, m->headers_size, PENDING, sizeof PENDING - 1);
     int64_t left = PULL_MESSAGES;
@@ -409,7 +411,7 @@ static void delivered(struct connection *c, const struct message *m) {
         return;
     }
     if (!m->reply || m->reply_size >= sizeof session->last_reply)
-        die("%s: a message without a subject to acknowledge it", c->address);
+        die("%s: a message has no reply subject for its acknowledgement", c->address);
     memcpy(session->last_reply, m->reply, m->reply_size);
     session->last_reply[m->reply_size] = 0;
     session->asked_for--;
@@ -429,7 +431,7 @@ static void nats_receive(struct connection *c) {
     }
     if (!session->consumes)
         return;
-    /* New messages are acknowledged when they came, all that one receive brought at once. */
+    /* Acknowledge new messages as they arrive, with one acknowledgement per receive. */
     if (!session->stored && session->unacknowledged > 0)
         acknowledge(c);
     pull_more(c);

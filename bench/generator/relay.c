@@ -1,8 +1,9 @@
-/* The least that a replicated log does, to show what the machine allows: the leader passes what it
- * has read to two followers, all three append it to a file, and the leader answers once it and one
- * follower have. No checksums, records, indexes, elections or reads; one client at a time.
+/* A minimal replicated log, which shows what the machine can do. The leader forwards its input to
+ * two followers, and all three append it to a file. The leader responds once it and one follower
+ * have done so. There are no checksums, records, indexes, elections or reads, and only one client
+ * is served at a time.
  *
- *     relay sync|async PORT [FOLLOWER'S PORT, twice] */
+ *     relay sync|async PORT [FOLLOWER_PORT FOLLOWER_PORT] */
 
 #include <arpa/inet.h>
 #include <err.h>
@@ -23,7 +24,7 @@ static bool syncs;
 static int log_file;
 static uint64_t logged_bytes;
 
-/* A ring of the requests without an answer. */
+/* A ring of the requests that are waiting for a response. */
 static struct {
     uint64_t log_end;
     long opaque;
@@ -60,7 +61,7 @@ static void follow(int leader) {
     }
 }
 
-/* Lets the whole frames in the buffer wait. Returns their bytes. */
+/* Queue the complete frames in the buffer, and return their total size. */
 static size_t take_frames(size_t held) {
     size_t at = 0;
     while (held - at >= 4) {
@@ -71,7 +72,7 @@ static size_t take_frames(size_t held) {
             break;
         const char *opaque = memmem(buffer + at, size, "\"opaque\":", 9);
         if (!opaque || next_waiting - first_waiting == WAITING_MAX)
-            errx(1, "a request without an id, or too many");
+            errx(1, "a request has no id, or too many requests are waiting");
         at += size;
         waiting[next_waiting % WAITING_MAX].log_end = logged_bytes + at;
         waiting[next_waiting++ % WAITING_MAX].opaque = atol(opaque + 9);
@@ -83,7 +84,7 @@ static void answer_acknowledged(int follower, int client) {
     static char answers[WAITING_MAX * ANSWER_BYTES_MAX];
     uint64_t acknowledged;
     if (recv(follower, &acknowledged, sizeof acknowledged, MSG_WAITALL) != sizeof acknowledged)
-        errx(1, "a follower is gone");
+        errx(1, "a follower has disconnected");
     char *to = answers;
     while (first_waiting < next_waiting &&
            waiting[first_waiting % WAITING_MAX].log_end <= acknowledged) {
@@ -121,10 +122,11 @@ static void lead(int client, const int *followers) {
 
 int main(int count, char **words) {
     if (count != 3 && count != 3 + FOLLOWERS)
-        errx(2, "usage: relay sync|async PORT [FOLLOWER'S PORT, twice]");
+        errx(2, "usage: relay sync|async PORT [FOLLOWER_PORT FOLLOWER_PORT]");
     syncs = strcmp(words[1], "sync") == 0;
     int listener = open_socket(words[2], true);
-    if ((log_file = open("log", O_WRONLY | O_CREAT | O_EXCL, 0600)) < 0) /* it shows: listening */
+    /* The existence of this file signals that the relay is listening. */
+    if ((log_file = open("log", O_WRONLY | O_CREAT | O_EXCL, 0600)) < 0)
         err(1, "log");
     if (count == 3) {
         follow(accept(listener, NULL, NULL));

@@ -1,7 +1,7 @@
-/* RocketMQ's remoting protocol with JSON headers: what ours and Apache's brokers take alike.
+/* RocketMQ's remoting protocol with JSON headers, which both our brokers and Apache's accept.
  *
- * A frame is made once; per message only the request's id, the message's unique key and the
- * signature are written into a copy. Of an answer only code, id and next offset are looked for. */
+ * A frame is built once. For each message, only the request id, the unique key and the signature
+ * are written into a copy. Only the code, the id and the next offset are read from a response. */
 
 #include "generator.h"
 
@@ -24,18 +24,19 @@ enum {
     MAY_SUSPEND = 2,
     CARRIES_SUBSCRIPTION = 4,
     FRAME_BYTES_MAX = 16 << 20, /* Apache's limit on both sides */
-    PULL_MESSAGES = 500,        /* as from NATS; a broker gives less: ours 256 KiB, Apache's 32 */
-    SUSPEND_MS = 15000,         /* Java's push consumer */
+    /* The same as for NATS. Brokers return less: ours up to 256 KiB, and Apache's 32 messages. */
+    PULL_MESSAGES = 500,
+    SUSPEND_MS = 15000,         /* as in Java's push consumer */
     VERSION = 479,              /* 5.3.3 */
-    CALL_ID = 7,                /* of setup's requests: below all others */
+    CALL_ID = 7,                /* the id of setup requests, below all other ids */
     KEY_BYTES = 32,
-    SIGNED_AHEAD_MAX = 1000000, /* requests: 28 MB */
+    SIGNED_AHEAD_MAX = 1000000, /* requests, whose signatures take 28 MB */
     RETRY_NS = 20 * MS,
 };
 
 static const int64_t DECLARE_MAX_NS = 5 * S; /* for a broker that has just become leader */
 
-/* As our own client: ours gives other languages 32 messages a pull. */
+/* Identify as our own client, because our broker limits other languages to 32 messages per pull. */
 static const char HEADER_END[] = "},\"flag\":0,\"language\":\"PYTHON\",\"opaque\":%llu,"
                                  "\"serializeTypeCurrentRPC\":\"JSON\",\"version\":%d}";
 
@@ -52,7 +53,7 @@ struct answer {
     size_t header_size, body_size;
 };
 
-/* -- what is published ------------------------------------------------------------------------ */
+/* -- publishing -------------------------------------------------------------------------------- */
 
 struct template
 {
@@ -63,16 +64,17 @@ struct template
 static struct {
     struct template *templates; /* one for each queue of each topic */
     unsigned template_count;
-    uint64_t requests; /* so far, of all connections */
+    uint64_t requests; /* the total so far on all connections */
     struct buffer body;
     unsigned batch;
-    size_t item_bytes, item_key_at; /* of a batch's body */
-    const char *secret_key;         /* NULL: nothing is signed */
-    struct buffer signatures;       /* of the first requests */
+    size_t item_bytes, item_key_at; /* the layout of a batch's body */
+    const char *secret_key;         /* NULL if requests are not signed */
+    struct buffer signatures;       /* the signatures of the first requests */
 } publisher;
 
-/* The unique key that all clients but Node's give a message: run, place in the batch, request.
- * Not the same twice, lest the broker's index of keys grows long chains. */
+/* Write the unique key that all clients except Node's give a message. It consists of the run, the
+ * index in the batch and the request. Keys never repeat, so that the broker's key index does not
+ * grow long chains. */
 static void key_write(uint8_t *key, unsigned item, uint64_t request) {
     write_digits(key + 14, 4, item);
     write_digits(key + 18, 14, request);
@@ -92,7 +94,7 @@ static size_t found_at(const struct buffer *b, const char *text) {
 
 static void frame_head(struct buffer *out, const struct buffer *header, size_t body_bytes) {
     buffer_u32(out, (uint32_t)(4 + header->end + body_bytes));
-    buffer_u32(out, (uint32_t)header->end); /* the highest byte 0: JSON */
+    buffer_u32(out, (uint32_t)header->end); /* A high byte of 0 means JSON. */
     buffer_put(out, header->bytes, header->end);
 }
 
@@ -119,7 +121,7 @@ static size_t signature_at(const struct buffer *b) {
     return found_at(b, "\"Signature\":\"") + strlen("\"Signature\":\"");
 }
 
-/* Fills in the signature of a `send_header`: the other fields follow it, sorted by name. */
+/* Fill in the signature of a `send_header`. The other fields follow it, sorted by name. */
 static void sign(uint8_t *signature, const char *secret_key, const void *body, size_t body_bytes) {
     static struct buffer content;
     content.end = 0;
@@ -127,7 +129,7 @@ static void sign(uint8_t *signature, const char *secret_key, const void *body, s
         while (*at != ':')
             at++;
         for (at += strlen(":\""); *at != '"'; at++) {
-            bool escaped = *at == '\\'; /* a separator of properties */
+            bool escaped = *at == '\\'; /* a property separator */
             at += escaped ? strlen("u0001") : 0;
             buffer_u8(&content, escaped ? *at - '0' : *at);
         }
@@ -136,7 +138,7 @@ static void sign(uint8_t *signature, const char *secret_key, const void *body, s
     signature_write(signature, secret_key, content.bytes, content.end);
 }
 
-/* Appends the frame of the run's request with this number. Returns where its signature is. */
+/* Append the frame for this request number, and return the location of its signature. */
 static uint8_t *send_frame(struct buffer *out, uint64_t request, uint64_t id,
                            const struct stamp *stamp) {
     const struct template *chosen = &publisher.templates[request % publisher.template_count];
@@ -161,7 +163,7 @@ static uint8_t *send_frame(struct buffer *out, uint64_t request, uint64_t id,
     return signature;
 }
 
-/* A signature covers neither the request's id nor its connection, so it is known in advance. */
+/* A signature does not cover the request id or the connection, so it can be computed in advance. */
 static void sign_ahead(const struct options *o) {
     struct buffer frame = {0};
     uint64_t requests = (o->warm + o->count) / o->batch;
@@ -180,7 +182,7 @@ static void compose_batch_body(const struct options *o, const char *key) {
         size_t start = publisher.body.end;
         buffer_u32(&publisher.body, (uint32_t)(22 + o->body_bytes + (size_t)size));
         buffer_u32(&publisher.body, 0); /* magic */
-        buffer_u32(&publisher.body, 0); /* CRC: the broker's */
+        buffer_u32(&publisher.body, 0); /* CRC, which the broker computes */
         buffer_u32(&publisher.body, 0); /* flag */
         buffer_u32(&publisher.body, (uint32_t)o->body_bytes);
         memset(buffer_room(&publisher.body, o->body_bytes), 'x', o->body_bytes);
@@ -203,7 +205,7 @@ static void remoting_compose(const struct options *o) {
         publisher.body.end = o->body_bytes;
     }
     if (publisher.body.end > BODY_BYTES_MAX)
-        die("%zu bytes in one request: brokers take at most %d", publisher.body.end,
+        die("%zu bytes in one request: brokers accept at most %d", publisher.body.end,
             BODY_BYTES_MAX);
     publisher.template_count = o->topics * o->queues;
     publisher.templates = calloc(publisher.template_count, sizeof *publisher.templates);
@@ -229,9 +231,9 @@ static void remoting_publish(struct connection *c, uint64_t id, const struct sta
     send_frame(&c->out, publisher.requests++, id, stamp);
 }
 
-/* -- answers ---------------------------------------------------------------------------------- */
+/* -- responses --------------------------------------------------------------------------------- */
 
-/* The next complete answer; what it points to holds until the next receive. */
+/* Parse the next complete response. Its pointers are valid until the next receive. */
 static bool next_answer(struct connection *c, struct answer *a) {
     size_t have = c->in.end - c->in.start;
     const uint8_t *at = c->in.bytes + c->in.start;
@@ -257,7 +259,7 @@ static bool is_answer(const struct answer *a) {
 }
 
 static void explain(const struct answer *a, char *why, size_t most) {
-    char remark[TROUBLE_MAX / 2];
+    char remark[FAILURE_MAX / 2];
     json_text(a->header, a->header_size, "\"remark\":", remark, sizeof remark);
     snprintf(why, most, "code %lld: %s", (long long)a->code, remark);
 }
@@ -281,11 +283,11 @@ static void each_message(struct connection *c, const struct answer *a) {
         size_t left = (size_t)(end - at), size = left < 92 ? 0 : read_u32(at);
         if (size < 92 || size > left)
             die("%s: a pulled record of %zu bytes with %zu left", c->address, size, left);
-        uint32_t sys_flag = read_u32(at + 36); /* bits 4 and 5: a host of 16 bytes instead of 4 */
+        uint32_t sys_flag = read_u32(at + 36); /* Bits 4 and 5 mark 16-byte host addresses. */
         size_t body_at = 84 + (sys_flag & 16 ? 12 : 0) + (sys_flag & 32 ? 12 : 0);
         size_t body_size = body_at + 4 > size ? size : read_u32(at + body_at);
         if (body_at + 4 + body_size > size)
-            die("%s: a body beyond the end of its record", c->address);
+            die("%s: a body extends past the end of its record", c->address);
         c->listener->arrived(c, at + body_at + 4, body_size);
         at += size;
     }
@@ -295,7 +297,7 @@ static void pull(struct connection *c, unsigned queue) {
     struct consumer *consumer = c->own;
     int64_t offset = consumer->offsets[queue];
     struct buffer header = {0};
-    /* Java's consumers commit with the next pull. Not at 0: there is nothing to commit yet. */
+    /* Java's consumers commit with the next pull. At offset 0, there is nothing to commit yet. */
     int flags = MAY_SUSPEND | CARRIES_SUBSCRIPTION | (offset > 0 ? COMMITS_OFFSET : 0);
     buffer_text(&header,
                 "{\"code\":%d,\"extFields\":{\"consumerGroup\":\"%s\",\"topic\":\"%s\","
@@ -313,7 +315,7 @@ static void pull(struct connection *c, unsigned queue) {
 static void pulled(struct connection *c, const struct answer *a) {
     struct consumer *consumer = c->own;
     unsigned queue = (unsigned)(a->opaque - ID_FIRST);
-    char why[TROUBLE_MAX];
+    char why[FAILURE_MAX];
     if (queue >= consumer->queues)
         return;
     switch (a->code) {
@@ -335,9 +337,9 @@ static void pulled(struct connection *c, const struct answer *a) {
 
 static void remoting_receive(struct connection *c) {
     struct answer a;
-    char why[TROUBLE_MAX];
+    char why[FAILURE_MAX];
     while (next_answer(c, &a)) {
-        if (!is_answer(&a)) /* a broker's own request, such as NOTIFY_CONSUMER_IDS_CHANGED */
+        if (!is_answer(&a)) /* a request from the broker, such as NOTIFY_CONSUMER_IDS_CHANGED */
             continue;
         if (c->own) {
             pulled(c, &a);
@@ -353,11 +355,11 @@ static void remoting_receive(struct connection *c) {
 /* -- setup ------------------------------------------------------------------------------------ */
 
 static bool remoting_handshake(struct connection *c, const struct options *o, int64_t until_ns) {
-    (void)c, (void)o, (void)until_ns; /* there is no handshake */
+    (void)c, (void)o, (void)until_ns; /* There is no handshake. */
     return true;
 }
 
-/* One message for each topic: the first send creates it, by way of the default topic. */
+/* Send one message to each topic. The first send creates the topic from the default topic. */
 static bool remoting_declare(struct connection *c, const struct options *o) {
     char topic[NAME_MAX_BYTES], key[KEY_BYTES + 1];
     struct answer a;
@@ -378,7 +380,7 @@ static bool remoting_declare(struct connection *c, const struct options *o) {
             give_up_ns = clock_ns() + DECLARE_MAX_NS;
             continue;
         }
-        explain(&a, c->trouble, sizeof c->trouble);
+        explain(&a, c->failure, sizeof c->failure);
         if (clock_ns() > give_up_ns)
             return false;
         nanosleep(&(struct timespec){.tv_nsec = RETRY_NS}, NULL);
@@ -404,7 +406,7 @@ static bool remoting_attach_consumer(struct connection *c, const struct options 
     for (unsigned queue = 0; group >= 0 && queue < o->queues; queue++) {
         struct buffer header = {0};
         struct answer a;
-        char why[TROUBLE_MAX];
+        char why[FAILURE_MAX];
         buffer_text(&header, "{\"code\":%d,\"extFields\":{\"topic\":\"%s\",\"queueId\":\"%u\"",
                     GET_MAX_OFFSET, o->topic, queue);
         buffer_text(&header, HEADER_END, (unsigned long long)CALL_ID, VERSION);
@@ -415,7 +417,7 @@ static bool remoting_attach_consumer(struct connection *c, const struct options 
         if (a.code != SUCCESS || !json_integer(a.header, a.header_size, "\"offset\":",
                                                &consumer->offsets[queue])) {
             explain(&a, why, sizeof why);
-            return connection_fail(c, "no end of queue %u: %s", queue, why);
+            return connection_fail(c, "cannot get the end of queue %u: %s", queue, why);
         }
     }
     return true;
@@ -427,7 +429,7 @@ static void remoting_consume(struct connection *c) {
         pull(c, queue);
 }
 
-/* What is committed is committed with the next pull: nothing is left to do. */
+/* Offsets are committed with the next pull, so there is nothing left to do. */
 static bool remoting_finish_consumer(struct connection *c, int64_t until_ns) {
     (void)c, (void)until_ns;
     return true;

@@ -1,5 +1,5 @@
-/* RocketMQ's signature of a request: HMAC (RFC 2104) with SHA-1 (RFC 3174), in Base64. Written out,
- * so that the generator builds without a library; it signs before the clock starts. */
+/* RocketMQ's request signature: HMAC (RFC 2104) with SHA-1 (RFC 3174), in Base64. It is implemented
+ * here so that the generator needs no library. Signing happens before the measurement. */
 
 #include "generator.h"
 
@@ -25,7 +25,7 @@ static void add_block(uint32_t state[5], const uint8_t *block) {
     state[0] += a, state[1] += b, state[2] += c, state[3] += d, state[4] += e;
 }
 
-/* SHA-1 of the padded secret and the data. */
+/* Compute the SHA-1 hash of the padded secret followed by the data. */
 static void keyed_hash(const char *secret, uint8_t pad, const uint8_t *at, size_t size,
                        uint8_t *digest) {
     uint32_t state[5] = {0x67452301, 0xEFCDAB89, 0x98BADCFE, 0x10325476, 0xC3D2E1F0};

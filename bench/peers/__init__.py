@@ -1,10 +1,10 @@
-"""The same workloads against a cluster of ours and against others: `make bench-peers`.
+"""Runs the same workloads against our cluster and against other systems: `make bench-peers`.
 
-Each system runs as three server processes on this machine, one system at a time, its data under
-one scratch folder; the load generator in C (`bench/generator`) speaks each one's own protocol. What
-each promises before it answers, and how figures are made, is in docs/performance.md.
+Each system runs as three server processes on this machine, one system at a time, with its data in a
+scratch directory. The C load generator (`bench/generator`) speaks each system's native protocol.
+docs/performance.md describes each system's durability guarantee and how the results are computed.
 
-`peer` is the interface to a system; `ours`, `rocketmq`, `rabbitmq`, `nats` and `kafka` implement
-it. `workloads` lists the loads, `measure` counts processor time and memory, `rounds` runs the
-loads, `report` and `picture` show the results.
+`peer` defines the interface to a system, which `ours`, `rocketmq`, `rabbitmq`, `nats` and `kafka`
+implement. `workloads` lists the loads, `measure` reads CPU time and memory, `rounds` runs the
+loads, and `report` and `picture` present the results.
 """

@@ -1,8 +1,8 @@
-"""`python -m bench.peers`: ours and others in turn; `--help` says what can be chosen.
+"""`python -m bench.peers`: benchmark our cluster and other systems in turn.
 
-Builds the load generator, fetches what is to be fetched, and runs the rounds. A system
-that this machine lacks is reported as skipped. Writes to the folder given by --out: results.jsonl
-(one line per measurement), results.md and results.png.
+This builds the load generator, downloads the other systems, and runs the rounds. A system that is
+not available on this machine is reported as skipped. The results are written to the --out directory
+as results.jsonl (one line per measurement), results.md and results.png.
 """
 
 import argparse
@@ -38,8 +38,11 @@ OUT: Final = Path(__file__).resolve().parents[1] / "results"
 
 
 def main() -> int:
-    """Measure and report. 0 if everything could be measured, 1 if something failed, 2 if nothing
-    could be tried, 130 if it was stopped."""
+    """Run the benchmarks, write the report, and return the exit status.
+
+    The status is 0 on success, 1 if a measurement failed, 2 if nothing could be run, and 130 if the
+    run was interrupted.
+    """
     options = _options()
     logs.configure(level="error")
     try:
@@ -62,7 +65,7 @@ def main() -> int:
     try:
         rows = _run(plan, options.out / "results.jsonl")
     except KeyboardInterrupt:
-        print(f"stopped; what was measured is in {options.out}/results.jsonl", file=sys.stderr)
+        print(f"interrupted; partial results are in {options.out}/results.jsonl", file=sys.stderr)
         return 130
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
@@ -77,7 +80,7 @@ def _run(plan: Plan, path: Path) -> list[Row]:
         def write(row: Row) -> None:
             rows.append(row)
             results.write(json.dumps(row) + "\n")
-            results.flush()  # a run that is stopped leaves what it measured
+            results.flush()  # An interrupted run keeps its partial results.
 
         write({"machine": _machine(), "rounds": plan.rounds, "scale": plan.scale})
         trio.run(_until_terminated, Rounds(plan=plan, write=write))
@@ -85,7 +88,7 @@ def _run(plan: Plan, path: Path) -> list[Row]:
 
 
 async def _until_terminated(rounds: Rounds) -> None:
-    """Ctrl-C and SIGTERM alike: no process and no data stay behind."""
+    """Run the rounds. On Ctrl-C or SIGTERM, stop all processes and remove their data."""
     done = False
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
@@ -103,7 +106,10 @@ async def _until_terminated(rounds: Rounds) -> None:
 
 
 def _peers(cache: Path) -> Sequence[Peer]:
-    """In the order of a round: the machine's speed drifts, so those compared are neighbours."""
+    """Return the systems in the order of a round.
+
+    Systems that are compared run next to each other, because the machine's speed drifts.
+    """
     return (
         Kafka(sync="always", cache=cache),
         RabbitMQ(),
@@ -126,15 +132,19 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--peers", nargs="+", choices=peers, default=peers)
     parser.add_argument("--workloads", nargs="+", choices=names, default=names)
-    parser.add_argument("--scale", type=float, default=1.0, help="multiplies counts and times")
-    parser.add_argument("--seconds", type=float, default=2.5, help="of a measurement, about")
+    parser.add_argument("--scale", type=float, default=1.0, help="scale counts and durations")
+    parser.add_argument("--seconds", type=float, default=2.5, help="target length of a measurement")
     parser.add_argument(
-        "--all-topics", action="store_true", help="as many topics where each is a Raft group, too"
+        "--all-topics",
+        action="store_true",
+        help="use all topics, even on systems where each topic is a Raft group",
     )
     parser.add_argument("--out", type=Path, default=OUT)
-    parser.add_argument("--scratch", type=Path, help="where all servers' data goes meanwhile")
     parser.add_argument(
-        "--cache", type=Path, default=home / "dledger-bench", help="what was fetched"
+        "--scratch", type=Path, help="the directory for the servers' temporary data"
+    )
+    parser.add_argument(
+        "--cache", type=Path, default=home / "dledger-bench", help="the download cache"
     )
     options = parser.parse_args()
     options.cache = options.cache.absolute()

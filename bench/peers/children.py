@@ -1,10 +1,12 @@
-"""Server processes that are not ours: started, watched and killed.
+"""Starts, monitors and kills the server processes of other systems.
 
 Invariants:
-- None outlives the block that started it, nor this process, however that ends: each asks the kernel
-  to be killed with its parent before it becomes the server (see `dledger_py.cluster.child`).
-- They end by SIGKILL: their data is thrown away, so that an orderly end would only take time.
-- Only processes started here are signalled, and by their own id.
+- No server outlives the block that started it or this process, however this process exits. Before
+  it executes the server, each child asks the kernel to kill it when its parent dies (see
+  `dledger_py.cluster.child`).
+- Servers are stopped with SIGKILL. Their data is discarded, so a clean shutdown would only waste
+  time.
+- Only processes that were started here are signalled, each by its process id.
 """
 
 import os
@@ -22,13 +24,13 @@ from bench.peers.peer import PeerFailed
 from dledger_py.cluster.servers import describe_exit, log_tail
 from dledger_py.runtime import system
 
-_BECOME = (
+_EXEC_SERVER = (
     "import os, sys; from dledger_py.cluster.child import die_with_parent;"
     " die_with_parent(int(sys.argv[1])); os.execvp(sys.argv[2], sys.argv[2:])"
 )
 
 KILL_WAIT_S = 20.0
-"""A killed JVM unmaps gigabytes of files before it is gone."""
+"""A killed JVM has to unmap gigabytes of files before it exits."""
 
 
 @define(eq=False)
@@ -46,35 +48,35 @@ class Children:
         folder: Path,
         env: Mapping[str, str] | None = None,
     ) -> None:
-        """Start `command` in `folder`, where its output goes to a log."""
-        assert name not in self._started, f"{name} was started before"
+        """Start `command` in `folder`, and write its output to a log there."""
+        assert name not in self._started, f"{name} was already started"
         folder.mkdir(parents=True, exist_ok=True)
         self._logs[name] = folder / f"{name}.out"
         with self._logs[name].open("ab") as log:
             self._started[name] = subprocess.Popen(
-                [sys.executable, "-c", _BECOME, str(os.getpid()), *command],
+                [sys.executable, "-c", _EXEC_SERVER, str(os.getpid()), *command],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 cwd=folder,
                 env={**os.environ, **(env or {})},
-                process_group=0,  # Ctrl-C is for us alone
+                process_group=0,  # Only this process should receive Ctrl-C.
             )
 
     def pid(self, name: str) -> int:
         return self._started[name].pid
 
     async def kill(self, name: str) -> None:
-        """SIGKILL one and wait until it is gone."""
+        """SIGKILL a server and wait until it has exited."""
         child = self._started[name]
-        child.send_signal(signal.SIGKILL)  # Popen never signals a process it has waited for
-        await _wait_gone(child)
+        child.send_signal(signal.SIGKILL)  # Popen never signals a process that it has reaped.
+        await _wait_exited(child)
 
     def check(self) -> None:
-        """Raises PeerFailed if one ended by itself."""
+        """Raise PeerFailed if a server has exited."""
         for name, child in self._started.items():
             if (code := child.poll()) is not None:
-                raise PeerFailed(f"{name} ended with {describe_exit(code)}\n{self.tail(name)}")
+                raise PeerFailed(f"{name} exited with {describe_exit(code)}\n{self.tail(name)}")
 
     def tail(self, name: str) -> str:
         return f"the end of {self._logs[name]}:\n{log_tail(self._logs[name])}"
@@ -86,17 +88,17 @@ class Children:
         for child in self._started.values():
             child.send_signal(signal.SIGKILL)
         for child in self._started.values():
-            await _wait_gone(child)
+            await _wait_exited(child)
 
 
 @asynccontextmanager
 async def open_children() -> AsyncIterator[Children]:
-    """Processes that are gone when the block is left."""
+    """Yield a set of processes that are killed when the block exits."""
     children = Children()
     try:
         yield children
     finally:
-        with trio.CancelScope(shield=True):  # bounded by KILL_WAIT_S each
+        with trio.CancelScope(shield=True):  # Each wait is bounded by KILL_WAIT_S.
             await children.kill_all()
 
 
@@ -108,13 +110,13 @@ async def run_tool(
     env: Mapping[str, str] | None = None,
     explain: Callable[[], str] = lambda: "",
 ) -> str:
-    """Run a program to its end; returns what it printed.
+    """Run a program to completion, and return its output.
 
-    Not bound to us as servers are: the kernel takes the thread that started a process for its
-    parent, and Trio starts this one from a thread that it ends ten seconds later.
+    Unlike a server, the program is not set to die with its parent. The kernel treats the thread
+    that started a process as its parent, and Trio starts this process from a worker thread that
+    exits ten seconds later.
 
-    Raises:
-        PeerFailed: it failed or took too long.
+    **Raises** PeerFailed if the program fails or times out.
     """
     with trio.move_on_after(timeout_s):
         done = await trio.run_process(
@@ -127,14 +129,14 @@ async def run_tool(
         )
         if done.returncode == 0:
             return done.stdout.decode()
-        said = (done.stdout + done.stderr).decode(errors="replace")[-2000:]
+        output = (done.stdout + done.stderr).decode(errors="replace")[-2000:]
         raise PeerFailed(
-            f"{' '.join(command)}: {describe_exit(done.returncode)}\n{said}{explain()}"
+            f"{' '.join(command)}: {describe_exit(done.returncode)}\n{output}{explain()}"
         )
-    raise PeerFailed(f"{' '.join(command)}: not done within {timeout_s:g} s\n{explain()}")
+    raise PeerFailed(f"{' '.join(command)}: timed out after {timeout_s:g} s\n{explain()}")
 
 
-async def _wait_gone(child: "subprocess.Popen[bytes]") -> None:
+async def _wait_exited(child: "subprocess.Popen[bytes]") -> None:
     if child.poll() is not None:
         return
     pidfd = system.open_pidfd(child.pid)
@@ -145,4 +147,4 @@ async def _wait_gone(child: "subprocess.Popen[bytes]") -> None:
             return
     finally:
         os.close(pidfd)
-    raise PeerFailed(f"process {child.pid} is killed but does not go away")
+    raise PeerFailed(f"process {child.pid} was killed but has not exited")

@@ -1,8 +1,9 @@
-"""Apache Kafka in KRaft mode: three processes, each a broker and a controller.
+"""Apache Kafka in KRaft mode, with three processes that are each a broker and a controller.
 
-Fetched by Maven, once, into the cache. A topic has one partition (the default) with three replicas,
-and the load generator has it led by the broker that it asks. With acks=all the leader waits for all
-in-sync replicas: for three while all are well, where a Raft leader waits for two.
+Maven downloads it into the cache once. A topic has one partition (the default) with three replicas,
+and the load generator makes the broker that it connects to the partition's leader. With acks=all,
+the leader waits for all in-sync replicas. That is three while all are healthy, whereas a Raft
+leader waits for two.
 """
 
 import struct
@@ -23,7 +24,7 @@ from dledger_py.cluster.ports import PortReservations
 VERSION = "4.4.0"
 ARTIFACTS = (
     f"org.apache.kafka:kafka_2.13:{VERSION}",
-    "org.apache.logging.log4j:log4j-slf4j-impl:2.25.5",  # without it a broker logs nothing
+    "org.apache.logging.log4j:log4j-slf4j-impl:2.25.5",  # Without this, a broker logs nothing.
 )
 
 JVM = (
@@ -31,7 +32,7 @@ JVM = (
     "-XX:InitiatingHeapOccupancyPercent=35", "-XX:+ExplicitGCInvokesConcurrent",
     "-XX:MaxInlineLevel=15",
 )  # fmt: skip
-"""As in the stock start scripts."""
+"""The JVM options of the stock start scripts."""
 
 CLUSTER_ID = "ZGxlZGdlci1weS1iZW5jaA"
 """Any 16 bytes in Base64."""
@@ -40,27 +41,28 @@ SESSION_TIMEOUT_S = 9.0
 """The default of broker.session.timeout.ms, after which a silent broker loses its partitions."""
 
 COLD_SENDS = 12_000
-"""For the first 10,000 requests or so, compiling takes half of the brokers' processor time. Sends
-with 64 in flight share their requests, and would take too long to get there."""
+"""For about the first 10,000 requests, JIT compilation takes half of the brokers' CPU time. Sends
+with 64 in flight share requests, so they would take too long to reach that number.
+"""
 
-ASK_TIMEOUT_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 METADATA_KEY, METADATA_VERSION = 3, 1
 
 PROMISES = {
     "default": (
-        "in memory (page cache) at all in-sync replicas: three, or at least two (acks=all);"
-        " the kernel decides when it is written"
+        "in memory (page cache) on all in-sync replicas, normally three and at least two "
+        "(acks=all); the kernel decides when it is written"
     ),
     "always": (
-        "written and fsync'ed at all in-sync replicas before the answer: three, or at least two"
-        " (acks=all, flush.messages=1)"
+        "written and fsync'ed on all in-sync replicas, normally three and at least two "
+        "(acks=all, flush.messages=1)"
     ),
 }
 
 
 @frozen(kw_only=True)
 class Kafka:
-    """One flush policy."""
+    """Kafka with one flush policy."""
 
     sync: Literal["default", "always"]
     cache: Path
@@ -86,11 +88,12 @@ class Kafka:
 
     @property
     def settings(self) -> dict[str, str]:
-        """All that differs from Kafka's defaults, besides addresses and folders."""
+        """The settings that differ from Kafka's defaults, apart from addresses and directories."""
         replicated = {"default.replication.factor": str(NODES), "min.insync.replicas": "2"}
         if self.sync == "default":
             return replicated
-        return replicated | {"log.flush.interval.messages": "1"}  # flush.messages of all topics
+        # This sets flush.messages for all topics.
+        return replicated | {"log.flush.interval.messages": "1"}
 
     @property
     def _jars(self) -> Path:
@@ -111,11 +114,12 @@ class Kafka:
 
                 async def all_registered() -> bool:
                     children.check()
-                    answers = [await ask_metadata(address) for address in addresses]
-                    return all(len(answer.brokers) == NODES for answer in answers)
+                    responses = [await ask_metadata(address) for address in addresses]
+                    return all(len(response.brokers) == NODES for response in responses)
 
                 async def find_entry() -> str:
-                    return next(iter(addresses))  # a topic is led where it was created
+                    # A topic's leader is the broker on which it was created.
+                    return next(iter(addresses))
 
                 async def find_leader(topic: str) -> str:
                     for address in addresses:
@@ -146,7 +150,7 @@ class Kafka:
     async def _start(
         self, children: Children, scratch: Path, ports: PortReservations
     ) -> dict[str, str]:
-        """Format the folders and start the servers; gives their names by address."""
+        """Format the data directories, start the servers, and return their names by address."""
         java = ["java", *JVM, "-Dlog4j2.level=WARN", "-cp", str(self._jars / "*")]
         controllers = [f"127.0.0.1:{ports.take_any()}" for _ in range(NODES)]
         addresses = {f"127.0.0.1:{ports.take_any()}": f"n{number}" for number in range(NODES)}
@@ -154,14 +158,14 @@ class Kafka:
             settings = _node(number, address, controllers, scratch / name) | self.settings
             path = scratch / f"{name}.properties"
             path.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
-            words = ["format", "--cluster-id", CLUSTER_ID, "--config", str(path)]
-            await run_tool([*java, "kafka.tools.StorageTool", *words], timeout_s=READY_TIMEOUT_S)
+            args = ["format", "--cluster-id", CLUSTER_ID, "--config", str(path)]
+            await run_tool([*java, "kafka.tools.StorageTool", *args], timeout_s=READY_TIMEOUT_S)
             children.start(name, [*java, "kafka.Kafka", str(path)], folder=scratch)
         return addresses
 
 
 def _node(number: int, address: str, controllers: list[str], home: Path) -> dict[str, str]:
-    voters = ",".join(f"{voter}@{where}" for voter, where in enumerate(controllers))
+    voters = ",".join(f"{voter}@{endpoint}" for voter, endpoint in enumerate(controllers))
     return {
         "process.roles": "broker,controller",
         "node.id": str(number),
@@ -174,20 +178,20 @@ def _node(number: int, address: str, controllers: list[str], home: Path) -> dict
 
 @frozen(kw_only=True)
 class Metadata:
-    """What one broker knows of its cluster."""
+    """One broker's view of its cluster."""
 
     brokers: Mapping[int, str]
-    """The addresses of those that serve, by id."""
+    """The addresses of the live brokers, keyed by id."""
     leaders: Mapping[str, str]
-    """By topic, the address of the leader of partition 0, if it has one."""
+    """The address of the leader of partition 0, for each topic that has a leader."""
 
 
 async def ask_metadata(address: str) -> Metadata:
-    """Ask a broker; the result is empty if it does not answer."""
+    """Request a broker's metadata. The result is empty if the broker does not respond."""
     host, _, port = address.rpartition(":")
     # Correlation id 0, no client id, all topics.
     request = struct.pack(">hhihi", METADATA_KEY, METADATA_VERSION, 0, -1, -1)
-    with trio.move_on_after(ASK_TIMEOUT_S), suppress(OSError, trio.BrokenResourceError):
+    with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(OSError, trio.BrokenResourceError):
         async with await trio.open_tcp_stream(host, int(port)) as stream:
             await stream.send_all(len(request).to_bytes(4) + request)
             frame = b""
@@ -198,12 +202,12 @@ async def ask_metadata(address: str) -> Metadata:
     return Metadata(brokers={}, leaders={})
 
 
-def _parse_metadata(answer: BytesIO) -> Metadata:
+def _parse_metadata(response: BytesIO) -> Metadata:
     def integer(size_bytes: int = 4) -> int:
-        return int.from_bytes(answer.read(size_bytes), signed=True)
+        return int.from_bytes(response.read(size_bytes), signed=True)
 
     def text() -> str:
-        return answer.read(max(0, integer(2))).decode()
+        return response.read(max(0, integer(2))).decode()
 
     brokers, leaders = {}, {}
     for _ in range(integer()):
@@ -214,7 +218,7 @@ def _parse_metadata(answer: BytesIO) -> Metadata:
         _error, topic, _internal = integer(2), text(), integer(1)
         for _ in range(integer()):
             _error, partition, leader = integer(2), integer(), integer()
-            _replicas, _in_sync = answer.read(4 * integer()), answer.read(4 * integer())
+            _replicas, _in_sync = response.read(4 * integer()), response.read(4 * integer())
             if partition == 0 and leader in brokers:
                 leaders[topic] = brokers[leader]
     return Metadata(brokers=brokers, leaders=leaders)

@@ -1,4 +1,4 @@
-"""Fetches the jars of a system written in Java, with all that they depend on."""
+"""Fetches the jars of a Java system and all their dependencies."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -12,10 +12,9 @@ FETCH_TIMEOUT_S = 600.0
 
 
 async def fetch_jars(artifacts: Iterable[str], folder: Path, *, system: str) -> None:
-    """Fetch artifacts, each given as `group:name:version`, unless the folder has them.
+    """Fetch the artifacts, given as `group:name:version`, unless `folder` already has them.
 
-    Raises:
-        PeerMissing: Maven is not installed, or it failed.
+    **Raises** PeerMissing if Maven is not installed or fails.
     """
     done = folder / "complete"
     if done.exists():

@@ -1,6 +1,7 @@
-"""Processor time and memory of processes, and what of the machine others used meanwhile.
+"""Measures the CPU time and memory of processes, and the CPU time used by other programs.
 
-All from /proc, in ticks of 10 ms: a measurement of three seconds on two cores is 600 of them.
+All values come from /proc, which counts in ticks of 10 ms. A three-second measurement on two cores
+has 600 ticks.
 """
 
 import os
@@ -17,35 +18,38 @@ PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 PROC = Path("/proc")
 
 _OTHERS_FIELDS = (0, 1, 2, 7)
-"""Of /proc/stat's first line: user, nice, system, steal. Time in interrupts is left out: it
-serves the loopback traffic of all processes."""
+"""The user, nice, system and steal fields of the first line of /proc/stat. Interrupt time is
+excluded, because it handles the loopback traffic of all processes.
+"""
 
 
 @frozen(kw_only=True)
 class Usage:
-    """What was used since the start, by whom."""
+    """A sample of cumulative CPU times."""
 
     at_s: float
     cpu_s: dict[int, float]
-    """Of each process with all its threads, also those that have ended; user and system."""
+    """The user and system time of each process, including threads that have exited."""
     own_s: float
-    """Of this process, without its children."""
+    """The CPU time of this process, excluding its children."""
     machine_s: float
-    """Of all processes."""
+    """The CPU time of all processes."""
 
 
 @frozen(kw_only=True)
 class Spent:
-    """What was used between two looks."""
+    """The CPU time used between two samples."""
 
     seconds: float
     server_cpu_s: float
     foreign_share: float
-    """Of all processor time that there was, what neither servers nor load nor we used: 0 to 1."""
+    """The share of the machine's CPU capacity (0 to 1) that was used by programs other than the
+    servers, the load generator and this process.
+    """
 
 
 def look(pids: Collection[int]) -> Usage:
-    """Count now."""
+    """Take a sample of the CPU times."""
     own = os.times()
     return Usage(
         at_s=time.monotonic(),
@@ -56,13 +60,16 @@ def look(pids: Collection[int]) -> Usage:
 
 
 def began(samples: Sequence[Usage], *, seconds: float) -> Usage:
-    """Of samples in order, the one nearest to so many seconds before the last: where a measurement
-    began that ended with the last one."""
+    """Return the sample closest to `seconds` before the last one.
+
+    This is the start of a measurement that ended with the last sample. `samples` must be in time
+    order.
+    """
     return min(samples, key=lambda sample: abs(samples[-1].at_s - seconds - sample.at_s))
 
 
 def spent(before: Usage, after: Usage, *, load_s: float) -> Spent:
-    """The difference; `load_s` is what the load generator reports of itself."""
+    """Return the usage between two samples. `load_s` is the load generator's own CPU time."""
     seconds = after.at_s - before.at_s
     servers = sum(after.cpu_s[pid] - before.cpu_s[pid] for pid in before.cpu_s)
     known = servers + load_s + (after.own_s - before.own_s)
@@ -76,18 +83,18 @@ def spent(before: Usage, after: Usage, *, load_s: float) -> Spent:
 
 
 def cpu_seconds(pid: int) -> float:
-    """Processor time of a process, user and system. Raises: OSError if it is gone."""
-    # The second field is the name in brackets, which may hold spaces and brackets.
+    """Return the user and system CPU time of a process. Raise OSError if it does not exist."""
+    # The second field is the name in parentheses, which may contain spaces and parentheses.
     fields = (PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 
 
 def rss_mb(pid: int) -> float:
-    """Resident memory of a process, mapped files included."""
+    """Return the resident memory of a process, including mapped files."""
     pages = int((PROC / str(pid) / "statm").read_text().split()[1])
     return pages * PAGE_BYTES / 1e6
 
 
 def _machine_seconds() -> float:
     fields = (PROC / "stat").read_text().splitlines()[0].split()[1:]
-    return sum(int(fields[place]) for place in _OTHERS_FIELDS) / TICKS_PER_S
+    return sum(int(fields[index]) for index in _OTHERS_FIELDS) / TICKS_PER_S

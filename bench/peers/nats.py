@@ -1,8 +1,8 @@
-"""NATS JetStream: three servers, streams with three replicas in files.
+"""NATS JetStream with three servers, and file-backed streams with three replicas.
 
-Built by `go install` from the module proxy, once, into the cache. A stream has a leader of its own,
-which need not be the server its creator asked; clients are sent there, as a hop between servers
-would be measured otherwise.
+`go install` builds it into the cache once, from the module proxy. Each stream has its own leader,
+which need not be the server that received the request to create it. Clients connect to that leader,
+because the results would otherwise include a hop between servers.
 """
 
 import json
@@ -20,17 +20,18 @@ from bench.peers.peer import NODES, PeerFailed, PeerMissing, Running, tool, wait
 from dledger_py.cluster.ports import PortReservations
 
 VERSION = "2.15.2"
-"""Go 1.26 builds it; 2.15.4 needs Go 1.27."""
+"""Go 1.26 can build this version, whereas 2.15.4 needs Go 1.27."""
 
 MODULE = f"github.com/nats-io/nats-server/v2@v{VERSION}"
 BUILD_TIMEOUT_S = 600.0
-ASK_TIMEOUT_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 
 PROMISES = {
     "default": (
-        "in memory (page cache) at two of three; fsync every two minutes (sync_interval's default)"
+        "in memory (page cache) on two of three nodes; fsync every two minutes (the default "
+        "sync_interval)"
     ),
-    "always": "written and fsync'ed at two of three before the answer (sync_interval: always)",
+    "always": "written and fsync'ed on two of three nodes (sync_interval: always)",
 }
 
 Sync = Literal["default", "always"]
@@ -38,7 +39,7 @@ Sync = Literal["default", "always"]
 
 @frozen(kw_only=True)
 class Nats:
-    """One sync policy."""
+    """NATS with one sync policy."""
 
     sync: Sync
     cache: Path
@@ -81,7 +82,7 @@ class Nats:
     @asynccontextmanager
     async def running(self, scratch: Path) -> AsyncIterator[Running]:
         """See `Peer.running`."""
-        version = await run_tool([str(self._binary), "--version"], timeout_s=ASK_TIMEOUT_S)
+        version = await run_tool([str(self._binary), "--version"], timeout_s=REQUEST_TIMEOUT_S)
         ports = PortReservations()
         try:
             async with open_children() as children:
@@ -97,7 +98,8 @@ class Nats:
                 addresses = {f"127.0.0.1:{port}": name for name, port in clients.items()}
 
                 async def find_entry() -> str:
-                    return next(iter(addresses))  # any: the client asks who leads its stream
+                    # Any server will do, because the client looks up the leader of its stream.
+                    return next(iter(addresses))
 
                 async def find_leader(topic: str) -> str:
                     name = await _stream_leader(monitors, topic)
@@ -148,11 +150,14 @@ cluster {{
     async def _wait_ready(self, children: Children, monitors: dict[str, int]) -> None:
         async def ready() -> bool:
             children.check()
-            answers = [await _ask(port, "/healthz") for port in monitors.values()]
-            leads = await _ask(next(iter(monitors.values())), "/jsz")
-            meta = (leads or {}).get("meta_cluster", {})
+            responses = [await _get_monitoring_page(port, "/healthz") for port in monitors.values()]
+            jetstream = await _get_monitoring_page(next(iter(monitors.values())), "/jsz")
+            meta = (jetstream or {}).get("meta_cluster", {})
             return (
-                all(answer is not None and answer.get("status") == "ok" for answer in answers)
+                all(
+                    response is not None and response.get("status") == "ok"
+                    for response in responses
+                )
                 and meta.get("cluster_size") == NODES
                 and bool(meta.get("leader"))
             )
@@ -161,11 +166,13 @@ cluster {{
 
 
 async def _stream_leader(monitors: dict[str, int], topic: str) -> str:
-    """The leader of the stream that the load generator made for a topic: of the first stream that
-    stores its subject or bears its name."""
+    """Return the leader of the stream that the load generator created for a topic.
+
+    This is the first stream that has the topic as its name or as one of its subjects.
+    """
     for port in monitors.values():
-        answer = await _ask(port, "/jsz?streams=true&config=true&accounts=true")
-        for account in (answer or {}).get("account_details", []):
+        response = await _get_monitoring_page(port, "/jsz?streams=true&config=true&accounts=true")
+        for account in (response or {}).get("account_details", []):
             for stream in account.get("stream_detail", []):
                 leader = stream.get("cluster", {}).get("leader")
                 if leader and topic in (stream["name"], *stream["config"].get("subjects", [])):
@@ -173,17 +180,17 @@ async def _stream_leader(monitors: dict[str, int], topic: str) -> str:
     raise PeerFailed(f"nats: no stream {topic!r} with a leader")
 
 
-async def _ask(port: int, path: str) -> dict[str, Any] | None:
-    """The monitoring page as JSON; None if there is no answer or it is "not yet"."""
+async def _get_monitoring_page(port: int, path: str) -> dict[str, Any] | None:
+    """Return a monitoring page as JSON, or None if the server is unreachable or not ready."""
 
     def get() -> dict[str, Any] | None:
         try:
             with urllib.request.urlopen(
-                f"http://127.0.0.1:{port}{path}", timeout=ASK_TIMEOUT_S
+                f"http://127.0.0.1:{port}{path}", timeout=REQUEST_TIMEOUT_S
             ) as page:
                 found: dict[str, Any] = json.load(page)
                 return found
-        except OSError:  # HTTPError is one
+        except OSError:  # This includes HTTPError.
             return None
 
     return await trio.to_thread.run_sync(get)

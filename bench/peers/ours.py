@@ -1,4 +1,4 @@
-"""A cluster of ours: three brokers in one Raft group, and a name server."""
+"""Our own cluster: three brokers in one broker group, and a name server."""
 
 import importlib.metadata
 from collections.abc import AsyncIterator
@@ -13,14 +13,14 @@ from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.local import LocalCluster
 
 PROMISES = {
-    "sync": "written and fdatasync'ed at two of three before the answer",
-    "async": "in memory (page cache) at two of three; fdatasync follows in the background",
+    "sync": "written and fdatasync'ed on two of three nodes",
+    "async": "in memory (page cache) on two of three nodes; fdatasync follows in the background",
 }
 
 
 @frozen(kw_only=True)
 class Ours:
-    """One flush policy."""
+    """Our cluster with one flush policy."""
 
     flush: Literal["sync", "async"]
     dialect: str = "remoting"
@@ -44,7 +44,7 @@ class Ours:
         return PROMISES[self.flush]
 
     async def prepare(self) -> None:
-        """Nothing is needed."""
+        """Do nothing, because this system needs no preparation."""
 
     @asynccontextmanager
     async def running(self, scratch: Path) -> AsyncIterator[Running]:
@@ -80,5 +80,5 @@ class Ours:
 
 def _pid(cluster: LocalCluster, node: str) -> int:
     pid = cluster.members[node].pid
-    assert pid is not None, "a running cluster's members run"
+    assert pid is not None, "every member of a running cluster has a process"
     return pid

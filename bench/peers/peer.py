@@ -1,5 +1,6 @@
-"""What a system to be measured looks like from outside: three servers that can be started, asked
-who leads, and of which the leader can be killed.
+"""The interface to a system under test.
+
+A system consists of three servers. The benchmark can start them, find the leader, and kill it.
 """
 
 import shutil
@@ -12,48 +13,52 @@ import trio
 from attrs import field, frozen
 
 NODES = 3
-"""Servers of each system: the smallest group that survives the loss of one."""
+"""The number of servers in each system. This is the smallest group that survives the loss of one.
+"""
 
 READY_TIMEOUT_S = 90.0
-"""How long a cluster may take until it serves: three JVMs or Erlang nodes need some 40 s."""
+"""The time limit for a cluster to become ready. Three JVMs or Erlang nodes need about 40 s."""
 
 READY_POLL_S = 0.05
 
 
 class PeerMissing(Exception):
-    """A system cannot be run here. Refused: nothing was started. The text names what to install."""
+    """Refused: a system is missing, so nothing was started. The message says what to install."""
 
 
 class PeerFailed(Exception):
-    """A system did not come up or fell over; what ran of it is stopped."""
+    """A system failed to start or crashed. Its remaining processes have been stopped."""
 
 
 @frozen(kw_only=True)
 class Running:
-    """A cluster that serves. Its servers end with the block that gave it."""
+    """A running cluster. Its servers are stopped when the block that created it exits."""
 
     version: str
     names: Mapping[str, str]
-    """The servers' own names by the address clients use."""
+    """The name of each server, keyed by its client address."""
     pids: Mapping[str, int]
-    """The server processes by the same addresses."""
+    """The process id of each server, keyed by its client address."""
     find_entry: Callable[[], Awaitable[str]]
-    """The address where a client creates topics that it then sends to, so that no hop between
-    servers is measured."""
+    """Returns the address at which a client should create its topics and send to them, so that the
+    results do not include a hop between servers.
+    """
     find_leader: Callable[[str], Awaitable[str]]
-    """The address of the server that leads a topic (which exists)."""
+    """Returns the address of the leader of an existing topic."""
     kill: Callable[[str], Awaitable[None]]
-    """SIGKILL the server with this address."""
+    """Kills the server at this address with SIGKILL."""
     settings: Mapping[str, str] = field(factory=dict)
-    """What the report should know of how it was run."""
+    """The settings to record in the report."""
     cold_sends: int = 0
-    """Sends, one at a time, with which the warm-up begins, whatever the scale: a JVM compiles a
-    method after a number of calls, not after some time."""
+    """The number of sequential sends at the start of the warm-up. It is not scaled, because a JVM
+    compiles a method after a number of calls rather than after some time.
+    """
     one_producer_only: bool = False
-    """Whether it serves no other workloads than sends over one connection."""
+    """Whether the system only supports send workloads with one connection."""
     gap_extra_s: float = 0.0
-    """How much longer the load goes on after the leader is killed, for a system that takes so long
-    to notice that its gap would not end within the workload's time."""
+    """The extra time for which the load runs after the leader is killed. This is for systems that
+    detect the failure so slowly that the gap would outlast the workload.
+    """
 
 
 class Peer(Protocol):
@@ -61,53 +66,53 @@ class Peer(Protocol):
 
     @property
     def name(self) -> str:
-        """As in `--peers` and in the report."""
+        """The name used in `--peers` and in the report."""
 
     @property
     def at_defaults(self) -> bool:
-        """Whether it syncs as the system does by default."""
+        """Whether this configuration uses the system's default sync policy."""
 
     @property
     def promise(self) -> str:
-        """What is true of a message when its sender has the answer."""
+        """The durability guarantee for a message at the time that its send is acknowledged."""
 
     @property
     def dialect(self) -> str:
-        """The load generator's word for the protocol."""
+        """The load generator's name for the system's protocol."""
 
     @property
     def batches(self) -> bool:
-        """Whether several messages can be sent in one request; else it is one large message."""
+        """Whether one request can carry several messages. If not, a batch is one large message."""
 
     @property
     def like(self) -> str:
-        """The name of our flush policy with the most similar durability, to compare with."""
+        """The name of our flush policy with the closest durability, used for comparison."""
 
     @property
     def topics_max(self) -> int:
-        """How many topics the workload with many of them uses at most. Where each is a Raft group,
-        a thousand take minutes to make and to remove, with little measured in between."""
+        """The maximum number of topics in the many-topics workload.
+
+        If each topic is a Raft group, creating and removing a thousand takes minutes, which is far
+        longer than the measurement itself.
+        """
 
     async def prepare(self) -> None:
-        """Bring what is needed onto this machine, once.
+        """Download or build the system if that has not been done yet.
 
-        Raises:
-            PeerMissing: a tool is not installed.
+        **Raises** PeerMissing if a required tool is not installed.
         """
 
     def running(self, scratch: Path) -> AbstractAsyncContextManager[Running]:
-        """A fresh cluster with its data in `scratch`.
+        """Run a new cluster with its data in `scratch`.
 
-        Raises:
-            PeerFailed: with the end of a log that explains it.
+        **Raises** PeerFailed, with the last lines of the relevant log, if the cluster fails.
         """
 
 
 def tool(name: str, *, install: str) -> str:
-    """The path of a program.
+    """Return the path of a program.
 
-    Raises:
-        PeerMissing: it is not on the PATH; `install` says how to get it.
+    **Raises** PeerMissing, with `install` as the instructions, if it is not on the PATH.
     """
     found = shutil.which(name)
     if found is None:
@@ -122,14 +127,13 @@ async def wait_until(
     explain: Callable[[], str],
     timeout_s: float = READY_TIMEOUT_S,
 ) -> None:
-    """Ask again until the answer is yes.
+    """Poll `fn` until it returns true.
 
-    Raises:
-        PeerFailed: not in time; `explain` gives the rest of the message.
+    **Raises** PeerFailed on timeout. `explain` supplies the details of the message.
     """
     with trio.move_on_after(timeout_s):
         while True:
             if await fn():
                 return
             await trio.sleep(READY_POLL_S)
-    raise PeerFailed(f"{what}: not within {timeout_s:g} s\n{explain()}")
+    raise PeerFailed(f"{what}: timed out after {timeout_s:g} s\n{explain()}")

@@ -1,5 +1,6 @@
-"""One picture of a run: a small chart for each load, a bar for each system. Needs matplotlib, which
-the extra `bench` brings.
+"""Draws the results of a run, with a chart for each load and a bar for each system.
+
+This needs matplotlib, which the `bench` extra installs.
 """
 
 from collections.abc import Mapping
@@ -16,13 +17,13 @@ OTHERS = "#9aa5b1"
 def draw(
     medians: Mapping[tuple[str, str], Mapping[str, float]], titles: Mapping[str, str], path: Path
 ) -> None:
-    """Messages per second (more is better); milliseconds where the rate is set (less is better)."""
+    """Plot messages per second, or milliseconds for loads that have a fixed rate."""
     mpl.use("Agg")
     shown = [name for name in titles if any(workload == name for workload, _ in medians)]
     lines = max(1, -(-len(shown) // COLUMNS))
     figure = Figure(figsize=(4.6 * COLUMNS, 2.3 * lines), layout="constrained")
-    for place, name in enumerate(shown, 1):
-        axes = figure.add_subplot(lines, COLUMNS, place)
+    for number, name in enumerate(shown, 1):
+        axes = figure.add_subplot(lines, COLUMNS, number)
         figures = {peer: found for (workload, peer), found in medians.items() if workload == name}
         metric, unit = _metric(name, figures)
         peers = list(figures)
@@ -39,10 +40,10 @@ def draw(
 
 def _metric(name: str, figures: Mapping[str, Mapping[str, float]]) -> tuple[str, str]:
     if any("gap_ms" in found for found in figures.values()):
-        return "gap_ms", "ms, less is better"
+        return "gap_ms", "ms, lower is better"
     if name in {"e2e", "fan-out"}:
-        return "p99_ms", "p99 in ms, less is better"
-    return "per_s", "messages per second, more is better"
+        return "p99_ms", "p99 in ms, lower is better"
+    return "per_s", "messages per second, higher is better"
 
 
 def _label(value: float) -> str:

@@ -1,8 +1,8 @@
-"""RabbitMQ with quorum queues: three nodes, the release that Debian ships or another on the PATH.
+"""RabbitMQ with quorum queues on three nodes, using Debian's release or another one on the PATH.
 
-The nodes have an epmd of their own on a port of their own, and nothing of theirs is in the places
-where an installed RabbitMQ keeps its data. A queue is led by the node that its creator asked, which
-is the default; clients go there.
+The nodes use a private epmd on a separate port, and store nothing in the directories of an
+installed RabbitMQ. By default, a queue's leader is the node on which it was created, so clients
+connect to that node.
 """
 
 import json
@@ -20,7 +20,7 @@ from dledger_py.cluster.ports import PortReservations
 CTL_TIMEOUT_S = 60.0
 
 DEBIAN_SCRIPTS = Path("/usr/lib/rabbitmq/bin")
-"""Debian's scripts on the PATH insist on the user rabbitmq; these do not."""
+"""Debian's scripts on the PATH must be run as the user rabbitmq, but these need not be."""
 
 INSTALL = (
     "apt install rabbitmq-server (and stop the node that the package starts:"
@@ -29,7 +29,7 @@ INSTALL = (
 COOKIE = "dledgerbench"
 
 NO_DAEMON = "-start_epmd false"
-"""Else Erlang starts an epmd that outlives everything, whenever it does not find one."""
+"""Without this option, Erlang starts an epmd that outlives the benchmark whenever it finds none."""
 
 
 @frozen(kw_only=True)
@@ -37,9 +37,7 @@ class RabbitMQ:
     """Quorum queues with publisher confirms."""
 
     name: str = "rabbitmq"
-    promise: str = (
-        "written and fdatasync'ed to the write-ahead log of two of three before the confirm"
-    )
+    promise: str = "written and fdatasync'ed to the write-ahead log on two of three nodes"
     dialect: str = "amqp"
     batches: bool = False
     like: str = "ours-sync"
@@ -47,7 +45,7 @@ class RabbitMQ:
     topics_max: int = 100
 
     async def prepare(self) -> None:
-        """Nothing is fetched: it must be installed."""
+        """Check that RabbitMQ is installed. It is not downloaded."""
         _script("rabbitmq-server")
         tool("epmd", install="it comes with Erlang: apt install erlang-base")
 
@@ -64,7 +62,7 @@ class RabbitMQ:
                 clients = {f"rabbit{n}": ports.take_any() for n in range(NODES)}
                 common = _common(scratch, epmd, list(clients))
                 for name, port in clients.items():
-                    env = common | _own(name, scratch / name, port, ports.take_any())
+                    env = common | _node_environment(name, scratch / name, port, ports.take_any())
                     children.start(
                         name, [_script("rabbitmq-server")], folder=scratch / name, env=env
                     )
@@ -72,11 +70,12 @@ class RabbitMQ:
                 addresses = {f"127.0.0.1:{port}": name for name, port in clients.items()}
 
                 async def find_entry() -> str:
-                    return next(iter(addresses))  # a queue is led where it was created
+                    # A queue's leader is the node on which it was created.
+                    return next(iter(addresses))
 
                 async def find_leader(topic: str) -> str:
-                    words = ["list_queues", "--quiet", "--formatter", "json", "name", "leader"]
-                    queues = json.loads(await _ctl(common, words, children))
+                    args = ["list_queues", "--quiet", "--formatter", "json", "name", "leader"]
+                    queues = json.loads(await _ctl(common, args, children))
                     for queue in queues:
                         if queue["name"].startswith(topic) and queue["leader"]:
                             return f"127.0.0.1:{clients[queue['leader'].partition('@')[0]]}"
@@ -98,9 +97,9 @@ class RabbitMQ:
             ports.close()
 
     async def _wait_ready(self, children: Children, common: Mapping[str, str]) -> str:
-        """Wait until all nodes run in one cluster; gives the version."""
+        """Wait until all nodes have joined the cluster, and return the version."""
 
-        async def epmd_or_children() -> bool:
+        async def nodes_online() -> bool:
             children.check()
             try:
                 await _ctl(common, ["await_online_nodes", str(NODES), "--timeout", "5"], children)
@@ -108,9 +107,7 @@ class RabbitMQ:
                 return False
             return True
 
-        await wait_until(
-            epmd_or_children, what="rabbitmq: three nodes online", explain=children.tails
-        )
+        await wait_until(nodes_online, what="rabbitmq: three nodes online", explain=children.tails)
         await _ctl(common, ["await_startup", "--timeout", "30"], children)
         status = await _ctl(common, ["status", "--quiet", "--formatter", "json"], children)
         return str(json.loads(status)["rabbitmq_version"])
@@ -124,7 +121,7 @@ def _script(name: str) -> str:
 
 
 def _common(scratch: Path, epmd: int, names: list[str]) -> dict[str, str]:
-    """Settings of all nodes, and of rabbitmqctl. Writes the files they point to."""
+    """Write the configuration files, and return the environment for all nodes and rabbitmqctl."""
     cookie = scratch / ".erlang.cookie"
     cookie.write_text(COOKIE)
     cookie.chmod(0o400)
@@ -151,8 +148,8 @@ def _common(scratch: Path, epmd: int, names: list[str]) -> dict[str, str]:
     }
 
 
-def _own(name: str, home: Path, port: int, dist_port: int) -> dict[str, str]:
-    """Settings of one node."""
+def _node_environment(name: str, home: Path, port: int, dist_port: int) -> dict[str, str]:
+    """Return the environment variables that are specific to one node."""
     return {
         "RABBITMQ_NODENAME": f"{name}@localhost",
         "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
@@ -161,7 +158,8 @@ def _own(name: str, home: Path, port: int, dist_port: int) -> dict[str, str]:
         "RABBITMQ_MNESIA_BASE": str(home / "mnesia"),
         "RABBITMQ_LOG_BASE": str(home / "log"),
         "RABBITMQ_PID_FILE": str(home / "pid"),
-        # With it the script becomes the server instead of starting it; then -noinput is left to us.
+        # This makes the script exec the server instead of forking it. We must then pass -noinput
+        # ourselves.
         "RABBITMQ_ALLOW_INPUT": "1",
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": (
             f"{NO_DAEMON} -noinput -kernel inet_dist_use_interface {{127,0,0,1}}"
@@ -182,6 +180,6 @@ async def _wait_epmd(port: int, children: Children) -> None:
     await wait_until(listens, what="rabbitmq: epmd", explain=children.tails)
 
 
-async def _ctl(common: Mapping[str, str], words: list[str], children: Children) -> str:
-    command = [_script("rabbitmqctl"), *words]
+async def _ctl(common: Mapping[str, str], args: list[str], children: Children) -> str:
+    command = [_script("rabbitmqctl"), *args]
     return await run_tool(command, timeout_s=CTL_TIMEOUT_S, env=common, explain=children.tails)

@@ -1,5 +1,7 @@
-"""No broker: a C program that only copies bytes to three files (`generator/relay.c`). It shows what
-sockets, page cache and disk of the machine allow."""
+"""A baseline that is not a broker, but a C program that only copies bytes to three files.
+
+It shows what the machine's sockets, page cache and disk can do. See `generator/relay.c`.
+"""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
@@ -17,7 +19,7 @@ from dledger_py.cluster.ports import PortReservations
 
 @frozen(kw_only=True)
 class Relay:
-    """With or without a sync before each answer."""
+    """The relay, with or without a sync before each response."""
 
     flush: Literal["sync", "async"]
     dialect: str = "remoting"
@@ -35,8 +37,8 @@ class Relay:
 
     @property
     def promise(self) -> str:
-        where = "fdatasync'ed" if self.flush == "sync" else "in the page cache"
-        return f"{where} at two of three, as raw bytes; this is no broker"
+        durability = "fdatasync'ed" if self.flush == "sync" else "in the page cache"
+        return f"{durability} on two of three nodes, as raw bytes; this is not a broker"
 
     async def prepare(self) -> None:
         await run_tool(["make", "-C", str(GENERATOR), "relay"], timeout_s=60)
@@ -54,7 +56,7 @@ class Relay:
                     command += followers if port == leader else []
                     children.start(port, command, folder=scratch / port)
                     log = trio.Path(scratch / port / "log")
-                    await wait_until(log.exists, what="the relay listens", explain=children.tails)
+                    await wait_until(log.exists, what="relay startup", explain=children.tails)
 
                 async def find_leader(_topic: str = "") -> str:
                     return f"127.0.0.1:{leader}"

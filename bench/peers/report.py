@@ -1,12 +1,13 @@
-"""The results: medians over rounds, ratios within a round, as a table, Markdown and picture.
+"""Presents the results as a table, as Markdown and as a chart.
 
-    python -m bench.peers.report results.jsonl              # a table for people
+    python -m bench.peers.report results.jsonl              # a table for the terminal
     python -m bench.peers.report results.jsonl --markdown   # docs/development/benchmark-results.md
 
-A ratio is ours divided by theirs in the same round, and the median of the rounds' ratios is shown:
-what slows the machine down for some minutes slows both. Each system is compared with that of our
-two flush policies whose durability is closest to its own. The first table of the Markdown differs:
-it compares each system at its defaults with ours at its default.
+Values are medians over the rounds. A ratio is our result divided by the other system's result in
+the same round, so anything that slows the machine down for a few minutes affects both. The median
+of these ratios is shown. Each system is compared with whichever of our two flush policies has the
+closest durability. The exception is the first Markdown table, which compares all systems at their
+defaults.
 """
 
 import argparse
@@ -31,12 +32,12 @@ METRICS: Final = (
 OUR_DEFAULT: Final = "ours-sync"
 
 QUIET: Final = 0.05
-"""Share of the machine that others may use before a round is called noisy."""
+"""The share of the machine that other programs may use before a measurement counts as noisy."""
 
 
 @frozen(kw_only=True)
 class Judged:
-    """A metric that tells better from worse."""
+    """A metric on which systems are compared."""
 
     name: str
     title: str
@@ -53,27 +54,27 @@ JUDGED: Final = (
     Judged(name="gap_ms", title="gap"),
 )
 NOT_JUDGED: Final = {
-    "e2e": ("per_s",),  # the generator sets it
+    "e2e": ("per_s",),  # The generator sets the rate.
     "gap": tuple(judged.name for judged in JUDGED if judged.name != "gap_ms"),
 }
-"""By load: the columns that mean nothing there."""
+"""The columns that are meaningless for each load."""
 
 EVEN: Final = 0.05
-"""Nearer to 1 than this, a ratio is called neither a win nor a loss."""
+"""A ratio within this distance of 1 is neither a win nor a loss."""
 
 
 def measured(rows: Iterable[Row]) -> list[Row]:
-    """The rows that hold figures."""
+    """Return the rows that contain measurements."""
     return [row for row in rows if "workload" in row and "failed" not in row]
 
 
 def at_defaults(rows: Iterable[Row]) -> list[Row]:
-    """The rows of systems at their defaults, each to be compared with ours at its default."""
+    """Return the rows of systems at their defaults, marked for comparison with our default."""
     return [row | {"like": OUR_DEFAULT} for row in rows if row.get("at_defaults")]
 
 
 def medians(rows: Iterable[Row]) -> dict[tuple[str, str], dict[str, float]]:
-    """By workload and peer: each metric's median, and `rounds`, how many there are."""
+    """Return each metric's median and the number of `rounds`, keyed by workload and peer."""
     groups: dict[tuple[str, str], list[Row]] = {}
     for row in measured(rows):
         groups.setdefault((row["workload"], row["peer"]), []).append(row)
@@ -89,19 +90,22 @@ def medians(rows: Iterable[Row]) -> dict[tuple[str, str], dict[str, float]]:
 
 
 def ratios(rows: Iterable[Row], metric: str) -> dict[tuple[str, str], float]:
-    """By workload and peer: the median over rounds of ours / theirs, ours being the one that the
-    peer is like. Rounds in which either is missing or zero do not count."""
-    by_place = {(row["workload"], row["round"], row["peer"]): row for row in measured(rows)}
+    """Return the median ratio of our result to the peer's, keyed by workload and peer.
+
+    Our result is that of the flush policy in the peer's `like`. Rounds in which either value is
+    missing or zero are ignored.
+    """
+    by_key = {(row["workload"], row["round"], row["peer"]): row for row in measured(rows)}
     found: dict[tuple[str, str], list[float]] = {}
-    for (workload, number, peer), row in by_place.items():
-        ours = by_place.get((workload, number, row["like"]))
+    for (workload, number, peer), row in by_key.items():
+        ours = by_key.get((workload, number, row["like"]))
         if peer != row["like"] and ours is not None and ours.get(metric) and row.get(metric):
             found.setdefault((workload, peer), []).append(ours[metric] / row[metric])
     return {key: statistics.median(values) for key, values in found.items()}
 
 
 def verdict(judged: Judged, ratio: float) -> str:
-    """A ratio as it is shown where it is judged: bold if ours is better, slanted if it is worse."""
+    """Format a ratio in bold if our result is better, and in italics if it is worse."""
     if abs(ratio - 1) <= EVEN:
         return f"{ratio:.2f}"
     mark = "**" if (ratio > 1) == judged.more_is_better else "*"
@@ -109,20 +113,22 @@ def verdict(judged: Judged, ratio: float) -> str:
 
 
 def verdicts(rows: Sequence[Row]) -> dict[tuple[str, str], list[str]]:
-    """By workload and peer: each ratio that tells better from worse, in the order of `JUDGED`;
-    empty where there is none."""
+    """Return the formatted ratios in the order of `JUDGED`, keyed by workload and peer.
+
+    A ratio that does not apply is an empty string.
+    """
     loads = {row["workload"]: row["load"] for row in measured(rows)}
     found: dict[tuple[str, str], list[str]] = {}
-    for place, judged in enumerate(JUDGED):
+    for index, judged in enumerate(JUDGED):
         for key, ratio in ratios(rows, judged.name).items():
             if judged.name in NOT_JUDGED.get(loads[key[0]], ()):
                 continue
-            found.setdefault(key, [""] * len(JUDGED))[place] = verdict(judged, ratio)
+            found.setdefault(key, [""] * len(JUDGED))[index] = verdict(judged, ratio)
     return found
 
 
 def troubles(rows: Iterable[Row]) -> list[str]:
-    """What was skipped or failed, in sentences."""
+    """Return a line for each measurement that was skipped or failed."""
     return [
         f"{row['peer']} {what}{_where(row)}: {row[what].splitlines()[0]}"
         for row in rows
@@ -131,20 +137,22 @@ def troubles(rows: Iterable[Row]) -> list[str]:
     ]
 
 
-# -- for people ------------------------------------------------------------------------------------
+# -- formatting ------------------------------------------------------------------------------------
 
 
 def markdown(rows: Sequence[Row]) -> str:
-    """The results section of docs/development/benchmark-results.md, whole."""
+    """Return the complete results section of docs/development/benchmark-results.md."""
     parts = [
         _about(rows),
         _promises(rows),
         "### Each system at its defaults",
-        f"Ours is `{OUR_DEFAULT}`, its default, also beside systems that answer before they sync.",
-        _glance(at_defaults(rows)),
+        f"Our cluster uses its default, `{OUR_DEFAULT}`, even against systems that respond "
+        "before they sync.",
+        _summary_table(at_defaults(rows)),
         "### At equal durability",
-        "Ours has the flush policy under “compared with”, here and in all tables that follow.",
-        _glance(rows),
+        "In this and all following tables, our cluster uses the flush policy listed under "
+        "“compared with”.",
+        _summary_table(rows),
     ]
     found, workloads = medians(rows), _titles(rows)
     for workload, title in workloads.items():
@@ -154,7 +162,7 @@ def markdown(rows: Sequence[Row]) -> str:
 
 
 def print_table(rows: Sequence[Row], console: Console) -> None:
-    """One table of all medians, with the ratio of throughputs (or gaps)."""
+    """Print one table with all medians and the ratios of throughputs or gaps."""
     table = Table(title="medians; ratio: ours / theirs in the same round")
     table.add_column("load")
     table.add_column("system")
@@ -171,13 +179,13 @@ def print_table(rows: Sequence[Row], console: Console) -> None:
 
 
 def write_all(rows: Sequence[Row], folder: Path) -> None:
-    """Table to the terminal; results.md and results.png into a folder."""
+    """Print the table, and write results.md and results.png to `folder`."""
     print_table(rows, Console(width=None if sys.stdout.isatty() else 160))
     (folder / "results.md").write_text(markdown(rows))
     try:
-        from bench.peers import picture  # its library is an extra
+        from bench.peers import picture  # matplotlib is an optional dependency.
     except ImportError as error:
-        print(f"no picture: {error}; pip install -e '.[bench]'", file=sys.stderr)
+        print(f"cannot draw the chart: {error}; run pip install -e '.[bench]'", file=sys.stderr)
     else:
         picture.draw(medians(rows), _titles(rows), folder / "results.png")
     print(f"results.jsonl, results.md and results.png are in {folder}", file=sys.stderr)
@@ -192,7 +200,7 @@ _COLUMNS: Final = (
 def _lines(
     rows: Sequence[Row], found: Mapping[tuple[str, str], Mapping[str, float]], workload: str
 ) -> Iterable[tuple[str, list[str]]]:
-    """The systems and their cells under `_COLUMNS`."""
+    """Yield each system with its cells for `_COLUMNS`."""
     by_metric = {judged.name: ratios(rows, judged.name) for judged in JUDGED}
     for (name, peer), figures in found.items():
         if name != workload:
@@ -247,16 +255,17 @@ def _about(rows: Sequence[Row]) -> str:
     noisy = sum(row.get("foreign_cpu", 0) > QUIET for row in figures)
     rounds = max((row["round"] for row in figures), default=0)
     return (
-        f"{machine.get('at', '?')}; {machine.get('cores', '?')} cores ({machine.get('cpu', '?')}),"
-        f" {machine.get('memory_gb', '?')} GB, Linux {machine.get('kernel', '?')},"
-        f" {machine.get('python', '?')}. Medians of {rounds} rounds. In {noisy} of {len(figures)}"
-        f" measurements others used more than {QUIET:.0%} of the machine."
-        " A ratio is ours / theirs in the same round."
+        f"{machine.get('at', '?')}; {machine.get('cores', '?')} cores "
+        f"({machine.get('cpu', '?')}), {machine.get('memory_gb', '?')} GB, Linux "
+        f"{machine.get('kernel', '?')}, {machine.get('python', '?')}. Medians of {rounds} "
+        f"rounds. In {noisy} of {len(figures)} measurements, other programs used more than "
+        f"{QUIET:.0%} of the machine. A ratio is our result divided by the other system's result "
+        "in the same round."
     )
 
 
-def _glance(rows: Sequence[Row]) -> str:
-    """All that is judged, a line for each workload and peer."""
+def _summary_table(rows: Sequence[Row]) -> str:
+    """Return a table of all compared metrics, with a line for each workload and peer."""
     head = ["workload", "beside", *(judged.title for judged in JUDGED)]
     table = ["| " + " | ".join(head) + " |", "|---|---" + "|---:" * len(JUDGED) + "|"]
     judged_as = verdicts(rows)
@@ -267,8 +276,9 @@ def _glance(rows: Sequence[Row]) -> str:
         for number, (peer, cells) in enumerate(lines):
             table.append("| " + " | ".join((title if not number else "", peer, *cells)) + " |")
     meaning = (
-        f"Ours / theirs. **Ours is better** or *worse* by more than {EVEN:.0%}: more throughput,"
-        " less of everything else."
+        "Each cell is our result divided by the other system's. It is **bold** if ours is "
+        f"better by more than {EVEN:.0%}, and *italic* if it is worse. Higher is better for "
+        "throughput, and lower for everything else."
     )
     return meaning + "\n\n" + "\n".join(table)
 
@@ -290,13 +300,13 @@ def _titles(rows: Sequence[Row]) -> dict[str, str]:
 
 
 def _unended(rows: Sequence[Row], workload: str, peer: str) -> str:
-    """A note, if writes had not resumed when the run ended."""
+    """Return a note if writes had not resumed by the end of the run."""
     count = sum(
         not row["gap_ended"]
         for row in measured(rows)
         if (row["workload"], row["peer"]) == (workload, peer)
     )
-    return f" ({count} not over when the run ended)" if count else ""
+    return f" ({count} still ongoing when the run ended)" if count else ""
 
 
 def _where(row: Row) -> str:
@@ -311,7 +321,7 @@ def _listed(lines: Sequence[str]) -> str:
 
 
 def main() -> int:
-    """Show the results of earlier runs; several files count as one run with more rounds."""
+    """Show the results of earlier runs. Several files are merged into one run with more rounds."""
     parser = argparse.ArgumentParser(prog="bench.peers.report", description=__doc__)
     parser.add_argument("results", type=Path, nargs="+")
     parser.add_argument("--markdown", action="store_true")
@@ -325,7 +335,7 @@ def main() -> int:
 
 
 def read(paths: Iterable[Path]) -> list[Row]:
-    """The rows of some runs; a later one's rounds are counted on from those before."""
+    """Read the rows of several runs, and number their rounds consecutively."""
     rows: list[Row] = []
     for path in paths:
         before = max((row["round"] for row in rows if "round" in row), default=0)

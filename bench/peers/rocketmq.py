@@ -1,9 +1,9 @@
-"""Apache RocketMQ in DLedger mode: three brokers in one Raft group, and its name server.
+"""Apache RocketMQ in DLedger mode, with three brokers in one Raft group and a name server.
 
-Fetched by Maven, once, into the cache. DLedger answers when two of three have an entry in their
-mapped file, and flushes every 10 ms in the background. The broker hands it no flush policy, so
-`flushDiskType` changes nothing in this mode: the release's `DLedgerCommitLog` passes on neither it
-nor an interval. There is thus one variant only.
+Maven downloads it into the cache once. DLedger responds when two of three nodes have the entry in
+their mapped file, and flushes every 10 ms in the background. `flushDiskType` has no effect in this
+mode, because this release's `DLedgerCommitLog` passes neither that setting nor a flush interval to
+DLedger. There is therefore only one variant.
 """
 
 from collections.abc import AsyncIterator, Mapping
@@ -19,28 +19,30 @@ from dledger_py.cluster.leaders import addresses_by_group
 from dledger_py.cluster.ports import PortReservations
 
 VERSION = "5.5.0"
-"""The newest release of which every module is on Maven Central."""
+"""The newest release whose modules are all on Maven Central."""
 
 MODULES = ("rocketmq-namesrv", "rocketmq-broker", "rocketmq-controller")
 
 HEAP = ("-Xms512m", "-Xmx512m", "-XX:MaxDirectMemorySize=1g", "-XX:+UseG1GC")
-"""The stock start script asks for 8 GB a broker; the live set of these workloads is some 100 MB."""
+"""The stock start script uses 8 GB per broker, but the live heap under these workloads is about 100
+MB.
+"""
 
 COLD_SENDS = 2_000
-"""A broker that has compiled nothing yet is so slow that it refuses sends with 64 in flight."""
+"""Before JIT compilation, a broker is so slow that it rejects sends with 64 in flight."""
 
 GROUP = "broker-a"
 
 
 @frozen(kw_only=True)
 class RocketMQ:
-    """DLedger mode."""
+    """RocketMQ in DLedger mode."""
 
     cache: Path
     name: str = "rocketmq"
     promise: str = (
-        "in memory (mapped file) at two of three (DLedger); flushed every 10 ms in the background,"
-        " whatever flushDiskType says"
+        "in memory (mapped file) on two of three nodes (DLedger); flushed every 10 ms in the "
+        "background, regardless of flushDiskType"
     )
     dialect: str = "remoting"
     batches: bool = True
@@ -103,7 +105,7 @@ class RocketMQ:
     def _start(
         self, children: Children, scratch: Path, ports: PortReservations, namesrv: str
     ) -> dict[str, str]:
-        """Start everything; gives the brokers' names by address."""
+        """Start all servers, and return the brokers' names by address."""
         (scratch / "namesrv.conf").write_text(
             f"listenPort={namesrv.rpartition(':')[2]}\nbindAddress=127.0.0.1\n"
             f"kvConfigPath={scratch}/kv.json\nconfigStorePath={scratch}/namesrv.properties\n"
@@ -125,8 +127,8 @@ class RocketMQ:
 
     def _java(self, children: Children, name: str, start: str, home: Path, config: Path) -> None:
         classes = str(self._jars / "*")
-        where = [f"-Duser.home={home}", f"-Drocketmq.home.dir={home}"]
-        command = ["java", *HEAP, *where, "-cp", classes, start, "-c", str(config)]
+        properties = [f"-Duser.home={home}", f"-Drocketmq.home.dir={home}"]
+        command = ["java", *HEAP, *properties, "-cp", classes, start, "-c", str(config)]
         children.start(name, command, folder=home)
 
 

@@ -1,12 +1,12 @@
-"""The rounds: A B C D A B C D …, each time a fresh cluster, one at a time.
+"""Runs the rounds. Each round measures every system in turn, each on a new cluster.
 
-Systems that idle still take processor time (Erlang and JVMs some per cent of a core each, and their
-page cache), so only one runs at a time. What drifts on the machine from minute to
-minute then hits all of a round about equally, which is why ratios are taken within a round.
+Only one system runs at a time, because idle systems still use page cache and CPU time (a few per
+cent of a core for each Erlang node or JVM). Any drift in the machine's speed from minute to minute
+affects all systems of a round about equally, so ratios are computed within a round.
 
-A cluster is warmed first, for a JVM compiles what is hot; each measurement then begins with a tenth
-more messages that do not count. How many messages a measurement takes is decided in the first round
-by a probe and kept.
+Each cluster is warmed up first, so that a JVM can compile its hot code. Each measurement then
+starts with an extra tenth of its messages, which are not counted. A probe in the first round
+determines the number of messages, and later rounds use the same number.
 """
 
 import json
@@ -29,41 +29,46 @@ from bench.peers.workloads import Workload, e2e_words, send_words
 Row = dict[str, Any]
 
 WARM_UP_S = 10.0
-"""How long each fresh cluster is sent 1 KiB messages, 64 in flight: a JVM compiles meanwhile."""
+"""The warm-up time for each new cluster, which receives 1 KiB messages with 64 in flight."""
 
 WARM_UP_MESSAGES = 5_000
-"""In one go of it."""
+"""The number of messages per generator run during the warm-up."""
 
 COLD_MESSAGES = 1_000
-"""In one go of `Running.cold_sends`."""
+"""The number of messages per generator run during `Running.cold_sends`."""
 
 COLD_REFUSALS_MAX = 10
-"""RocketMQ refuses what waits for 200 ms, as much does while a cold JVM compiles on a slow machine:
-then the warming begins again, so often."""
+"""The maximum number of warm-up attempts. RocketMQ rejects requests that wait for 200 ms, which is
+common while a cold JVM compiles on a slow machine. The warm-up then restarts.
+"""
 
 FILL_BATCHES = 5
-"""In flight while a topic is filled for a drain: of hundreds, RocketMQ refuses those that wait."""
+"""The number of batches in flight while a topic is filled for a drain. With hundreds in flight,
+RocketMQ rejects the ones that have to wait.
+"""
 
 COUNT_MAX = 2_000_000
-"""A fast machine shall not fill its disk: 2 GB on each node for one measurement."""
+"""The message limit per measurement, so that a fast machine does not fill its disk. This is 2 GB on
+each node.
+"""
 
 LOAD_TIMEOUT_S = 180.0
-"""A load that takes longer is given up: sixty times what it is meant to take."""
+"""A load is aborted after this time, which is sixty times its intended duration."""
 
 SILENCE_S = 60
-"""Given to the generator: so long without any answer, and it fails."""
+"""The generator fails if it receives no response for this long."""
 
 
 SAMPLE_S = 0.1
-"""How often processor time is looked at meanwhile: 0.2 ms of work."""
+"""The interval at which CPU time is sampled during a load. Each sample takes 0.2 ms."""
 
 TRIES_MAX = 2
 PAUSE_S = 2.0
-"""Before the second try: some elections' length."""
+"""The pause before the second attempt, which is long enough for a few elections."""
 
 
 class LoadFailed(Exception):
-    """The generator failed; the text is its output."""
+    """The load generator failed. The message is its output."""
 
 
 @frozen(kw_only=True)
@@ -75,17 +80,17 @@ class Plan:
     workloads: Sequence[Workload]
     scale: float
     seconds: float
-    """How long a measurement whose count is free shall last."""
+    """The target duration of a measurement that has no fixed message count."""
     generator: Path
     all_topics: bool = False
-    """Whether `topics_max` of the systems is ignored."""
+    """Whether to ignore each system's `topics_max`."""
     scratch: Path
-    """Where all data goes, all systems' on one file system."""
+    """The directory for the data of all systems, so that they use the same file system."""
 
 
 @define(eq=False)
 class Rounds:
-    """A run; `write` gets each row as soon as there is one."""
+    """One benchmark run. `write` is called with each row as soon as it is available."""
 
     plan: Plan
     write: Callable[[Row], None]
@@ -135,7 +140,7 @@ class Rounds:
                     continue
                 began_s = trio.current_time()
                 about |= {"workload": workload.name, "title": workload.title}
-                row = about | await _tried(cluster, workload)
+                row = about | await _measure_with_retry(cluster, workload)
                 row["took_s"] = round(trio.current_time() - began_s, 1)
                 self.write(row)
                 _say(f"  {workload.title}: {_short(row)} ({row['took_s']:.0f} s)")
@@ -147,32 +152,33 @@ class Rounds:
 
 @define(eq=False)
 class _Cluster:
-    """One fresh cluster under its loads."""
+    """Runs the loads against one new cluster."""
 
     plan: Plan
     peer: Peer
     running: Running
     counts: dict[tuple[str, str], int]
-    """By system and workload, kept for all rounds."""
+    """The message counts, keyed by system and workload, which all rounds share."""
 
     async def warm_up(self) -> None:
         cold = Workload(name="cold", title="")
-        words = send_words(cold, topic="WarmUp", topics=1, count=COLD_MESSAGES, warm=0)
+        args = send_words(cold, topic="WarmUp", topics=1, count=COLD_MESSAGES, warm=0)
         try:
             for _ in range(0, self.running.cold_sends, COLD_MESSAGES):
-                await self._load(words)
+                await self._load(args)
         except LoadFailed as error:
-            _say(f"  warm-up: {error}")  # what follows tries again, and fails if that does not help
+            # The next phase retries, and fails if the problem persists.
+            _say(f"  warm-up: {error}")
         workload = Workload(name="warm-up", title="", in_flight=64)
-        words = send_words(workload, topic="WarmUp", topics=1, count=WARM_UP_MESSAGES, warm=0)
+        args = send_words(workload, topic="WarmUp", topics=1, count=WARM_UP_MESSAGES, warm=0)
         began_s, left = trio.current_time(), COLD_REFUSALS_MAX
         while trio.current_time() - began_s < WARM_UP_S * min(1.0, self.plan.scale):
             try:
-                await self._load(words)
+                await self._load(args)
             except LoadFailed as error:
                 left -= 1
                 if not left:
-                    raise PeerFailed(f"{self.peer.name} cannot be warmed: {error}") from error
+                    raise PeerFailed(f"the warm-up of {self.peer.name} failed: {error}") from error
                 began_s = trio.current_time()
 
     async def measure(self, workload: Workload) -> Row:
@@ -183,8 +189,8 @@ class _Cluster:
                 return await self._drain(workload)
             case "e2e":
                 seconds = max(1.0, workload.seconds * self.plan.scale)
-                words = e2e_words(workload, topic=_topic(workload), seconds=seconds)
-                return await self._measured(words)
+                args = e2e_words(workload, topic=_topic(workload), seconds=seconds)
+                return await self._measured(args)
             case "gap":
                 return await self._gap(workload)
 
@@ -198,14 +204,14 @@ class _Cluster:
             await self._load(prepare)
         key = (self.peer.name, workload.name)
         if key not in self.counts:
-            words = send_words(workload, topic=topic, topics=topics, count=workload.probe, warm=0)
-            rate = (await self._load(words))["per_s"]
+            args = send_words(workload, topic=topic, topics=topics, count=workload.probe, warm=0)
+            rate = (await self._load(args))["per_s"]
             wanted = int(rate * self.plan.seconds * self.plan.scale)
             self.counts[key] = min(COUNT_MAX, max(workload.probe // 3, wanted))
         count = self.counts[key]
         warm = count // 10
-        words = send_words(workload, topic=topic, topics=topics, count=count, warm=warm)
-        row = await self._measured(words)
+        args = send_words(workload, topic=topic, topics=topics, count=count, warm=warm)
+        row = await self._measured(args)
         return row | {"topics": topics} if workload.topics > 1 else row
 
     async def _drain(self, workload: Workload) -> Row:
@@ -223,39 +229,42 @@ class _Cluster:
         await self._load(["prepare", "--topic", topic])
         leader = await self.running.find_leader(topic)
         others = [address for address in self.running.pids if address != leader]
-        words = ["gap", "--topic", topic, "--in-flight", str(workload.in_flight)]
+        args = ["gap", "--topic", topic, "--in-flight", str(workload.in_flight)]
         seconds = workload.seconds + self.running.gap_extra_s
-        words += ["--seconds", f"{seconds:g}"]
-        command = self._command(words, ",".join([leader, *others]))
+        args += ["--seconds", f"{seconds:g}"]
+        command = self._command(args, ",".join([leader, *others]))
         pipe = subprocess.PIPE
         load = await trio.lowlevel.open_process(command, stdout=pipe, stderr=pipe)
         try:
             with trio.move_on_after(LOAD_TIMEOUT_S):
-                said = await _read_until_ready(load)
-                if b"ready" in said:
+                stderr = await _read_until_ready(load)
+                if b"ready" in stderr:
                     await self.running.kill(leader)
-                row = _parsed(await _read_all(load), said)
+                row = _parsed(await _read_all(load), stderr)
                 return row | {"gap_ended": row["gap_ms"] < (seconds - 1) * 1_000}
-            raise LoadFailed(f"not done within {LOAD_TIMEOUT_S:g} s")
+            raise LoadFailed(f"timed out after {LOAD_TIMEOUT_S:g} s")
         finally:
-            with trio.CancelScope(shield=True):  # bounded: it is killed
+            # The wait is bounded, because the process is killed first.
+            with trio.CancelScope(shield=True):
                 load.kill()
                 await load.wait()
 
-    async def _measured(self, words: list[str]) -> Row:
-        """Run a load, and count what it cost from when it began to measure: it connects, makes
-        topics and warms before."""
-        samples = [self._look()]
+    async def _measured(self, args: list[str]) -> Row:
+        """Run a load, and add the resources that were used during its measured phase.
+
+        This excludes connecting, creating topics and warming up.
+        """
+        samples = [self._sample_usage()]
 
         async def sample() -> None:
-            with suppress(PeerFailed):  # the load will say so, too
+            with suppress(PeerFailed):  # The load reports the same failure.
                 while True:
                     await trio.sleep(SAMPLE_S)
-                    samples.append(self._look())
+                    samples.append(self._sample_usage())
 
-        async with _beside(sample):
-            row = await self._load(words)
-            samples.append(self._look())
+        async with _in_background(sample):
+            row = await self._load(args)
+            samples.append(self._sample_usage())
         difference = spent(
             began(samples, seconds=row["seconds"]), samples[-1], load_s=row["client_cpu_s"]
         )
@@ -266,32 +275,35 @@ class _Cluster:
         row["foreign_cpu"] = difference.foreign_share
         return row
 
-    def _look(self) -> Usage:
+    def _sample_usage(self) -> Usage:
         try:
             return look(self.running.pids.values())
         except OSError as error:
-            raise PeerFailed(f"{self.peer.name}: a server is gone: {error}") from error
+            raise PeerFailed(f"{self.peer.name}: a server has exited: {error}") from error
 
-    async def _load(self, words: list[str]) -> Row:
-        command = self._command(words, await self.running.find_entry())
+    async def _load(self, args: list[str]) -> Row:
+        command = self._command(args, await self.running.find_entry())
         with trio.move_on_after(LOAD_TIMEOUT_S):
             done = await trio.run_process(
                 command, capture_stdout=True, capture_stderr=True, check=False
             )
             return _parsed(done.stdout, done.stderr)
-        raise LoadFailed(f"not done within {LOAD_TIMEOUT_S:g} s")
+        raise LoadFailed(f"timed out after {LOAD_TIMEOUT_S:g} s")
 
-    def _command(self, words: list[str], addresses: str) -> list[str]:
+    def _command(self, args: list[str], addresses: str) -> list[str]:
         named = ",".join(f"{name}={address}" for address, name in self.running.names.items())
-        command = [str(self.plan.generator), *words, "--dialect", self.peer.dialect]
+        command = [str(self.plan.generator), *args, "--dialect", self.peer.dialect]
         command += ["--address", addresses, "--addresses", named, "--timeout", str(SILENCE_S)]
         return command
 
 
 @asynccontextmanager
-async def _beside(fn: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
-    """A task beside the block, cancelled at its end. What the block raises leaves as it is, not as
-    a group."""
+async def _in_background(fn: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
+    """Run a background task for the duration of the block.
+
+    A LoadFailed or PeerFailed from the block propagates without being wrapped in an exception
+    group.
+    """
     failure: LoadFailed | PeerFailed | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(fn)
@@ -304,16 +316,19 @@ async def _beside(fn: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
         raise failure
 
 
-async def _tried(cluster: "_Cluster", workload: Workload) -> Row:
-    """Measure, and if it fails once more: the lead may have changed, which `tries` then tells."""
+async def _measure_with_retry(cluster: "_Cluster", workload: Workload) -> Row:
+    """Measure a workload, and retry once if it fails, because the leader may have changed.
+
+    The row's `tries` field records the number of attempts.
+    """
     for tries in range(1, TRIES_MAX + 1):
         try:
             return await cluster.measure(workload) | {"tries": tries}
         except (LoadFailed, PeerFailed) as error:
-            said = str(error)
-            _say(f"  {workload.title}: {said}")
+            failure = str(error)
+            _say(f"  {workload.title}: {failure}")
             await trio.sleep(PAUSE_S)
-    return {"failed": said, "tries": TRIES_MAX}
+    return {"failed": failure, "tries": TRIES_MAX}
 
 
 def _topic(workload: Workload) -> str:
@@ -321,18 +336,18 @@ def _topic(workload: Workload) -> str:
 
 
 async def _read_until_ready(load: trio.Process) -> bytes:
-    assert load.stderr is not None, "asked for"
-    said = b""
-    while b"ready" not in said:
+    assert load.stderr is not None, "stderr is a pipe"
+    output = b""
+    while b"ready" not in output:
         received = await load.stderr.receive_some()
         if not received:
             break
-        said += received
-    return said
+        output += received
+    return output
 
 
 async def _read_all(load: trio.Process) -> bytes:
-    assert load.stdout is not None, "asked for"
+    assert load.stdout is not None, "stdout is a pipe"
     return b"".join([part async for part in load.stdout])
 
 

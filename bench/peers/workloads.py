@@ -1,7 +1,8 @@
-"""What is measured: a table, and the load generator's words for each row.
+"""The table of workloads, and the load generator's arguments for each.
 
-Counts are not in the table. What lasts some seconds is 1,500 messages here and 300,000 there, so
-each system's own count is found once by a short probe and then kept for all rounds (`rounds`).
+The table has no message counts for sends, because a few seconds can mean 1,500 messages on one
+system and 300,000 on another. `rounds` finds each system's count with a short probe, and then uses
+it for all rounds.
 """
 
 import subprocess
@@ -31,13 +32,13 @@ class Workload:
     topics: int = 1
     groups: int = 1
     rate: int = 0
-    """Messages per second, where the generator sets the pace."""
+    """The messages per second, for workloads with a fixed rate."""
     probe: int = 0
-    """Messages whose rate decides how many are sent."""
+    """The number of messages in the probe, whose rate determines how many are sent."""
     count: int = 0
-    """Messages, where they are fixed."""
+    """The number of messages, for workloads with a fixed count."""
     seconds: float = 0.0
-    """How long, where the time is fixed."""
+    """The duration, for workloads with a fixed duration."""
 
 
 def _sends(body_bytes: int, size: str) -> tuple[Workload, ...]:
@@ -94,28 +95,31 @@ WORKLOADS: Final = (
         seconds=12,
     ),
 )
-"""In this order on each cluster: the one that kills a server is the last."""
+"""The workloads in the order in which they run. The one that kills a server must be last."""
 
 BY_NAME: Final = {workload.name: workload for workload in WORKLOADS}
 
 
 def send_words(workload: Workload, *, topic: str, topics: int, count: int, warm: int) -> list[str]:
-    """Arguments of `load send`."""
-    words = ["send", "--topic", topic, "--count", str(count), "--warm", str(warm)]
-    words += ["--in-flight", str(workload.in_flight), "--body-bytes", str(workload.body_bytes)]
-    words += ["--connections", str(workload.connections), "--batch", str(workload.batch)]
-    return [*words, "--topics", str(topics)]
+    """Return the arguments for `load send`."""
+    args = ["send", "--topic", topic, "--count", str(count), "--warm", str(warm)]
+    args += ["--in-flight", str(workload.in_flight), "--body-bytes", str(workload.body_bytes)]
+    args += ["--connections", str(workload.connections), "--batch", str(workload.batch)]
+    return [*args, "--topics", str(topics)]
 
 
 def e2e_words(workload: Workload, *, topic: str, seconds: float) -> list[str]:
-    """Arguments of `load e2e`: its first second does not count."""
-    words = ["e2e", "--topic", topic, "--rate", str(workload.rate), "--seconds", f"{seconds:g}"]
-    words += ["--body-bytes", str(workload.body_bytes), "--groups", str(workload.groups)]
-    return [*words, "--warm", str(workload.rate)]
+    """Return the arguments for `load e2e`. The first second is a warm-up."""
+    args = ["e2e", "--topic", topic, "--rate", str(workload.rate), "--seconds", f"{seconds:g}"]
+    args += ["--body-bytes", str(workload.body_bytes), "--groups", str(workload.groups)]
+    return [*args, "--warm", str(workload.rate)]
 
 
 def built_generator() -> Path:
-    """The load generator, compiled if it is not. **Raises** PeerMissing without a compiler."""
+    """Build the load generator if necessary, and return its path.
+
+    **Raises** PeerMissing if cc or make is not installed.
+    """
     tool("cc", install="apt install gcc")
     make = tool("make", install="apt install make")
     subprocess.run([make, "--quiet", "-C", str(GENERATOR)], check=True)

@@ -1,7 +1,7 @@
-"""The load generator in C: what it counts is what a client reads, and it never hangs.
+"""Tests that the C load generator counts what a client reads, and that it never hangs.
 
-Against our own brokers only; RabbitMQ's and NATS's protocols are exercised where they are measured.
-Kafka's is in test_kafka.py.
+These tests only use our own brokers. The RabbitMQ and NATS protocols are exercised by the
+benchmarks themselves, and Kafka's by test_kafka.py.
 """
 
 import json
@@ -27,7 +27,7 @@ DEADLINE_S = 180
 DIALECTS = ("remoting", "amqp", "nats", "kafka")
 
 
-def words(load: str, topic: str, *addresses: str, **options: object) -> list[str]:
+def load_args(load: str, topic: str, *addresses: str, **options: object) -> list[str]:
     options = {"dialect": "remoting"} | options
     named = [
         word
@@ -38,14 +38,14 @@ def words(load: str, topic: str, *addresses: str, **options: object) -> list[str
 
 
 async def measure(generator: Path, *arguments: str) -> dict[str, Any]:
-    """The figures of one run."""
+    """Run the generator and return its results."""
     done = await trio.run_process([generator, *arguments], capture_stdout=True)
     figures: dict[str, Any] = json.loads(done.stdout)
     return figures
 
 
-async def complaint(generator: Path, *arguments: str) -> str:
-    """The error message of a run that fails."""
+async def run_failing(generator: Path, *arguments: str) -> str:
+    """Run the generator, expect it to fail, and return its error message."""
     done = await trio.run_process(
         [generator, *arguments], check=False, capture_stdout=True, capture_stderr=True
     )
@@ -55,14 +55,14 @@ async def complaint(generator: Path, *arguments: str) -> str:
 
 @asynccontextmanager
 async def client_of(cluster: LocalCluster) -> AsyncIterator[tuple[str, Client]]:
-    """The leader's address, and a client."""
+    """Yield the leader's address and a client."""
     leader = await cluster.wait_leader()
     async with connect(cluster.namesrv_address, timeout_s=60) as mq:
         yield cluster.members[leader].address, mq
 
 
 async def queues_of(mq: Client, topic: str) -> tuple[Queue, ...]:
-    """As soon as the name server knows them: the broker tells it after it has taken messages."""
+    """Wait for the topic's queues. The broker registers them after it has accepted messages."""
     while True:
         try:
             return await mq.queues(topic)
@@ -88,27 +88,29 @@ async def stored_count(mq: Client, topic: str) -> int:
 
 
 @pytest.mark.e2e
-async def test_a_stall_is_charged_to_all_that_was_due(generator: Path, tmp_path: Path) -> None:
-    """A client that waited with its messages would see the stall in one of them only."""
+async def test_a_stall_counts_towards_the_latency_of_every_message_that_was_due(
+    generator: Path, tmp_path: Path
+) -> None:
+    """A client that postponed its sends would see the stall in only one message."""
     figures: dict[str, Any] = {}
 
     async def publish(address: str) -> None:
-        words_ = words("e2e", "Stalled", address, rate=100, seconds=4)
-        figures.update(await measure(generator, *words_))
+        e2e_args = load_args("e2e", "Stalled", address, rate=100, seconds=4)
+        figures.update(await measure(generator, *e2e_args))
 
     with trio.fail_after(DEADLINE_S):
         async with (
             LocalCluster(tmp_path, nodes=1).running() as cluster,
             client_of(cluster) as (address, mq),
         ):
-            await measure(generator, *words("prepare", "Stalled", address))
+            await measure(generator, *load_args("prepare", "Stalled", address))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(publish, address)
                 while await stored_count(mq, "Stalled") < 10:
                     await wait_next_poll()
                 (node,) = cluster.members
                 cluster.pause(node)
-                await trio.sleep(1)  # the stall itself, not a wait for something
+                await trio.sleep(1)  # This sleep is the stall itself.
                 cluster.resume(node)
 
     assert 400 == figures["delivered"]
@@ -116,13 +118,13 @@ async def test_a_stall_is_charged_to_all_that_was_due(generator: Path, tmp_path:
 
 
 @pytest.mark.e2e
-async def test_the_gap_ends_with_another_leader(generator: Path, tmp_path: Path) -> None:
+async def test_the_gap_ends_when_a_new_leader_is_elected(generator: Path, tmp_path: Path) -> None:
     with trio.fail_after(DEADLINE_S):
         async with LocalCluster(tmp_path).running() as cluster:
             leader = await cluster.wait_leader()
-            nodes = sorted(cluster.members, key=lambda node: node != leader)  # the leader first
+            nodes = sorted(cluster.members, key=lambda node: node != leader)  # The leader is first.
             addresses = [cluster.members[node].address for node in nodes]
-            sending = words("gap", "Survivors", *addresses, seconds=8, in_flight=1)
+            sending = load_args("gap", "Survivors", *addresses, seconds=8, in_flight=1)
             process = await trio.lowlevel.open_process(
                 [generator, *sending], stdout=subprocess.PIPE, stderr=subprocess.PIPE
             )
@@ -136,7 +138,7 @@ async def test_the_gap_ends_with_another_leader(generator: Path, tmp_path: Path)
                 count = await stored_count(mq, "Survivors")
 
     assert figures["lost_connections"] >= 1
-    assert 0 < figures["gap_ms"] < 7500  # it ended
+    assert 0 < figures["gap_ms"] < 7500  # The gap has ended.
     assert 0 < figures["count"] <= count
 
 
@@ -155,16 +157,18 @@ async def test_a_silent_server_is_reported(generator: Path, load: str, dialect: 
         nursery.start_soon(trio.serve_listeners, say_nothing, [listener])
         address = f"127.0.0.1:{listener.socket.getsockname()[1]}"
         with trio.fail_after(DEADLINE_S):
-            said = await complaint(generator, *words(load, "T", address, **options))
+            error = await run_failing(generator, *load_args(load, "T", address, **options))
         nursery.cancel_scope.cancel()
 
-    assert address in said
-    assert "no answer" in said or "nothing for 0.3 s" in said
+    assert address in error
+    assert "no response" in error or "no progress for 0.3 s" in error
 
 
 async def test_sends_are_signed(generator: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """At each length within a block of SHA-1. The send that replaces a refused one was not signed
-    in advance."""
+    """This covers every length within a SHA-1 block.
+
+    It also covers the send that replaces a rejected one, which is not signed in advance.
+    """
     frames = []
 
     async def refuse_one(stream: trio.SocketStream) -> None:
@@ -182,7 +186,9 @@ async def test_sends_are_signed(generator: Path, monkeypatch: pytest.MonkeyPatch
         address = f"127.0.0.1:{listener.socket.getsockname()[1]}"
         with trio.fail_after(DEADLINE_S):
             for how in [{"batch": 2}, *({"body_bytes": size + 1} for size in range(64))]:
-                sending = words("send", "T", address, count=4, connections=2, in_flight=1, **how)
+                sending = load_args(
+                    "send", "T", address, count=4, connections=2, in_flight=1, **how
+                )
                 await measure(generator, *sending, "--access-key", "alice")
         nursery.cancel_scope.cancel()
 
@@ -205,16 +211,18 @@ async def test_a_server_that_falls_silent_is_reported(generator: Path) -> None:
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
         nursery.start_soon(trio.serve_listeners, answer_first, [listener])
         address = f"127.0.0.1:{listener.socket.getsockname()[1]}"
-        sending = words("send", "T", address, count=10, in_flight=3, timeout=2.5)
+        sending = load_args("send", "T", address, count=10, in_flight=3, timeout=2.5)
         with trio.fail_after(DEADLINE_S):
-            said = await complaint(generator, *sending)
+            error = await run_failing(generator, *sending)
         nursery.cancel_scope.cancel()
 
-    assert f"load: {address}: nothing for 2.5 s; accepted 1 requests" in said
+    assert f"load: {address}: no progress for 2.5 s; accepted 1 requests" in error
 
 
 @pytest.mark.parametrize("dialect", DIALECTS)
-async def test_a_server_that_closes_the_connection_is_named(generator: Path, dialect: str) -> None:
+async def test_the_error_names_a_server_that_closes_the_connection(
+    generator: Path, dialect: str
+) -> None:
     async def close(stream: trio.SocketStream) -> None:
         await stream.receive_some()
 
@@ -223,49 +231,55 @@ async def test_a_server_that_closes_the_connection_is_named(generator: Path, dia
         nursery.start_soon(trio.serve_listeners, close, [listener])
         address = f"127.0.0.1:{listener.socket.getsockname()[1]}"
         with trio.fail_after(DEADLINE_S):
-            said = await complaint(
-                generator, *words("send", "T", address, count=1, dialect=dialect)
+            error = await run_failing(
+                generator, *load_args("send", "T", address, count=1, dialect=dialect)
             )
         nursery.cancel_scope.cancel()
 
-    assert f"load: {address}: the server closed the connection\n" == said
+    assert f"load: {address}: the server closed the connection\n" == error
 
 
 @pytest.mark.parametrize(
     "arguments, expected",
     [
-        (words("send", "T", "127.0.0.1:1"), "--count are needed"),
-        (words("send", "T", "127.0.0.1:1", count=0), "--count 0: a number from 1 to"),
-        (words("send", "T", "127.0.0.1:1", count=1.5), "--count 1.5: a whole number"),
-        (words("send", "a.b", "127.0.0.1:1", count=1), "--topic a.b: 1 to 100 letters"),
-        (words("send", "T", "here", count=1), "an address is HOST:PORT, not 'here'"),
-        (words("send", "T", "127.0.0.1:1", count=1, dialect="http"), "--dialect http: there are"),
-        (words("e2e", "T", "127.0.0.1:1", body_bytes=8), "--body-bytes 8: at least 24"),
-        (words("e2e", "T", "127.0.0.1:1", batch=8), "--batch: batches are sent by"),
-        (words("e2e", "T", "127.0.0.1:1", access_key="a"), "--access-key: only `load send"),
-        (words("fly", "T", "127.0.0.1:1"), "load send "),
+        (load_args("send", "T", "127.0.0.1:1"), "--count are required"),
+        (load_args("send", "T", "127.0.0.1:1", count=0), "--count 0: expected a number from 1 to"),
+        (load_args("send", "T", "127.0.0.1:1", count=1.5), "--count 1.5: expected a whole number"),
+        (
+            load_args("send", "a.b", "127.0.0.1:1", count=1),
+            "--topic a.b: expected 1 to 100 letters",
+        ),
+        (load_args("send", "T", "here", count=1), "an address must be HOST:PORT, not 'here'"),
+        (
+            load_args("send", "T", "127.0.0.1:1", count=1, dialect="http"),
+            "--dialect http: expected",
+        ),
+        (load_args("e2e", "T", "127.0.0.1:1", body_bytes=8), "--body-bytes 8: must be at least 24"),
+        (load_args("e2e", "T", "127.0.0.1:1", batch=8), "--batch: only `load send` supports"),
+        (load_args("e2e", "T", "127.0.0.1:1", access_key="a"), "--access-key: only `load send"),
+        (load_args("fly", "T", "127.0.0.1:1"), "load send "),
     ],
 )
-async def test_wrong_arguments_are_refused(
+async def test_invalid_arguments_are_rejected(
     generator: Path, arguments: list[str], expected: str
 ) -> None:
-    assert expected in await complaint(generator, *arguments)
+    assert expected in await run_failing(generator, *arguments)
 
 
 async def test_a_refused_connection_is_reported(generator: Path, reserved_port: int) -> None:
     address = f"127.0.0.1:{reserved_port}"
 
-    said = await complaint(generator, *words("send", "T", address, count=1))
+    error = await run_failing(generator, *load_args("send", "T", address, count=1))
 
-    assert f"load: {address}: Connection refused\n" == said
+    assert f"load: {address}: Connection refused\n" == error
 
 
-async def test_sigterm_ends_the_generator(generator: Path) -> None:
-    """It does not outlive a run that is given up."""
+async def test_sigterm_stops_the_generator(generator: Path) -> None:
+    """The generator must not outlive an aborted run."""
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = f"127.0.0.1:{listener.socket.getsockname()[1]}"
     async with listener:
-        process = await trio.lowlevel.open_process([generator, *words("gap", "T", address)])
+        process = await trio.lowlevel.open_process([generator, *load_args("gap", "T", address)])
         async with await listener.accept():
             process.send_signal(signal.SIGTERM)
             with trio.fail_after(DEADLINE_S):
@@ -274,22 +288,23 @@ async def test_sigterm_ends_the_generator(generator: Path) -> None:
     assert -signal.SIGTERM == process.returncode
 
 
-# These come last: the shared cluster runs until the module ends.
+# These tests are last, because the shared cluster runs until the end of the module.
 
 
 @pytest.mark.e2e
-async def test_what_was_sent_is_stored_and_drained(
+async def test_sent_messages_are_stored_and_drained(
     generator: Path, shared_cluster: LocalCluster
 ) -> None:
     with trio.fail_after(DEADLINE_S):
         async with client_of(shared_cluster) as (address, mq):
-            sending = words("send", "Single", address, connections=3, in_flight=5)
+            sending = load_args("send", "Single", address, connections=3, in_flight=5)
             options = ["--count", "300", "--warm", "40", "--body-bytes", "100"]
             sent = await measure(generator, *sending, *options)
             messages = await stored(mq, "Single")
-            drained = await measure(generator, *words("drain", "Single", address, count=341))
+            drained = await measure(generator, *load_args("drain", "Single", address, count=341))
 
-    first = [message for message in messages if message.body == b"first"]  # it made the topic
+    # This message created the topic.
+    first = [message for message in messages if message.body == b"first"]
     others = [message for message in messages if message.body == b"x" * 100]
     assert (300, 30_000, 0) == (sent["count"], sent["bytes"], sent["refused"])
     assert (1, 340) == (len(first), len(others))
@@ -305,15 +320,16 @@ async def test_batches_and_topics_are_counted_by_message(
 ) -> None:
     with trio.fail_after(DEADLINE_S):
         async with client_of(shared_cluster) as (address, mq):
-            prepared = await measure(generator, *words("prepare", "Many", address, topics=3))
-            sending = words("send", "Many", address, topics=3, batch=16, in_flight=4)
+            prepared = await measure(generator, *load_args("prepare", "Many", address, topics=3))
+            sending = load_args("send", "Many", address, topics=3, batch=16, in_flight=4)
             sent = await measure(generator, *sending, "--count", "960", "--body-bytes", "50")
             topics = [await stored(mq, f"Many-{number}") for number in range(3)]
 
     bodies = [message.body for topic in topics for message in topic]
     ids = {message.message_id for topic in topics for message in topic}
     assert (3, 960, 48_000) == (prepared["count"], sent["count"], sent["bytes"])
-    assert [322, 322, 322] == [len(topic) for topic in topics]  # prepare and send begin with one
+    # prepare and send each start with one extra message.
+    assert [322, 322, 322] == [len(topic) for topic in topics]
     assert 960 == bodies.count(b"x" * 50)
     assert len(bodies) == len(ids)
 
@@ -324,11 +340,11 @@ async def test_each_group_gets_each_message_once(
 ) -> None:
     with trio.fail_after(DEADLINE_S):
         async with client_of(shared_cluster) as (address, mq):
-            publishing = words("e2e", "Ways", address, rate=200, seconds=1, groups=3)
+            publishing = load_args("e2e", "Ways", address, rate=200, seconds=1, groups=3)
             figures = [await measure(generator, *publishing) for _ in range(2)]
             count = await stored_count(mq, "Ways")
 
     assert [(200, 600, 0)] * 2 == [
-        (each["count"], each["delivered"], each["duplicates"]) for each in figures
+        (result["count"], result["delivered"], result["duplicates"]) for result in figures
     ]
     assert 2 * (1 + 200) == count

@@ -1,4 +1,4 @@
-"""The generator's Kafka dialect and the peer's requests, against a fake broker that checks them."""
+"""Tests the generator's Kafka protocol and the metadata requests against a fake broker."""
 
 import json
 import struct
@@ -32,7 +32,7 @@ class Reader(BytesIO):
         return value >> 1 ^ -(value & 1)
 
     def partition(self):
-        """The topic of a list that holds partition 0."""
+        """Read a list that contains partition 0, and return its topic."""
         topic = self.text()
         assert (1, 0) == (self.integer(), self.integer())
         return topic
@@ -64,9 +64,9 @@ class FakeBroker:
 
     def __init__(self, port):
         self.port, self.address = port, f"127.0.0.1:{port}"
-        self.replicas, self.logs = {}, {}  # a log is a list of (end offset, batch)
-        self.requests = []  # besides first messages: how many records for each topic
-        self.errors = {}  # by topic, the codes for its next batches
+        self.replicas, self.logs = {}, {}  # Each log is a list of (end offset, batch).
+        self.requests = []  # The records per topic in each request, excluding the first messages.
+        self.errors = {}  # The error codes for each topic's next batches.
         self.answers_sends = True
         self.appended, self.closed = trio.Event(), trio.Semaphore(0)
 
@@ -133,7 +133,7 @@ class FakeBroker:
             self.requests.append(counts)
         self.appended.set()
         self.appended = trio.Event()
-        return array(answers[::-1]) + bytes(4)  # Kafka keeps no order of topics
+        return array(answers[::-1]) + bytes(4)  # Kafka does not preserve the order of topics.
 
     async def list_offsets(self, request):
         request.read(8)
@@ -162,11 +162,11 @@ async def open_broker():
             nursery.cancel_scope.cancel()
 
 
-async def run(generator, broker, words):
-    """The figures, or the error message of a run that fails."""
+async def run(generator, broker, args):
+    """Return the results, or the error message if the run fails."""
     where = ["--dialect", "kafka", "--topic", "T", "--address", broker.address]
     done = await trio.run_process(
-        [generator, *words.split(), *where], check=False, capture_stdout=True, capture_stderr=True
+        [generator, *args.split(), *where], check=False, capture_stdout=True, capture_stderr=True
     )
     return done.stderr.decode() if done.returncode else json.loads(done.stdout)
 
@@ -181,7 +181,7 @@ async def run(generator, broker, words):
         (4, "--body-bytes 300000", [{"T": 3}, {"T": 1}]),
     ],
 )
-async def test_all_that_is_ready_goes_into_one_request(generator, count, options, requests):
+async def test_all_ready_sends_go_into_one_request(generator, count, options, requests):
     async with open_broker() as broker:
         sent = await run(generator, broker, f"send --count {count} {options}")
 
@@ -189,18 +189,18 @@ async def test_all_that_is_ready_goes_into_one_request(generator, count, options
     assert requests == broker.requests
 
 
-async def test_five_requests_are_in_flight_at_most(generator):
+async def test_at_most_five_requests_are_in_flight(generator):
     async with open_broker() as broker:
         broker.answers_sends = False
-        said = await run(generator, broker, "send --count 9 --body-bytes 600000 --timeout 2")
+        error = await run(generator, broker, "send --count 9 --body-bytes 600000 --timeout 2")
         for _ in ("the connection that declares", "the one that sends"):
             await broker.closed.acquire()
 
-    assert "accepted 0 requests" in said
+    assert "accepted 0 requests" in error
     assert [{"T": 1}] * 5 == broker.requests
 
 
-async def test_an_error_refuses_the_sends_of_its_topic_only(generator):
+async def test_an_error_rejects_only_the_sends_of_its_topic(generator):
     async with open_broker() as broker:
         broker.errors = {"T-1": [0, NOT_LEADER]}
         sent = await run(generator, broker, "send --count 7 --topics 3")
@@ -209,7 +209,7 @@ async def test_an_error_refuses_the_sends_of_its_topic_only(generator):
     assert 3 + 7 == sum(broker.end(topic) for topic in broker.logs)
 
 
-async def test_prepare_waits_until_the_broker_that_was_asked_leads(generator):
+async def test_prepare_waits_until_the_contacted_broker_is_the_leader(generator):
     async with open_broker() as broker:
         broker.errors = {"T": [NOT_LEADER] * 2}
         await run(generator, broker, "prepare")
@@ -234,18 +234,18 @@ async def test_each_group_gets_each_message_once(generator):
 
 
 @pytest.mark.parametrize(
-    "options, said",
+    "options, error",
     [
-        ("", "refuses: topic T: error code 6 (not the leader)"),
+        ("", "rejected: topic T: error code 6 (not the leader)"),
         ("--replicas 4", "--replicas 4: there are 3 brokers"),
-        ("--batch 2000", "Kafka takes at most 1048576"),
+        ("--batch 2000", "Kafka accepts at most 1048576"),
     ],
 )
-async def test_what_cannot_be_sent_gives_no_figure(generator, options, said):
+async def test_a_failed_load_reports_an_error_instead_of_results(generator, options, error):
     async with open_broker() as broker:
         broker.errors = {"T": [0, NOT_LEADER]}
 
-        assert said in await run(generator, broker, f"send --count 64 {options}")
+        assert error in await run(generator, broker, f"send --count 64 {options}")
 
 
 async def test_metadata_names_the_leaders_of_topics_that_have_one():
@@ -256,7 +256,7 @@ async def test_metadata_names_the_leaders_of_topics_that_have_one():
     assert ([0, 1, 2], {"T": broker.address}) == (list(metadata.brokers), metadata.leaders)
 
 
-async def test_the_metadata_of_a_broker_that_does_not_listen_yet_is_empty():
+async def test_metadata_is_empty_if_the_broker_is_not_listening_yet():
     with trio.socket.socket() as reserved:
         await reserved.bind(("127.0.0.1", 0))
         metadata = await ask_metadata(f"127.0.0.1:{reserved.getsockname()[1]}")
@@ -264,7 +264,7 @@ async def test_the_metadata_of_a_broker_that_does_not_listen_yet_is_empty():
     assert Metadata(brokers={}, leaders={}) == metadata
 
 
-def test_the_sync_variant_differs_in_its_flush_interval_only():
+def test_the_sync_variant_differs_only_in_its_flush_interval():
     default, synced = (Kafka(sync=sync, cache=Path("cache")) for sync in ("default", "always"))
 
     assert {"default.replication.factor": "3", "min.insync.replicas": "2"} == default.settings

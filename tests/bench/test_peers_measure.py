@@ -1,4 +1,4 @@
-"""Figures from /proc, of processes whose use is known."""
+"""Tests the measurements from /proc on processes with known resource usage."""
 
 import subprocess
 import sys
@@ -25,7 +25,7 @@ sys.stdin.read()
 
 @contextmanager
 def burnt(threads: int) -> Iterator[tuple[int, float]]:
-    """A process that used its processor time in threads which have ended, and how much."""
+    """Yield the pid and CPU time of a process that used that time in threads that have exited."""
     with subprocess.Popen(
         [sys.executable, "-c", BURN, str(threads)],
         stdin=subprocess.PIPE,
@@ -37,7 +37,7 @@ def burnt(threads: int) -> Iterator[tuple[int, float]]:
         process.communicate("")
 
 
-def test_all_threads_of_a_process_count_also_ended_ones() -> None:
+def test_cpu_time_includes_threads_that_have_exited() -> None:
     with burnt(2) as (pid, used_s):
         counted_s = measure.cpu_seconds(pid)
 
@@ -45,7 +45,7 @@ def test_all_threads_of_a_process_count_also_ended_ones() -> None:
     assert used_s == pytest.approx(counted_s, abs=0.05)
 
 
-def test_memory_is_what_the_kernel_calls_resident() -> None:
+def test_memory_is_the_resident_set_size() -> None:
     with burnt(0) as (pid, _):
         status = Path(f"/proc/{pid}/status").read_text()
         found = measure.rss_mb(pid)
@@ -54,7 +54,9 @@ def test_memory_is_what_the_kernel_calls_resident() -> None:
     assert int(line.split()[1]) * 1024 / 1e6 == pytest.approx(found, rel=0.05)
 
 
-def test_a_process_may_be_called_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_any_process_name_is_parsed_correctly(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "7").mkdir()
     after_name = ["S", *["0"] * 10, "150", "50", *["0"] * 30]
     (tmp_path / "7" / "stat").write_text("7 (a ) b (c) " + " ".join(after_name))
@@ -67,7 +69,9 @@ def usage(*, at_s: float, server_s: float, own_s: float, machine_s: float) -> me
     return measure.Usage(at_s=at_s, cpu_s={1: server_s}, own_s=own_s, machine_s=machine_s)
 
 
-def test_foreign_is_what_neither_servers_nor_we_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_foreign_share_excludes_the_servers_and_the_benchmark(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: 2)
     before = usage(at_s=10, server_s=5, own_s=1, machine_s=100)
     after = usage(at_s=14, server_s=8, own_s=1.5, machine_s=106)
@@ -75,10 +79,11 @@ def test_foreign_is_what_neither_servers_nor_we_used(monkeypatch: pytest.MonkeyP
     difference = measure.spent(before, after, load_s=0.5)
 
     assert 3 == difference.server_cpu_s
-    assert 0.25 == difference.foreign_share  # 6 s in all, 3 + 1 are ours: 2 of 8 possible
+    # We used 3 + 1 of the 6 s, so other programs used 2 s of the 8 s available.
+    assert 0.25 == difference.foreign_share
 
 
-def test_what_a_load_does_before_it_measures_is_left_out() -> None:
+def test_the_setup_phase_of_a_load_is_excluded() -> None:
     samples = [
         usage(at_s=at_s, server_s=0, own_s=0, machine_s=0) for at_s in (0.0, 1.0, 2.0, 3.0, 5.0)
     ]
@@ -87,7 +92,7 @@ def test_what_a_load_does_before_it_measures_is_left_out() -> None:
     assert 0.0 == measure.began(samples, seconds=100).at_s
 
 
-def test_a_look_sees_each_process_and_the_machine() -> None:
+def test_a_sample_covers_each_process_and_the_machine() -> None:
     before = measure.look([])
     with burnt(1) as (pid, used_s):
         after = measure.look([pid])

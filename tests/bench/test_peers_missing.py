@@ -1,4 +1,4 @@
-"""A missing tool is reported with its package; no server outlives its block."""
+"""Tests that a missing tool is reported with its package, and that no server outlives its block."""
 
 import os
 import sys
@@ -24,7 +24,7 @@ CACHE = Path("cache")
 
 
 @pytest.mark.parametrize(
-    "peer, said",
+    "peer, expected",
     [
         (Nats(sync="default", cache=CACHE), "go is not installed: install Go"),
         (RocketMQ(cache=CACHE), "java is not installed: apt install default-jre-headless"),
@@ -33,8 +33,8 @@ CACHE = Path("cache")
     ],
     ids=lambda value: getattr(value, "name", ""),
 )
-async def test_a_missing_tool_is_named_with_its_package(
-    peer: Peer, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_a_missing_tool_is_reported_with_its_package(
+    peer: Peer, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr("bench.peers.rabbitmq.DEBIAN_SCRIPTS", tmp_path)
@@ -42,12 +42,12 @@ async def test_a_missing_tool_is_named_with_its_package(
     with pytest.raises(PeerMissing) as caught:
         await peer.prepare()
 
-    assert str(caught.value).startswith(said)
+    assert str(caught.value).startswith(expected)
 
 
 @frozen(kw_only=True)
 class Absent:
-    """A system that cannot be run, or that does not come up."""
+    """A system that is not installed or fails to start."""
 
     name: str
     missing: bool
@@ -91,7 +91,7 @@ async def test_a_system_that_cannot_be_measured_gets_a_row_with_the_reason(tmp_p
     assert [] == os.listdir(tmp_path)
 
 
-async def test_servers_are_gone_when_the_block_is_left(tmp_path: Path) -> None:
+async def test_servers_are_killed_when_the_block_exits(tmp_path: Path) -> None:
     pids: list[int] = []
 
     async def fail() -> None:
@@ -106,7 +106,7 @@ async def test_servers_are_gone_when_the_block_is_left(tmp_path: Path) -> None:
         os.kill(pids[0], 0)
 
 
-async def test_a_server_that_ended_is_reported_with_the_end_of_its_log(tmp_path: Path) -> None:
+async def test_a_server_that_exits_is_reported_with_the_end_of_its_log(tmp_path: Path) -> None:
     async with open_children() as children:
         children.start("brief", ["sh", "-c", "echo no room; exit 3"], folder=tmp_path)
         pidfd = system.open_pidfd(children.pid("brief"))

@@ -1,4 +1,4 @@
-"""Medians, ratios and Markdown from rows whose answers are known."""
+"""Tests the medians, ratios and Markdown on rows with known results."""
 
 import json
 from io import StringIO
@@ -52,7 +52,7 @@ ROWS = [
 ]
 
 
-def test_a_median_is_of_all_rounds() -> None:
+def test_medians_are_computed_over_all_rounds() -> None:
     found = report.medians(ROWS)
 
     assert 400.0 == found["1k-64", "ours-sync"]["per_s"]
@@ -60,13 +60,12 @@ def test_a_median_is_of_all_rounds() -> None:
     assert 3 == found["1k-64", "rabbitmq"]["rounds"]
 
 
-def test_a_ratio_is_taken_within_its_round() -> None:
-    """The ratio of the medians would be 4: it compares a fast round of ours with a slow one of
-    theirs."""
+def test_ratios_are_computed_within_each_round() -> None:
+    """The ratio of the medians would be 4, as it compares our fast round with their slow one."""
     assert {("1k-64", "rabbitmq"): 2.0} == report.ratios(ROWS, "per_s")
 
 
-def test_each_system_is_compared_with_the_policy_that_promises_the_same() -> None:
+def test_each_system_is_compared_with_the_flush_policy_of_equal_durability() -> None:
     rows = [
         row("ours-sync", 1, per_s=100.0),
         row("ours-async", 1, per_s=300.0),
@@ -89,11 +88,11 @@ def test_each_system_is_compared_with_the_policy_that_promises_the_same() -> Non
     ],
     ids=["missing", "of another round", "failed", "zero"],
 )
-def test_a_round_without_both_gives_no_ratio(odd: list[Row]) -> None:
+def test_a_round_that_is_missing_either_system_has_no_ratio(odd: list[Row]) -> None:
     assert {} == report.ratios([*odd, row("rabbitmq", 1)], "per_s")
 
 
-def test_better_is_more_of_throughput_and_less_of_everything_else() -> None:
+def test_higher_is_better_only_for_throughput() -> None:
     rows = [
         row("ours-async", 1, per_s=50.0, p50_ms=1.02, p99_ms=9.0, server_us=5.0),
         row("nats", 1, per_s=100.0, p50_ms=1.0, p99_ms=3.0, server_us=50.0),
@@ -104,7 +103,7 @@ def test_better_is_more_of_throughput_and_less_of_everything_else() -> None:
     )
 
 
-def test_where_the_generator_sets_the_pace_throughput_is_no_win() -> None:
+def test_throughput_is_not_compared_for_fixed_rate_workloads() -> None:
     rows = [
         row("ours-async", 1, load="e2e", per_s=500.0),
         row("nats", 1, load="e2e", per_s=100.0),
@@ -113,13 +112,13 @@ def test_where_the_generator_sets_the_pace_throughput_is_no_win() -> None:
     assert {("1k-64", "nats"): ["", *["1.00"] * 5, ""]} == report.verdicts(rows)
 
 
-def test_of_a_leader_kill_only_the_gap_is_judged() -> None:
+def test_only_the_gap_is_compared_for_a_leader_kill() -> None:
     rows = [gap("ours-sync", 1, 100.0), gap("rabbitmq", 1, 400.0)]
 
     assert {("leader-kill", "rabbitmq"): [*[""] * 6, "**0.25**"]} == report.verdicts(rows)
 
 
-def test_markdown_has_the_figures_the_promises_and_the_losses() -> None:
+def test_markdown_shows_results_durability_and_losses() -> None:
     rows = [*ROWS, gap("ours-sync", 1, 100.0), gap("rabbitmq", 1, 50.0)]
 
     text = report.markdown(rows)
@@ -151,13 +150,13 @@ def test_one_table_compares_defaults_and_another_equal_durability() -> None:
     assert "| kafka-sync | **4.00** | 1.00 | 1.00 | **0.25** |" in equal
 
 
-def test_defaults_are_not_compared_without_ours_at_its_default() -> None:
+def test_defaults_are_not_compared_if_our_default_was_not_measured() -> None:
     rows = [row("ours-async", 1, at_defaults=False), row("nats", 1, at_defaults=True)]
 
     assert "no such pair of systems" in report.markdown(rows).split("### ")[1]
 
 
-def test_fewer_topics_are_named_beside_the_system() -> None:
+def test_the_topic_count_is_shown_next_to_each_system() -> None:
     rows = [row("ours-async", 1, topics=1_000), row("rabbitmq", 1, topics=100)]
 
     text = report.markdown(rows)
@@ -166,13 +165,13 @@ def test_fewer_topics_are_named_beside_the_system() -> None:
     assert "| rabbitmq (100 topics) | 100 |" in text
 
 
-def test_a_gap_that_had_not_ended_is_called_so() -> None:
+def test_an_unfinished_gap_is_marked() -> None:
     rows = [gap("nats", 1, 15_000.0, ended=False), gap("nats", 2, 100.0), gap("nats", 3, 14_500.0)]
 
-    assert "| nats | 14,500 ms (1 not over when the run ended) |" in report.markdown(rows)
+    assert "| nats | 14,500 ms (1 still ongoing when the run ended) |" in report.markdown(rows)
 
 
-def test_what_was_skipped_or_failed_is_said() -> None:
+def test_skipped_and_failed_measurements_are_listed() -> None:
     rows = [
         *ROWS,
         {"peer": "nats", "promise": "", "skipped": "go is not installed: apt install golang"},
@@ -185,7 +184,7 @@ def test_what_was_skipped_or_failed_is_said() -> None:
     assert "- rocketmq failed in round 2 at “the load 1k-64”: busy\n" in missing
 
 
-def test_the_table_for_people_shows_every_system() -> None:
+def test_the_terminal_table_shows_every_system() -> None:
     console = Console(file=StringIO(), width=200)
 
     report.print_table([*ROWS, gap("ours-sync", 1, 100.0)], console)
@@ -195,21 +194,23 @@ def test_the_table_for_people_shows_every_system() -> None:
     assert all(word in shown for word in ("rabbitmq", "ours-sync", "100 ms", "the load 1k-64"))
 
 
-def test_a_second_file_counts_as_further_rounds(tmp_path: Path) -> None:
+def test_a_second_file_adds_more_rounds(tmp_path: Path) -> None:
     paths = [tmp_path / "one.jsonl", tmp_path / "two.jsonl"]
-    paths[0].write_text("".join(json.dumps(each) + "\n" for each in ROWS))
+    paths[0].write_text("".join(json.dumps(result) + "\n" for result in ROWS))
     paths[1].write_text(json.dumps(row("ours-sync", 1)) + "\n")
 
     assert 4 == report.read(paths)[-1]["round"]
 
 
-def test_the_picture_is_drawn(tmp_path: Path) -> None:
+def test_the_chart_is_drawn(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib", reason="comes with the extra `bench`")
     from bench.peers import picture
 
     rows = [*ROWS, gap("ours-sync", 1, 100.0), row("nats", 1, workload="e2e", load="e2e")]
     path = tmp_path / "results.png"
 
-    picture.draw(report.medians(rows), {each["workload"]: each["title"] for each in rows}, path)
+    picture.draw(
+        report.medians(rows), {result["workload"]: result["title"] for result in rows}, path
+    )
 
     assert path.read_bytes().startswith(b"\x89PNG")

@@ -1,4 +1,4 @@
-"""What a round asks of the load generator, shown by a script in its place."""
+"""Tests how a round calls the load generator, using a script as a stand-in."""
 
 import re
 from contextlib import nullcontext
@@ -16,7 +16,7 @@ echo '{"gap_ms": 15000}'
 
 
 async def one_round(folder, workloads, **traits):
-    """The generator's command lines, and the rows."""
+    """Run one round, and return the generator's command lines and the rows."""
     generator = folder / "load"
     generator.write_text(SCRIPT)
     generator.chmod(0o755)
@@ -46,13 +46,13 @@ async def one_round(folder, workloads, **traits):
     return (folder / "load.calls").read_text(), rows
 
 
-async def test_cold_sends_go_one_at_a_time_whatever_the_scale(tmp_path):
+async def test_cold_sends_are_sequential_and_not_scaled(tmp_path):
     calls, _ = await one_round(tmp_path, [], cold_sends=3_000)
 
     assert 3_000 == sum(map(int, re.findall(r"--count (\d+) .* --in-flight 1 ", calls)))
 
 
-async def test_a_system_that_notices_a_kill_late_is_watched_longer(tmp_path):
+async def test_the_load_runs_longer_for_a_system_that_detects_a_kill_slowly(tmp_path):
     calls, (row,) = await one_round(tmp_path, [BY_NAME["leader-kill"]], gap_extra_s=9)
 
     assert "--seconds 21 " in calls

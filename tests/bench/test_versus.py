@@ -1,4 +1,4 @@
-"""Two clusters in turn: what is made of their figures."""
+"""Tests how the results of two alternately loaded clusters are compared."""
 
 import os
 from pathlib import Path
@@ -14,7 +14,7 @@ KIND = Kind(title="of a kind", words=("--in-flight", 4), count=100)
 
 @define
 class Scripted:
-    """A side whose bursts are known."""
+    """A side whose bursts return predefined results."""
 
     name: str
     rates: list[float]
@@ -38,7 +38,7 @@ def test_sides_are_loaded_in_turn_and_the_first_round_does_not_count() -> None:
     assert [100.0, 200.0, 50.0] == [figures[0] for figures in found.by_side["before"]]
 
 
-def test_a_ratio_is_the_median_of_those_of_rounds() -> None:
+def test_the_ratio_is_the_median_of_the_per_round_ratios() -> None:
     found = Comparison(
         KIND,
         {
@@ -53,7 +53,7 @@ def test_a_ratio_is_the_median_of_those_of_rounds() -> None:
     assert after.endswith("leader  25.0 µs  follower  11.0 µs   after")
 
 
-def test_a_cluster_is_known_by_what_is_said_of_it() -> None:
+def test_a_side_is_built_from_the_cluster_status() -> None:
     def server(name: str, role: str, pid: int) -> dict[str, object]:
         return {"name": name, "role": role, "pid": pid, "address": f"127.0.0.1:{pid}"}
 
