@@ -68,8 +68,7 @@ def _parser() -> argparse.ArgumentParser:
         type=int,
         default=0,
         metavar="BYTES",
-        help="take a snapshot every BYTES bytes, so that restarts load a snapshot instead of "
-        "replaying the whole log",
+        help="take a snapshot every BYTES bytes, so that restarts load a snapshot",
     )
     kills.set_defaults(prepare=_leader_kills)
 
@@ -106,8 +105,7 @@ def _parser() -> argparse.ArgumentParser:
     features = scenarios.add_parser(
         "semantics",
         parents=[_common(10)],
-        help="SIGKILL the leader while delayed messages, transactions, ordered consumption and "
-        "retries are in use",
+        help="SIGKILL the leader under delays, transactions, ordered consumption and retries",
     )
     features.add_argument("--groups", type=int, default=1, help="broker groups on the nodes")
     features.add_argument(
@@ -140,8 +138,7 @@ def _parser() -> argparse.ArgumentParser:
     site = scenarios.add_parser(
         "machines",
         parents=[_common(3)],
-        help="run Apache's clients against the machines and load balancer of the installation "
-        "guide (needs root)",
+        help="run Apache's clients against the installation guide's setup (needs root)",
     )
     site.add_argument("--clients", nargs="+", choices=programs.LAUNCHERS, default=["java"])
     site.add_argument("--fault", nargs="+", choices=faults.FAULTS, default=list(faults.FAULTS))
