@@ -17,7 +17,7 @@ async def test_a_group_changes_its_members_under_load_and_loses_nothing(tmp_path
     verdict = await membership.run(tmp_path, plan, say=told.append)
 
     assert () == verdict.findings
-    assert ["added", "removed while it led", "killed and emptied", "replaced"] == [
+    assert ["added", "removed as leader", "killed and wiped", "replaced"] == [
         gap.what for gap in verdict.gaps
     ]
     assert 3 == len(told)
