@@ -62,7 +62,7 @@ pytest: $(READY)
 
 pytest-pure: $(READY)
 	DLEDGER_PURE=1 $(BIN)/python -m pytest --quiet $(PYTEST_OPTIONS) tests/broker/test_fast_*.py \
-		tests/broker/test_pulling.py tests/ledger/test_peer_frames.py
+		tests/broker/test_pull_handler.py tests/ledger/test_peer_frames.py
 
 test: $(READY)   ## Run the checks and all tests, with a sample of the crash points and simulation seeds
 	@$(MAKE) --no-print-directory --jobs 2 check pytest pytest-pure

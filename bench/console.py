@@ -25,7 +25,7 @@ from typing import Final
 
 import trio
 
-from bench.peers.measure import look, rss_mb, spent
+from bench.peers.measure import rss_mb, sample_usage, usage_between
 from bench.peers.workloads import built_generator
 from bench.scale import Bench
 from dledger_py.admin import groups
@@ -119,9 +119,9 @@ def _get(address: str, page: str) -> tuple[float, int]:
 
 def _measure(address: str, page: str, pids: Sequence[int]) -> tuple[str, float]:
     """Return a summary line for the page, and the number of cores that it uses while open."""
-    before = look(pids)
+    before = sample_usage(pids)
     times_ms, intervals_s = zip(*(_get(address, page) for _ in range(LOADS)), strict=True)
-    cpu_s = spent(before, look(pids), load_s=0).server_cpu_s / LOADS
+    cpu_s = usage_between(before, sample_usage(pids), load_s=0).server_cpu_s / LOADS
     return (
         f"{page:<22} p50 {median(times_ms):4.0f} ms  max {max(times_ms):4.0f} ms  "
         f"{1000 * cpu_s:4.0f} ms of CPU every {intervals_s[0]:>2} s"
@@ -131,7 +131,7 @@ def _measure(address: str, page: str, pids: Sequence[int]) -> tuple[str, float]:
 async def _compare_rates(bench: Bench, console: trio.Process, address: str, rounds: int) -> float:
     """Print the send rates, and return the number of cores that the loaded servers use."""
     rates: dict[bool, list[float]] = {False: [], True: []}
-    before = look(bench.pids)
+    before = sample_usage(bench.pids)
     for is_open in ([False, True, True, False] * rounds)[: 2 * rounds]:
         console.send_signal(signal.SIGCONT if is_open else signal.SIGSTOP)
         async with trio.open_nursery() as nursery:
@@ -140,7 +140,7 @@ async def _compare_rates(bench: Bench, console: trio.Process, address: str, roun
             args = ("--body-bytes", 1024, "--in-flight", 64, "--count", ROUND_SENDS)
             rates[is_open].append((await bench.load("send", "Topic-0", *args))["per_s"])
             nursery.cancel_scope.cancel()
-    used = spent(before, look(bench.pids), load_s=0)
+    used = usage_between(before, sample_usage(bench.pids), load_s=0)
     for is_open, samples in rates.items():
         print(
             f"{'tenfold refreshes' if is_open else 'console stopped'}:"

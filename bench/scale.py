@@ -32,7 +32,7 @@ from typing import Any, Final
 import trio
 from attrs import define, field, frozen
 
-from bench.peers.measure import began, look, rss_mb, spent
+from bench.peers.measure import rss_mb, sample_usage, start_sample, usage_between
 from bench.peers.peer import PeerMissing
 from bench.peers.workloads import built_generator
 from dledger_py.broker.settings.config import LedgerSettings
@@ -91,7 +91,7 @@ class Bench:
 
         async def sample() -> None:
             while True:
-                samples.append(look(self.pids))
+                samples.append(sample_usage(self.pids))
                 await trio.sleep(SAMPLE_S)
 
         async with trio.open_nursery() as nursery:
@@ -99,8 +99,8 @@ class Bench:
             args += ("--prepared", "--body-bytes", 1024, "--count", count)
             row = await self.load("send", topic, *args)
             nursery.cancel_scope.cancel()
-        samples.append(look(self.pids))
-        used = spent(began(samples, seconds=row["seconds"]), samples[-1], load_s=0)
+        samples.append(sample_usage(self.pids))
+        used = usage_between(start_sample(samples, seconds=row["seconds"]), samples[-1], load_s=0)
         return row | {"cost_us": used.server_cpu_s / used.seconds * 1e6 / row["per_s"]}
 
     async def create_topics(self, prefix: str, count: int) -> None:

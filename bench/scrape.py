@@ -98,13 +98,13 @@ async def measure(count: int, folder: Path) -> None:
         async with open_connection(*address) as connection, trio.open_nursery() as callers:
             for first in range(CALLERS):
                 callers.start_soon(fill, connection, range(first, count, CALLERS))
-        await endpoint.answer("/metrics")  # The first scrape triggers the imports.
+        await endpoint.respond("/metrics")  # The first scrape triggers the imports.
         steps, totals_ms = Steps(), []
         trio.lowlevel.add_instrument(steps)
         for _ in range(SCRAPES):
             await trio.sleep(count * QUEUES * REUSED_MS_PER_QUEUE / 1000)
             began_s = time.thread_time()
-            _status, pieces = await endpoint.answer("/metrics")
+            _status, pieces = await endpoint.respond("/metrics")
             await trio.lowlevel.checkpoint()
             totals_ms.append((time.thread_time() - began_s) * 1000)
         text = b"".join(pieces)

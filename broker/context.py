@@ -240,7 +240,7 @@ class BrokerContext:
     def redispatch(self, connection: ResponseWriter, frame: Frame) -> None:
         """Handle a request that was waiting for this member to become the leader."""
         try:
-            waiting: Any = self.routes.answer(connection, frame)
+            waiting: Any = self.routes.respond(connection, frame)
         except FailStop:
             raise
         except Exception:

@@ -17,10 +17,10 @@ from dledger_py.broker.state.effects import (
     BeginQueues,
     DropEntries,
     DropQueues,
+    DueTimeAdvanced,
     GroupsChanged,
     IndexMessages,
     OffsetsReset,
-    PopsBegan,
     QueueFreed,
     TopicsChanged,
     TrimQueues,
@@ -94,7 +94,7 @@ class EffectPerformer:
             case OffsetsReset(_group, topic):
                 broker.long_polls.wake_topics((topic,))
                 broker.held_pops.polls.wake_topics((topic,))
-            case PopsBegan(group, topic, queue_id):
+            case DueTimeAdvanced(group, topic, queue_id):
                 self.redelivery.schedule((group, topic, queue_id))
             case QueueFreed(group, topic, _queue_id):
                 broker.held_pops.wake_unblocked(group, topic)

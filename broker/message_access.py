@@ -88,7 +88,7 @@ class MessageAccess:
     def may_show(self, encoded_record: bytes) -> bool:
         return self.missing(decode_record(encoded_record)) is None
 
-    def shown(self, body: bytes) -> bytes:
+    def visible_records(self, body: bytes) -> bytes:
         """Return the encoded records in `body` that the user may see."""
         parts, start = [], 0
         for record in decode_records(body):

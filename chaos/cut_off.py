@@ -17,7 +17,7 @@ from attrs import frozen
 from chaos.load import Load, Say, under_load
 from chaos.nemesis.network import Network, open_network
 from chaos.recorder import Recorder
-from chaos.verdict import Verdict, judge
+from chaos.verdict import Verdict, check_history
 from dledger_py.cluster.local import LocalCluster
 
 ELECTION_TIMEOUT_MS: Final = 1000  # The default. A partition is detected after one timeout.
@@ -54,7 +54,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
                 for number in range(1, plan.times + 1):
                     summary = await _cut_and_heal(cluster, network, load, plan, number)
                     say(f"cut {number} of {plan.times}: {summary}")
-    return judge(recorder.history(), gap_max_s=plan.gap_max_s)
+    return check_history(recorder.history(), gap_max_s=plan.gap_max_s)
 
 
 async def _cut_and_heal(

@@ -23,7 +23,7 @@ from chaos.checkers.history import OffsetCommitted
 from chaos.load import RECOVERY_TIMEOUT_S, TOPIC, Load, Say, under_load
 from chaos.nemesis.disks import SmallDisk, small_disks
 from chaos.recorder import Recorder
-from chaos.verdict import Verdict, judge
+from chaos.verdict import Verdict, check_history
 from dledger_py.actors.incarnation import EXIT_FAIL_STOP
 from dledger_py.admin import Admin
 from dledger_py.cluster.layout import node_names
@@ -72,7 +72,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
                     for case in plan.cases:
                         await scenario.run_low(case)
                         await scenario.run_full(case)
-    return judge(recorder.history(), findings=scenario.findings)
+    return check_history(recorder.history(), findings=scenario.findings)
 
 
 @define(eq=False)

@@ -97,7 +97,7 @@ async def under_load(
             async with trio.open_nursery() as producers:
                 for number in range(PRODUCERS):
                     producers.start_soon(workload.produce, f"p{number}", stopped)
-                producers.start_soon(workload.keep_offsets, stopped)
+                producers.start_soon(workload.commit_offsets_repeatedly, stopped)
                 yield load
                 stopped.set()
             await load.wait_until(

@@ -14,7 +14,7 @@ from attrs import frozen
 from chaos.load import Say, under_load
 from chaos.nemesis.members import pause
 from chaos.recorder import Recorder
-from chaos.verdict import Verdict, judge
+from chaos.verdict import Verdict, check_history
 from dledger_py.cluster.local import LocalCluster
 
 ELECTION_TIMEOUT_MS: Final = 1000
@@ -57,4 +57,4 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
             for number in range(1, plan.times + 1):
                 summary = await pause(cluster, load, *next(times))
                 say(f"pause {number} of {plan.times}: {summary}")
-    return judge(recorder.history(), gap_max_s=plan.gap_max_s)
+    return check_history(recorder.history(), gap_max_s=plan.gap_max_s)

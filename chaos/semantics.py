@@ -21,7 +21,7 @@ from chaos.checkers.history import History
 from chaos.load import RECOVERY_TIMEOUT_S, Load, Say, under_load
 from chaos.nemesis.members import hand_over, kill, pause, recover
 from chaos.recorder import Recorder
-from chaos.verdict import Checker, Verdict, judge
+from chaos.verdict import Checker, Verdict, check_history
 from chaos.workloads.attempts import open_attempts
 from chaos.workloads.order import LONG_STINT_S, STINT_S, Order
 from chaos.workloads.order import QUEUES as ORDER_QUEUES
@@ -34,7 +34,7 @@ from chaos.workloads.timers import Timers
 from chaos.workloads.topic_reader import Follower
 from chaos.workloads.transactions import GROUP as TRANSACTION_GROUP
 from chaos.workloads.transactions import QUEUES as TRANSACTION_QUEUES
-from chaos.workloads.transactions import Transactions, taken_by
+from chaos.workloads.transactions import Transactions, enqueue_check
 from dledger_py.admin import Admin
 from dledger_py.client import ClientError, connect
 from dledger_py.cluster.local import LocalCluster
@@ -102,7 +102,7 @@ CHECKERS: Final[tuple[Checker, ...]] = (
 PENDING_CHECKERS: Final[tuple[Checker, ...]] = (
     timers.timers_lost,
     transactions.committed_missing,
-    transactions.unended,
+    transactions.unresolved,
     order.unhandled,
     retries.retries_lost,
     pops.pops_lost,
@@ -181,7 +181,7 @@ def _check(history: History) -> Verdict:
     wrongly_checked = transactions.wrongly_checked(
         history, timeout_ms=CHECK_TIMEOUT_MS, checks_max=CHECKS_MAX
     )
-    return judge(
+    return check_history(
         history,
         findings=[f"wrongly_checked: {finding}" for finding in wrongly_checked],
         further=CHECKERS,
@@ -212,7 +212,7 @@ async def feature_workloads(
             namesrv,
             brokers,
             recorder,
-            on_request=lambda connection, frame: taken_by(check_sender, connection, frame),
+            on_request=lambda connection, frame: enqueue_check(check_sender, connection, frame),
         ) as attempts,
         trio.open_nursery() as background,
     ):
@@ -223,7 +223,7 @@ async def feature_workloads(
         retry_workload = Retries(attempts=attempts, client=client)
         pop_workload = Pops(attempts=attempts)
         background.start_soon(attempts.beat, transactions.TOPIC, HEARTBEAT)
-        background.start_soon(transaction_workload.answer_checks)
+        background.start_soon(transaction_workload.respond_to_checks)
         background.start_soon(retry_workload.consume)
         background.start_soon(pop_workload.consume)
         background.start_soon(follower.follow)

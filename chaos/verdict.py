@@ -28,7 +28,7 @@ class Verdict:
         return not self.findings
 
 
-def judge(
+def check_history(
     history: History,
     *,
     gap_max_s: float = float("inf"),

@@ -62,7 +62,7 @@ from dledger_py.remoting.commands.routing import (
 )
 from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.commands.topics import DataVersion
-from dledger_py.remoting.router import Answer, Connection, Refused, RequestContext, handles
+from dledger_py.remoting.router import Connection, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import LanguageCode, ResponseCode
 
 log = structlog.get_logger()
@@ -95,7 +95,7 @@ class RegistrationHandler:
     clock: Clock
 
     @handles(RegisterBroker)
-    def register(self, request: RegisterBroker, context: RequestContext) -> Answer[RegisterReply]:
+    def register(self, request: RegisterBroker, context: RequestContext) -> Response[RegisterReply]:
         body = context.frame.body
         if request.body_crc32 and registration_crc(body) != request.body_crc32:
             raise Refused("crc32 not match")
@@ -115,7 +115,7 @@ class RegistrationHandler:
         if registration.is_partial and not self.table.can_update(
             registration, connection=context.connection.id
         ):
-            return Answer(RegisterReply())  # The broker will send a full registration next.
+            return Response(RegisterReply())  # The broker will send a full registration next.
         self._remove_when_closed(context.connection)
         try:
             outcome = self.table.register(
@@ -132,7 +132,7 @@ class RegistrationHandler:
             log.warning(
                 "broker.fenced", **_log_fields(request), term=registration.version.state_version
             )
-            return Answer(RegisterReply())
+            return Response(RegisterReply())
         if outcome.is_new:
             log.info("broker.registered", **_log_fields(request), topics=len(registration.topics))
         reply = RegisterReply(
@@ -140,44 +140,46 @@ class RegistrationHandler:
             master_addr=outcome.master_address,
             ledger_has_all_topics=True if registration.origin else None,
         )
-        return Answer(reply, body=self._order_topics())
+        return Response(reply, body=self._order_topics())
 
     @handles(UnregisterBroker)
-    def unregister(self, request: UnregisterBroker, context: RequestContext) -> Answer[None]:
+    def unregister(self, request: UnregisterBroker, context: RequestContext) -> Response[None]:
         removed = self.table.unregister(
             cluster=request.cluster_name,
             broker_name=request.broker_name,
             address=request.broker_addr,
         )
         log_removed((removed,) if removed else (), reason="unregistered")
-        return Answer()
+        return Response()
 
     @handles(QueryDataVersion)
     def query_data_version(
         self, request: QueryDataVersion, context: RequestContext
-    ) -> Answer[QueryDataVersionReply]:
+    ) -> Response[QueryDataVersionReply]:
         reported = decode_body(DataVersion, context.frame.body)
         member = {"cluster": request.cluster_name, "address": request.broker_addr}
         known = self.table.data_version(**member)
         self.table.refresh(**member, now_ms=self.clock())
         body = b"" if known is None else encode_body(known)
-        return Answer(QueryDataVersionReply(changed=known != reported), body=body)
+        return Response(QueryDataVersionReply(changed=known != reported), body=body)
 
     @handles(BrokerHeartbeat)
-    def heartbeat(self, request: BrokerHeartbeat, context: RequestContext) -> Answer[None]:
+    def heartbeat(self, request: BrokerHeartbeat, context: RequestContext) -> Response[None]:
         self.table.refresh(
             cluster=request.cluster_name, address=request.broker_addr, now_ms=self.clock()
         )
-        return Answer()
+        return Response()
 
     @handles(RegisterTopicRoute)
-    def register_topic(self, request: RegisterTopicRoute, context: RequestContext) -> Answer[None]:
+    def register_topic(
+        self, request: RegisterTopicRoute, context: RequestContext
+    ) -> Response[None]:
         route = decode_body(TopicRoute, context.frame.body)
         try:
             self.table.register_topic(request.topic, route.queue_datas)
         except RegistrationRefused as error:
             raise Refused(str(error)) from error
-        return Answer()
+        return Response()
 
     def _order_topics(self) -> bytes:
         if not self.table.policy.return_order_topic_config_to_broker:
@@ -210,7 +212,7 @@ class RouteQueryHandler:
     write_only_names: bool = False
 
     @handles(GetRoute)
-    def route(self, request: GetRoute, context: RequestContext) -> Answer[None]:
+    def route(self, request: GetRoute, context: RequestContext) -> Response[None]:
         policy = self.table.policy
         if policy.need_wait_for_service and self.clock() < self.started_ms + SERVICE_WAIT_MS:
             raise Refused("name server not ready")
@@ -230,10 +232,10 @@ class RouteQueryHandler:
             route = in_zone(route, fields["__ZONE_NAME"])
         if self.loopback_brokers_as:
             route = evolve(route, broker_datas=self._reachable(route.broker_datas, context))
-        return Answer(body=encode_body(route))
+        return Response(body=encode_body(route))
 
     @handles(GetClusterInfo)
-    def cluster_info(self, request: GetClusterInfo, context: RequestContext) -> Answer[None]:
+    def cluster_info(self, request: GetClusterInfo, context: RequestContext) -> Response[None]:
         context.connection.attributes[_IS_TOOL] = True
         groups = self._reachable(self.table.groups_for_clients(), context)
         clusters: dict[str, tuple[str, ...]] = {}
@@ -244,59 +246,61 @@ class RouteQueryHandler:
             cluster_addr_table=clusters,
             lost_groups={group.broker_name: group for group in self.table.lost_groups()} or None,
         )
-        return Answer(body=encode_body(info))
+        return Response(body=encode_body(info))
 
     @handles(GetAllTopicNames)
-    def all_topics(self, request: GetAllTopicNames, context: RequestContext) -> Answer[None]:
+    def all_topics(self, request: GetAllTopicNames, context: RequestContext) -> Response[None]:
         context.connection.attributes[_IS_TOOL] = True
         if not self.table.policy.enable_all_topic_list:
             raise Refused("disable")
-        return Answer(body=encode_body(TopicList(topic_list=self.table.topics())))
+        return Response(body=encode_body(TopicList(topic_list=self.table.topics())))
 
     @handles(GetTopicsOfCluster)
     def topics_of_cluster(
         self, request: GetTopicsOfCluster, context: RequestContext
-    ) -> Answer[None]:
+    ) -> Response[None]:
         self._check_topic_list()
         topics = self.table.topics_of_cluster(request.cluster)
-        return Answer(body=encode_body(TopicList(topic_list=topics)))
+        return Response(body=encode_body(TopicList(topic_list=topics)))
 
     @handles(GetSystemTopicNames)
-    def system_topics(self, request: GetSystemTopicNames, context: RequestContext) -> Answer[None]:
+    def system_topics(
+        self, request: GetSystemTopicNames, context: RequestContext
+    ) -> Response[None]:
         self._check_topic_list()
         names, address = self.table.system_topics()
-        return Answer(body=encode_body(TopicList(topic_list=names, broker_addr=address)))
+        return Response(body=encode_body(TopicList(topic_list=names, broker_addr=address)))
 
     @handles(GetUnitTopics)
-    def unit_topics(self, request: GetUnitTopics, context: RequestContext) -> Answer[None]:
+    def unit_topics(self, request: GetUnitTopics, context: RequestContext) -> Response[None]:
         return self._marked_topics(lambda flags: bool(flags & UNIT_FLAG))
 
     @handles(GetUnitSubscribedTopics)
     def unit_subscribed_topics(
         self, request: GetUnitSubscribedTopics, context: RequestContext
-    ) -> Answer[None]:
+    ) -> Response[None]:
         return self._marked_topics(lambda flags: bool(flags & UNIT_SUBSCRIBED_FLAG))
 
     @handles(GetForeignUnitSubscribedTopics)
     def foreign_unit_subscribed_topics(
         self, request: GetForeignUnitSubscribedTopics, context: RequestContext
-    ) -> Answer[None]:
+    ) -> Response[None]:
         both = UNIT_FLAG | UNIT_SUBSCRIBED_FLAG
         return self._marked_topics(lambda flags: flags & both == UNIT_SUBSCRIBED_FLAG)
 
-    def _marked_topics(self, matches: Callable[[int], bool]) -> Answer[None]:
+    def _marked_topics(self, matches: Callable[[int], bool]) -> Response[None]:
         self._check_topic_list()
-        return Answer(body=encode_body(TopicList(topic_list=self.table.marked_topics(matches))))
+        return Response(body=encode_body(TopicList(topic_list=self.table.marked_topics(matches))))
 
     @handles(GetBrokerMembers)
-    def members(self, request: GetBrokerMembers, context: RequestContext) -> Answer[None]:
+    def members(self, request: GetBrokerMembers, context: RequestContext) -> Response[None]:
         group = self.table.broker_group(request.broker_name)
         members = BrokerMemberGroup(
             cluster=request.cluster_name,
             broker_name=request.broker_name,
             broker_addrs={} if group is None else group.broker_addrs,
         )
-        return Answer(body=encode_body(BrokerMembers(broker_member_group=members)))
+        return Response(body=encode_body(BrokerMembers(broker_member_group=members)))
 
     def _reachable(
         self, groups: Iterable[BrokerData], context: RequestContext
@@ -318,41 +322,41 @@ class ConfigEntryHandler:
     """The file to which each change is saved before it takes effect."""
 
     @handles(PutSetting)
-    def put(self, request: PutSetting, context: RequestContext) -> Answer[None]:
+    def put(self, request: PutSetting, context: RequestContext) -> Response[None]:
         changed = self.table.copy()
         try:
             changed.put(request.namespace, request.key, request.value)
         except EntryRefused as error:
             raise Refused(str(error)) from error
         self._replace(changed)
-        return Answer()
+        return Response()
 
     @handles(GetSetting)
-    def get(self, request: GetSetting, context: RequestContext) -> Answer[SettingReply]:
+    def get(self, request: GetSetting, context: RequestContext) -> Response[SettingReply]:
         value = self.table.get(request.namespace, request.key)
         if value is None:
             raise Refused(
                 f"No config item, Namespace: {request.namespace} Key: {request.key}",
                 code=ResponseCode.QUERY_NOT_FOUND,
             )
-        return Answer(SettingReply(value=value))
+        return Response(SettingReply(value=value))
 
     @handles(DeleteSetting)
-    def delete(self, request: DeleteSetting, context: RequestContext) -> Answer[None]:
+    def delete(self, request: DeleteSetting, context: RequestContext) -> Response[None]:
         changed = self.table.copy()
         changed.delete(request.namespace, request.key)
         self._replace(changed)
-        return Answer()
+        return Response()
 
     @handles(GetSettings)
-    def list_namespace(self, request: GetSettings, context: RequestContext) -> Answer[None]:
+    def list_namespace(self, request: GetSettings, context: RequestContext) -> Response[None]:
         entries = self.table.namespace(request.namespace)
         if entries is None:
             raise Refused(
                 f"No config item, Namespace: {request.namespace}",
                 code=ResponseCode.QUERY_NOT_FOUND,
             )
-        return Answer(body=encode_body(KeyValueTable(table=entries)))
+        return Response(body=encode_body(KeyValueTable(table=entries)))
 
     def _replace(self, changed: KvTable) -> None:
         try:
@@ -372,24 +376,24 @@ class OperatorHandler:
     @handles(WipeWritePerm)
     def wipe_write_perm(
         self, request: WipeWritePerm, context: RequestContext
-    ) -> Answer[WipePermReply]:
+    ) -> Response[WipePermReply]:
         count = self.table.wipe_write_perm(request.broker_name)
         log.info("write_perm.wiped", broker_name=request.broker_name, topics=count)
-        return Answer(WipePermReply(wipe_topic_count=count))
+        return Response(WipePermReply(wipe_topic_count=count))
 
     @handles(AddWritePerm)
     def add_write_perm(
         self, request: AddWritePerm, context: RequestContext
-    ) -> Answer[AddPermReply]:
+    ) -> Response[AddPermReply]:
         count = self.table.add_write_perm(request.broker_name)
         log.info("write_perm.added", broker_name=request.broker_name, topics=count)
-        return Answer(AddPermReply(add_topic_count=count))
+        return Response(AddPermReply(add_topic_count=count))
 
     @handles(DeleteTopicRoute)
-    def delete_topic(self, request: DeleteTopicRoute, context: RequestContext) -> Answer[None]:
+    def delete_topic(self, request: DeleteTopicRoute, context: RequestContext) -> Response[None]:
         self.table.delete_topic(request.topic, cluster=request.cluster_name or None)
         log.info("topic.deleted", topic=request.topic, cluster=request.cluster_name)
-        return Answer()
+        return Response()
 
 
 def log_removed(removed: tuple[RemovedMember, ...], *, reason: str) -> None:

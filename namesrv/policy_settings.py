@@ -19,7 +19,7 @@ from dledger_py.namesrv.records import RoutePolicy
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.remoting.commands.routing import GetNamesrvConfig, UpdateNamesrvConfig
 from dledger_py.remoting.commands.settings_text import decode_settings, encode_settings
-from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
+from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.runtime.text_files import read_text
 from dledger_py.storage import RealFiles
@@ -98,12 +98,12 @@ class PolicySettings:
             log.info("settings.changed_before", **self.changed)
 
     @handles(GetNamesrvConfig)
-    def show(self, request: GetNamesrvConfig, context: RequestContext) -> Answer[None]:
+    def show(self, request: GetNamesrvConfig, context: RequestContext) -> Response[None]:
         policy = {_camel(name): value for name, value in asdict(self.table.policy).items()}
-        return Answer(body=encode_settings({**self.fixed, **policy, VERSION_KEY: __version__}))
+        return Response(body=encode_settings({**self.fixed, **policy, VERSION_KEY: __version__}))
 
     @handles(UpdateNamesrvConfig)
-    def change(self, request: UpdateNamesrvConfig, context: RequestContext) -> Answer[None]:
+    def change(self, request: UpdateNamesrvConfig, context: RequestContext) -> Response[None]:
         """Change settings. **Raises** Refused, without changing any, if one cannot be applied."""
         changed = dict(self.changed)
         given = decode_settings(context.frame.body)
@@ -131,7 +131,7 @@ class PolicySettings:
         self.changed = changed
         self.table.policy = self._policy_with(changed)
         log.info("settings.changed", **given)
-        return Answer()
+        return Response()
 
     def _policy_with(self, changed: Mapping[str, bool]) -> RoutePolicy:
         return evolve(self._start, **{CHANGEABLE[name]: value for name, value in changed.items()})

@@ -85,7 +85,7 @@ class _Group:
     def id_of(self, address: str) -> int | None:
         return next((id_ for id_, assigned in self.addresses.items() if assigned == address), None)
 
-    def shown(self) -> BrokerData:
+    def broker_data(self) -> BrokerData:
         return BrokerData(
             cluster=self.cluster,
             broker_name=self.broker_name,
@@ -281,7 +281,7 @@ class RouteTable:
 
     def broker_groups(self) -> tuple[BrokerData, ...]:
         """Return all broker groups, with the addresses of their members."""
-        return tuple(self._groups[name].shown() for name in sorted(self._groups))
+        return tuple(self._groups[name].broker_data() for name in sorted(self._groups))
 
     def groups_for_clients(self) -> tuple[BrokerData, ...]:
         """Return all broker groups as they appear in routes.
@@ -289,15 +289,15 @@ class RouteTable:
         Groups with a stable address also list the addresses of their members.
         """
         return tuple(
-            evolve(self._routed(group), member_addrs=group.shown().broker_addrs)
+            evolve(self._routed(group), member_addrs=group.broker_data().broker_addrs)
             if self._stable_address(group)
-            else group.shown()
+            else group.broker_data()
             for _, group in sorted(self._groups.items())
         )
 
     def broker_group(self, broker_name: str) -> BrokerData | None:
         group = self._groups.get(broker_name)
-        return None if group is None else group.shown()
+        return None if group is None else group.broker_data()
 
     def lost_groups(self) -> tuple[BrokerData, ...]:
         """Return the broker groups whose members have all disappeared without unregistering."""
@@ -551,9 +551,9 @@ class RouteTable:
         """Return the broker group as it appears in routes."""
         stable_address = self._stable_address(group)
         if stable_address is None:
-            return group.shown()
+            return group.broker_data()
         shown_id = MASTER_ID if group.leaderless_scans < LEADERLESS_SCANS else MASTER_ID + 1
-        return evolve(group.shown(), broker_addrs={shown_id: stable_address})
+        return evolve(group.broker_data(), broker_addrs={shown_id: stable_address})
 
     def _stable_address(self, group: _Group) -> str | None:
         """Return the group's stable address. If members disagree, the lowest id wins."""

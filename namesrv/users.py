@@ -16,7 +16,7 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.guard import Guard
 from dledger_py.access.users import User, Users
 from dledger_py.remoting.commands.access import RegisterUsers
-from dledger_py.remoting.router import Answer, Connection, Refused, RequestContext, handles
+from dledger_py.remoting.router import Connection, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import ResponseCode
 
 
@@ -66,9 +66,9 @@ class UserRegistrations:
     registered: RegisteredUsers
 
     @handles(RegisterUsers)
-    def register(self, request: RegisterUsers, context: RequestContext) -> Answer[None]:
+    def register(self, request: RegisterUsers, context: RequestContext) -> Response[None]:
         if not self.guard.checks:
-            return Answer()
+            return Response()
         if self.guard.caller(context).name != SERVER_USER:
             raise Refused("only brokers may register users", code=ResponseCode.NO_PERMISSION)
         users = Users()
@@ -78,4 +78,4 @@ class UserRegistrations:
         except msgspec.DecodeError as error:
             raise Refused(f"the body is not a list of users: {error}") from error
         self.registered.register(context.connection, request, users)
-        return Answer()
+        return Response()

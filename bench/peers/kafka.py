@@ -114,7 +114,7 @@ class Kafka:
 
                 async def all_registered() -> bool:
                     children.check()
-                    responses = [await ask_metadata(address) for address in addresses]
+                    responses = [await request_metadata(address) for address in addresses]
                     return all(len(response.brokers) == NODES for response in responses)
 
                 async def find_entry() -> str:
@@ -123,7 +123,7 @@ class Kafka:
 
                 async def find_leader(topic: str) -> str:
                     for address in addresses:
-                        if leader := (await ask_metadata(address)).leaders.get(topic):
+                        if leader := (await request_metadata(address)).leaders.get(topic):
                             return leader
                     raise PeerFailed(f"kafka: no topic {topic!r} with a leader")
 
@@ -186,7 +186,7 @@ class Metadata:
     """The address of the leader of partition 0, for each topic that has a leader."""
 
 
-async def ask_metadata(address: str) -> Metadata:
+async def request_metadata(address: str) -> Metadata:
     """Request a broker's metadata. The result is empty if the broker does not respond."""
     host, _, port = address.rpartition(":")
     # Correlation id 0, no client id, all topics.

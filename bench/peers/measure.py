@@ -37,7 +37,7 @@ class Usage:
 
 
 @frozen(kw_only=True)
-class Spent:
+class UsageDelta:
     """The CPU time used between two samples."""
 
     seconds: float
@@ -48,7 +48,7 @@ class Spent:
     """
 
 
-def look(pids: Collection[int]) -> Usage:
+def sample_usage(pids: Collection[int]) -> Usage:
     """Take a sample of the CPU times."""
     own = os.times()
     return Usage(
@@ -59,7 +59,7 @@ def look(pids: Collection[int]) -> Usage:
     )
 
 
-def began(samples: Sequence[Usage], *, seconds: float) -> Usage:
+def start_sample(samples: Sequence[Usage], *, seconds: float) -> Usage:
     """Return the sample closest to `seconds` before the last one.
 
     This is the start of a measurement that ended with the last sample. `samples` must be in time
@@ -68,14 +68,14 @@ def began(samples: Sequence[Usage], *, seconds: float) -> Usage:
     return min(samples, key=lambda sample: abs(samples[-1].at_s - seconds - sample.at_s))
 
 
-def spent(before: Usage, after: Usage, *, load_s: float) -> Spent:
+def usage_between(before: Usage, after: Usage, *, load_s: float) -> UsageDelta:
     """Return the usage between two samples. `load_s` is the load generator's own CPU time."""
     seconds = after.at_s - before.at_s
     servers = sum(after.cpu_s[pid] - before.cpu_s[pid] for pid in before.cpu_s)
     known = servers + load_s + (after.own_s - before.own_s)
     foreign = (after.machine_s - before.machine_s) - known
     capacity = seconds * (os.cpu_count() or 1)
-    return Spent(
+    return UsageDelta(
         seconds=seconds,
         server_cpu_s=servers,
         foreign_share=max(0.0, foreign / capacity) if capacity else 0.0,

@@ -36,7 +36,7 @@ QUIET: Final = 0.05
 
 
 @frozen(kw_only=True)
-class Judged:
+class ComparedMetric:
     """A metric on which systems are compared."""
 
     name: str
@@ -44,18 +44,18 @@ class Judged:
     more_is_better: bool = False
 
 
-JUDGED: Final = (
-    Judged(name="per_s", title="throughput", more_is_better=True),
-    Judged(name="p50_ms", title="p50"),
-    Judged(name="p99_ms", title="p99"),
-    Judged(name="p999_ms", title="p99.9"),
-    Judged(name="server_us", title="server CPU"),
-    Judged(name="rss_mb", title="memory"),
-    Judged(name="gap_ms", title="gap"),
+COMPARED_METRICS: Final = (
+    ComparedMetric(name="per_s", title="throughput", more_is_better=True),
+    ComparedMetric(name="p50_ms", title="p50"),
+    ComparedMetric(name="p99_ms", title="p99"),
+    ComparedMetric(name="p999_ms", title="p99.9"),
+    ComparedMetric(name="server_us", title="server CPU"),
+    ComparedMetric(name="rss_mb", title="memory"),
+    ComparedMetric(name="gap_ms", title="gap"),
 )
-NOT_JUDGED: Final = {
+IGNORED_METRICS: Final = {
     "e2e": ("per_s",),  # The generator sets the rate.
-    "gap": tuple(judged.name for judged in JUDGED if judged.name != "gap_ms"),
+    "gap": tuple(judged.name for judged in COMPARED_METRICS if judged.name != "gap_ms"),
 }
 """The columns that are meaningless for each load."""
 
@@ -104,7 +104,7 @@ def ratios(rows: Iterable[Row], metric: str) -> dict[tuple[str, str], float]:
     return {key: statistics.median(values) for key, values in found.items()}
 
 
-def verdict(judged: Judged, ratio: float) -> str:
+def verdict(judged: ComparedMetric, ratio: float) -> str:
     """Format a ratio in bold if our result is better, and in italics if it is worse."""
     if abs(ratio - 1) <= EVEN:
         return f"{ratio:.2f}"
@@ -113,17 +113,17 @@ def verdict(judged: Judged, ratio: float) -> str:
 
 
 def verdicts(rows: Sequence[Row]) -> dict[tuple[str, str], list[str]]:
-    """Return the formatted ratios in the order of `JUDGED`, keyed by workload and peer.
+    """Return the formatted ratios in the order of `COMPARED_METRICS`, keyed by workload and peer.
 
     A ratio that does not apply is an empty string.
     """
     loads = {row["workload"]: row["load"] for row in measured(rows)}
     found: dict[tuple[str, str], list[str]] = {}
-    for index, judged in enumerate(JUDGED):
+    for index, judged in enumerate(COMPARED_METRICS):
         for key, ratio in ratios(rows, judged.name).items():
-            if judged.name in NOT_JUDGED.get(loads[key[0]], ()):
+            if judged.name in IGNORED_METRICS.get(loads[key[0]], ()):
                 continue
-            found.setdefault(key, [""] * len(JUDGED))[index] = verdict(judged, ratio)
+            found.setdefault(key, [""] * len(COMPARED_METRICS))[index] = verdict(judged, ratio)
     return found
 
 
@@ -201,7 +201,7 @@ def _lines(
     rows: Sequence[Row], found: Mapping[tuple[str, str], Mapping[str, float]], workload: str
 ) -> Iterable[tuple[str, list[str]]]:
     """Yield each system with its cells for `_COLUMNS`."""
-    by_metric = {judged.name: ratios(rows, judged.name) for judged in JUDGED}
+    by_metric = {judged.name: ratios(rows, judged.name) for judged in COMPARED_METRICS}
     for (name, peer), figures in found.items():
         if name != workload:
             continue
@@ -266,8 +266,8 @@ def _about(rows: Sequence[Row]) -> str:
 
 def _summary_table(rows: Sequence[Row]) -> str:
     """Return a table of all compared metrics, with a line for each workload and peer."""
-    head = ["workload", "beside", *(judged.title for judged in JUDGED)]
-    table = ["| " + " | ".join(head) + " |", "|---|---" + "|---:" * len(JUDGED) + "|"]
+    head = ["workload", "beside", *(judged.title for judged in COMPARED_METRICS)]
+    table = ["| " + " | ".join(head) + " |", "|---|---" + "|---:" * len(COMPARED_METRICS) + "|"]
     judged_as = verdicts(rows)
     if not judged_as:
         return "This run has no such pair of systems."

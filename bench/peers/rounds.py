@@ -22,9 +22,9 @@ from typing import Any
 import trio
 from attrs import define, field, frozen
 
-from bench.peers.measure import Usage, began, look, rss_mb, spent
+from bench.peers.measure import Usage, rss_mb, sample_usage, start_sample, usage_between
 from bench.peers.peer import Peer, PeerFailed, PeerMissing, Running
-from bench.peers.workloads import Workload, e2e_words, send_words
+from bench.peers.workloads import Workload, e2e_args, send_args
 
 Row = dict[str, Any]
 
@@ -162,7 +162,7 @@ class _Cluster:
 
     async def warm_up(self) -> None:
         cold = Workload(name="cold", title="")
-        args = send_words(cold, topic="WarmUp", topics=1, count=COLD_MESSAGES, warm=0)
+        args = send_args(cold, topic="WarmUp", topics=1, count=COLD_MESSAGES, warm=0)
         try:
             for _ in range(0, self.running.cold_sends, COLD_MESSAGES):
                 await self._load(args)
@@ -170,7 +170,7 @@ class _Cluster:
             # The next phase retries, and fails if the problem persists.
             _say(f"  warm-up: {error}")
         workload = Workload(name="warm-up", title="", in_flight=64)
-        args = send_words(workload, topic="WarmUp", topics=1, count=WARM_UP_MESSAGES, warm=0)
+        args = send_args(workload, topic="WarmUp", topics=1, count=WARM_UP_MESSAGES, warm=0)
         began_s, left = trio.current_time(), COLD_REFUSALS_MAX
         while trio.current_time() - began_s < WARM_UP_S * min(1.0, self.plan.scale):
             try:
@@ -189,7 +189,7 @@ class _Cluster:
                 return await self._drain(workload)
             case "e2e":
                 seconds = max(1.0, workload.seconds * self.plan.scale)
-                args = e2e_words(workload, topic=_topic(workload), seconds=seconds)
+                args = e2e_args(workload, topic=_topic(workload), seconds=seconds)
                 return await self._measured(args)
             case "gap":
                 return await self._gap(workload)
@@ -204,13 +204,13 @@ class _Cluster:
             await self._load(prepare)
         key = (self.peer.name, workload.name)
         if key not in self.counts:
-            args = send_words(workload, topic=topic, topics=topics, count=workload.probe, warm=0)
+            args = send_args(workload, topic=topic, topics=topics, count=workload.probe, warm=0)
             rate = (await self._load(args))["per_s"]
             wanted = int(rate * self.plan.seconds * self.plan.scale)
             self.counts[key] = min(COUNT_MAX, max(workload.probe // 3, wanted))
         count = self.counts[key]
         warm = count // 10
-        args = send_words(workload, topic=topic, topics=topics, count=count, warm=warm)
+        args = send_args(workload, topic=topic, topics=topics, count=count, warm=warm)
         row = await self._measured(args)
         return row | {"topics": topics} if workload.topics > 1 else row
 
@@ -221,7 +221,7 @@ class _Cluster:
         if self.peer.batches:
             fill = Workload(name="fill", title="", in_flight=FILL_BATCHES, batch=32)
             count -= count % fill.batch
-        await self._load(send_words(fill, topic=topic, topics=1, count=count, warm=0))
+        await self._load(send_args(fill, topic=topic, topics=1, count=count, warm=0))
         return await self._measured(["drain", "--topic", topic, "--count", str(count)])
 
     async def _gap(self, workload: Workload) -> Row:
@@ -265,8 +265,8 @@ class _Cluster:
         async with _in_background(sample):
             row = await self._load(args)
             samples.append(self._sample_usage())
-        difference = spent(
-            began(samples, seconds=row["seconds"]), samples[-1], load_s=row["client_cpu_s"]
+        difference = usage_between(
+            start_sample(samples, seconds=row["seconds"]), samples[-1], load_s=row["client_cpu_s"]
         )
         per_message = 1e6 / (row["per_s"] * difference.seconds)
         row["server_us"] = difference.server_cpu_s * per_message
@@ -277,7 +277,7 @@ class _Cluster:
 
     def _sample_usage(self) -> Usage:
         try:
-            return look(self.running.pids.values())
+            return sample_usage(self.running.pids.values())
         except OSError as error:
             raise PeerFailed(f"{self.peer.name}: a server has exited: {error}") from error
 

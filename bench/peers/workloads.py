@@ -100,7 +100,7 @@ WORKLOADS: Final = (
 BY_NAME: Final = {workload.name: workload for workload in WORKLOADS}
 
 
-def send_words(workload: Workload, *, topic: str, topics: int, count: int, warm: int) -> list[str]:
+def send_args(workload: Workload, *, topic: str, topics: int, count: int, warm: int) -> list[str]:
     """Return the arguments for `load send`."""
     args = ["send", "--topic", topic, "--count", str(count), "--warm", str(warm)]
     args += ["--in-flight", str(workload.in_flight), "--body-bytes", str(workload.body_bytes)]
@@ -108,7 +108,7 @@ def send_words(workload: Workload, *, topic: str, topics: int, count: int, warm:
     return [*args, "--topics", str(topics)]
 
 
-def e2e_words(workload: Workload, *, topic: str, seconds: float) -> list[str]:
+def e2e_args(workload: Workload, *, topic: str, seconds: float) -> list[str]:
     """Return the arguments for `load e2e`. The first second is a warm-up."""
     args = ["e2e", "--topic", topic, "--rate", str(workload.rate), "--seconds", f"{seconds:g}"]
     args += ["--body-bytes", str(workload.body_bytes), "--groups", str(workload.groups)]

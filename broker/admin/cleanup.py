@@ -15,7 +15,7 @@ from dledger_py.remoting.commands.maintenance import (
     CleanUnusedTopics,
     DeleteExpiredCommitLog,
 )
-from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
 
 @define(eq=False)
@@ -28,7 +28,7 @@ class CleanupHandler:
     @handles(DeleteExpiredCommitLog)
     def delete_expired(
         self, request: DeleteExpiredCommitLog, context: RequestContext
-    ) -> Answer[Any] | DeferredResponse[Any]:
+    ) -> Response[Any] | DeferredResponse[Any]:
         """Trigger an immediate check for messages older than `retention_hours`.
 
         Like Apache's brokers, this responds without waiting for the check.
@@ -36,16 +36,16 @@ class CleanupHandler:
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
         self.retention.check_soon()
-        return Answer()
+        return Response()
 
     @handles(CleanExpiredConsumeQueues)
     def clean_queues(
         self, request: CleanExpiredConsumeQueues, context: RequestContext
-    ) -> Answer[None]:
+    ) -> Response[None]:
         """Report success. Consume queues are already trimmed together with the log."""
-        return Answer()
+        return Response()
 
     @handles(CleanUnusedTopics)
-    def clean_topics(self, request: CleanUnusedTopics, context: RequestContext) -> Answer[None]:
+    def clean_topics(self, request: CleanUnusedTopics, context: RequestContext) -> Response[None]:
         """Report success. Consume queues are already deleted together with their topic."""
-        return Answer()
+        return Response()

@@ -29,7 +29,7 @@ from dledger_py.remoting.commands.groups import (
     GroupTableReply,
 )
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 
 LIST_MAX: Final = 1_000  # Groups per request. Each group needs one log entry.
 
@@ -43,7 +43,7 @@ class GroupHandler:
     @handles(CreateGroup)
     def create(
         self, request: CreateGroup, context: RequestContext
-    ) -> Answer[None] | DeferredResponse[Any]:
+    ) -> Response[None] | DeferredResponse[Any]:
         """Create a consumer group, or update it if it exists."""
         broker = self.broker
         if not broker.leadership.leads:
@@ -54,7 +54,7 @@ class GroupHandler:
     @handles(CreateGroups)
     def create_all(
         self, request: CreateGroups, context: RequestContext
-    ) -> Answer[None] | DeferredResponse[Any]:
+    ) -> Response[None] | DeferredResponse[Any]:
         """Create or update several consumer groups.
 
         The request is not atomic: if one group is rejected, the others may still have been created.
@@ -74,7 +74,7 @@ class GroupHandler:
                 puts.append(self._put(config, context))
         if body.check_only:
             dry_run_groups(broker.state, puts, body.created_before or 0)
-            return Answer()
+            return Response()
         return broker.proposer.propose_and_respond(puts, context)
 
     def _put(self, requested: GroupConfig, context: RequestContext) -> commands.PutGroup:
@@ -98,7 +98,7 @@ class GroupHandler:
     @handles(DeleteGroup)
     def delete(
         self, request: DeleteGroup, context: RequestContext
-    ) -> Answer[None] | DeferredResponse[Any]:
+    ) -> Response[None] | DeferredResponse[Any]:
         """Delete a consumer group, if it exists.
 
         With `cleanOffset`, its offsets and retry topics are also deleted, and running consumers
@@ -121,25 +121,25 @@ class GroupHandler:
             commands.DeleteTopic(stamped_ms=now_ms, name=topic)
             for topic in retry_topics.of_group(broker.state, name)
         )
-        answer = broker.proposer.propose_and_respond([deletion, *retries], context)
+        response = broker.proposer.propose_and_respond([deletion, *retries], context)
         if resets:
             recreate_group(broker, name)
         for reset in resets:  # These are declined if groups are not created automatically.
             broker.proposer.propose(reset)
-        return answer
+        return response
 
     @handles(GetGroup)
-    def get(self, request: GetGroup, context: RequestContext) -> Answer[None]:
+    def get(self, request: GetGroup, context: RequestContext) -> Response[None]:
         """Return the settings of one consumer group."""
         group = self.broker.state.groups.get(request.group)
         if group is None:
             raise GroupNotFound(request.group)
-        return Answer(body=encode_body(group_on_wire(group)))
+        return Response(body=encode_body(group_on_wire(group)))
 
     @handles(GetAllGroups)
-    def get_all(self, request: GetAllGroups, context: RequestContext) -> Answer[GroupTableReply]:
+    def get_all(self, request: GetAllGroups, context: RequestContext) -> Response[GroupTableReply]:
         """Return the settings of all consumer groups."""
-        return Answer(
+        return Response(
             body=encode_body(
                 group_table_on_wire(self.broker.state.groups, self.broker.ledger.view.term)
             )

@@ -26,7 +26,7 @@ from dledger_py.remoting.commands.queries import (
     QueryReply,
     ViewMessage,
 )
-from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
+from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.message import decode_record
 
 UNIQUE_MAX: Final = 32  # Results per unique id; RocketMQ's defaultQueryMaxNum.
@@ -40,7 +40,7 @@ class LookupHandler:
     search: KeySearch
 
     @handles(QueryMessage)
-    async def query(self, request: QueryMessage, context: RequestContext) -> Answer[QueryReply]:
+    async def query(self, request: QueryMessage, context: RequestContext) -> Response[QueryReply]:
         """Return the messages in a topic that have a given key, newest first."""
         if request.max_num < 1:
             raise InvalidParameter(f"maxNum must be at least 1, not {request.max_num}")
@@ -72,7 +72,7 @@ class LookupHandler:
         if not found.records:
             raise MessageNotFound(request.topic) if found.complete else SearchAborted()
         index = self.search.index
-        return Answer(
+        return Response(
             QueryReply(
                 index_last_update_timestamp=index.last_ms,
                 index_last_update_phyoffset=index.next_position,
@@ -81,7 +81,7 @@ class LookupHandler:
         )
 
     @handles(ViewMessage)
-    async def view(self, request: ViewMessage, context: RequestContext) -> Answer[None]:
+    async def view(self, request: ViewMessage, context: RequestContext) -> Response[None]:
         """Return the message at a log position, such as the one in an offset message id."""
         broker = self.broker
         record = await record_at(
@@ -95,4 +95,4 @@ class LookupHandler:
         decoded = decode_record(record)
         broker.guard.require(context, on_topic(destination_of(decoded), LOOK_UP))
         require_original_topics(broker, context, decoded, LOOK_UP)
-        return Answer(body=record)
+        return Response(body=record)

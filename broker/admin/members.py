@@ -16,7 +16,7 @@ from dledger_py.remoting.commands.operations import (
     PrepareToLead,
     TransferLeadership,
 )
-from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
+from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 
 _NODE: Final = re.compile(r"[a-z][0-9]{1,6}")  # The broker id is derived from the number.
 
@@ -34,7 +34,7 @@ class MemberHandler:
     @handles(TransferLeadership)
     async def transfer_leadership(
         self, request: TransferLeadership, context: RequestContext
-    ) -> Answer[Any]:
+    ) -> Response[Any]:
         """Transfer leadership to another member, and wait until it has become the leader."""
         node = request.transferee_id
         nodes = self.broker.ledger.members.names
@@ -49,19 +49,21 @@ class MemberHandler:
             raise NoLeader(str(error)) from error
         except TransferFailed as error:
             raise Refused(f"leadership was not handed over: {error}") from error
-        return Answer()
+        return Response()
 
     @handles(PrepareToLead)
     async def prepare_to_lead(
         self, request: PrepareToLead, context: RequestContext
-    ) -> Answer[None]:
+    ) -> Response[None]:
         """Do the slow preparation for leadership while the old leader is still serving."""
         if self.broker.deduplication_loader is not None:
             await self.broker.deduplication_loader.prepare()
-        return Answer()
+        return Response()
 
     @handles(ChangeMembers)
-    async def change_members(self, request: ChangeMembers, context: RequestContext) -> Answer[Any]:
+    async def change_members(
+        self, request: ChangeMembers, context: RequestContext
+    ) -> Response[Any]:
         """Add or remove a member, and wait until the change is committed."""
         if request.change not in ("add", "remove"):
             raise InvalidParameter(f"change must be add or remove, not {request.change!r}")
@@ -87,14 +89,14 @@ class MemberHandler:
             raise Refused(f"the members were not changed: {error}") from error
         except Indefinite as error:
             raise OutcomeUnknown from error
-        return Answer()
+        return Response()
 
     @handles(GetFeatureLevel)
     def feature_level(
         self, request: GetFeatureLevel, context: RequestContext
-    ) -> Answer[FeatureLevelReply]:
+    ) -> Response[FeatureLevelReply]:
         """Return the broker group's feature level and the highest level this member supports."""
-        return Answer(
+        return Response(
             FeatureLevelReply(level=self.broker.state.feature_level.number, highest=HIGHEST)
         )
 

@@ -32,7 +32,7 @@ from dledger_py.remoting.commands.statistics import (
     StatisticReply,
     Sum,
 )
-from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
+from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 
 
 @define(eq=False)
@@ -43,17 +43,17 @@ class StatusHandler:
     runtime: RuntimeTable
 
     @handles(GetBrokerRuntime)
-    def runtime_info(self, request: GetBrokerRuntime, context: RequestContext) -> Answer[None]:
+    def runtime_info(self, request: GetBrokerRuntime, context: RequestContext) -> Response[None]:
         """Return the member's counters and gauges as strings."""
-        return Answer(body=encode_body(KeyValueTable(table=self.runtime.text())))
+        return Response(body=encode_body(KeyValueTable(table=self.runtime.text())))
 
     @handles(GetConsumerConnections)
-    def consumers(self, request: GetConsumerConnections, context: RequestContext) -> Answer[None]:
+    def consumers(self, request: GetConsumerConnections, context: RequestContext) -> Response[None]:
         """Return a group's consumers, and the settings and subscriptions in their heartbeats."""
         group = self.broker.client_table.consumer_group(request.consumer_group)
         if group is None:
             raise NotOnline(request.consumer_group)
-        return Answer(
+        return Response(
             body=encode_body(
                 ConsumerConnections(
                     connection_set=_connections(group.clients.values()),
@@ -70,15 +70,17 @@ class StatusHandler:
         )
 
     @handles(GetProducerConnections)
-    def producers(self, request: GetProducerConnections, context: RequestContext) -> Answer[None]:
+    def producers(self, request: GetProducerConnections, context: RequestContext) -> Response[None]:
         """Return the connected producers of a producer group."""
         producers = self.broker.client_table.producers(request.producer_group)
         if not producers:
             raise Refused(f"no producer of group [{request.producer_group}] is online")
-        return Answer(body=encode_body(ProducerConnections(connection_set=_connections(producers))))
+        return Response(
+            body=encode_body(ProducerConnections(connection_set=_connections(producers)))
+        )
 
     @handles(GetAllProducers)
-    def all_producers(self, request: GetAllProducers, context: RequestContext) -> Answer[None]:
+    def all_producers(self, request: GetAllProducers, context: RequestContext) -> Response[None]:
         """Return all connected producers, by producer group."""
         broker = self.broker
         monotonic_to_wall_ms = broker.now_ms() - broker.monotonic_ms()
@@ -95,18 +97,18 @@ class StatusHandler:
             )
             for group, clients in broker.client_table.producer_groups().items()
         }
-        return Answer(body=encode_body(ProducerTable(data=table)))
+        return Response(body=encode_body(ProducerTable(data=table)))
 
     @handles(QueryTopicGroups)
-    def groups_of_topic(self, request: QueryTopicGroups, context: RequestContext) -> Answer[None]:
+    def groups_of_topic(self, request: QueryTopicGroups, context: RequestContext) -> Response[None]:
         """Return the consumer groups that are consuming a topic or have committed offsets in it."""
         online = self.broker.client_table.consumer_groups_of(request.topic)
         committed = self.broker.state.offsets.groups_of(request.topic)
         groups = sorted({*online, *committed})
-        return Answer(body=encode_body(GroupList(group_list=tuple(groups))))
+        return Response(body=encode_body(GroupList(group_list=tuple(groups))))
 
     @handles(ViewStatistic)
-    def statistic(self, request: ViewStatistic, context: RequestContext) -> Answer[None]:
+    def statistic(self, request: ViewStatistic, context: RequestContext) -> Response[None]:
         """Return how many messages or bytes were stored or delivered.
 
         **Raises** Refused if there was no such traffic or the statistic is not supported.
@@ -119,7 +121,7 @@ class StatusHandler:
             stats_hour=Sum(sum=traffic.hour, tps=traffic.hour / 3600),
             stats_day=Sum(sum=traffic.day, tps=traffic.day / 86400),
         )
-        return Answer(body=encode_body(body))
+        return Response(body=encode_body(body))
 
     # --- helpers ---------------------------------------------------------------------------------
 

@@ -50,7 +50,7 @@ from dledger_py.remoting.commands.statistics import (
     QueueProgress,
     TopicStats,
 )
-from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
+from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.message import unpack_host
 
 ENTRIES_MAX: Final = 1_000  # Consume queue entries per response. Tools request 10.
@@ -65,7 +65,7 @@ class QueueStatisticsHandler:
     broker: BrokerContext
 
     @handles(GetTopicStats)
-    async def topic_stats(self, request: GetTopicStats, context: RequestContext) -> Answer[None]:
+    async def topic_stats(self, request: GetTopicStats, context: RequestContext) -> Response[None]:
         """Return the minimum and maximum offset of each queue in a topic."""
         broker = self.broker
         topic = known_topic(broker.state, request.topic)
@@ -79,12 +79,12 @@ class QueueStatisticsHandler:
                 last_update_timestamp=newest or 0,
             )
         tps = broker.rates.put_by_topic.of(topic.name).per_second(TPS_WINDOW_S)
-        return Answer(body=encode_body(TopicStats(offset_table=table, topic_put_tps=tps)))
+        return Response(body=encode_body(TopicStats(offset_table=table, topic_put_tps=tps)))
 
     @handles(GetConsumeStats)
     async def consume_stats(
         self, request: GetConsumeStats, context: RequestContext
-    ) -> Answer[None]:
+    ) -> Response[None]:
         """Return a consumer group's progress in each queue of its topics."""
         broker = self.broker
         group = request.consumer_group
@@ -94,10 +94,10 @@ class QueueStatisticsHandler:
             table[self._queue(topic, queue_id)] = await self._progress(group, topic, queue_id)
             if queue_id == 0:
                 tps += broker.rates.got_by_group.of((topic, group)).per_second(TPS_WINDOW_S)
-        return Answer(body=encode_body(ConsumeStats(offset_table=table, consume_tps=tps)))
+        return Response(body=encode_body(ConsumeStats(offset_table=table, consume_tps=tps)))
 
     @handles(GetAllOffsets)
-    def all_offsets(self, request: GetAllOffsets, context: RequestContext) -> Answer[None]:
+    def all_offsets(self, request: GetAllOffsets, context: RequestContext) -> Response[None]:
         """Return the committed offsets of all consumer groups."""
         offsets = self.broker.state.offsets
         table = {
@@ -105,46 +105,48 @@ class QueueStatisticsHandler:
             for group in offsets.groups()
             for topic in offsets.topics_of(group)
         }
-        return Answer(body=encode_body(OffsetTable(offset_table=table)))
+        return Response(body=encode_body(OffsetTable(offset_table=table)))
 
     @handles(GetDelayOffsets)
-    def delay_offsets(self, request: GetDelayOffsets, context: RequestContext) -> Answer[None]:
+    def delay_offsets(self, request: GetDelayOffsets, context: RequestContext) -> Response[None]:
         """Return the offset up to which each delay level has been delivered."""
         table = {
             level: self.broker.state.moves.cursor(names.SCHEDULE_TOPIC, level - 1)
             for level in range(1, len(LEVELS_MS) + 1)
         }
         moved = {level: offset for level, offset in table.items() if offset}
-        return Answer(body=encode_body(DelayOffsets(offset_table=moved)))
+        return Response(body=encode_body(DelayOffsets(offset_table=moved)))
 
     @handles(QueryGroupTopics)
-    def topics_of_group(self, request: QueryGroupTopics, context: RequestContext) -> Answer[None]:
+    def topics_of_group(self, request: QueryGroupTopics, context: RequestContext) -> Response[None]:
         """Return the topics in which a consumer group has committed offsets."""
         topics = self.broker.state.offsets.topics_of(request.group)
-        return Answer(body=encode_body(TopicList(topic_list=tuple(sorted(topics)))))
+        return Response(body=encode_body(TopicList(topic_list=tuple(sorted(topics)))))
 
     @handles(QuerySubscription)
-    def subscription(self, request: QuerySubscription, context: RequestContext) -> Answer[None]:
+    def subscription(self, request: QuerySubscription, context: RequestContext) -> Response[None]:
         """Return the subscription that a group's connected consumers have for a topic."""
         body = GroupSubscription(
             group=request.group,
             topic=request.topic,
             subscription_data=self._subscription(request.group, request.topic),
         )
-        return Answer(body=encode_body(body))
+        return Response(body=encode_body(body))
 
     @handles(QueryTimeSpans)
-    async def time_spans(self, request: QueryTimeSpans, context: RequestContext) -> Answer[None]:
+    async def time_spans(self, request: QueryTimeSpans, context: RequestContext) -> Response[None]:
         """Return the store times of each queue's oldest, newest and last consumed messages."""
         topic = known_topic(self.broker.state, request.topic)
         spans = [
             await self._time_span(topic.name, queue_id, request.group)
             for queue_id in range(topic.write_queues)
         ]
-        return Answer(body=encode_body(TimeSpans(consume_time_span_set=tuple(spans))))
+        return Response(body=encode_body(TimeSpans(consume_time_span_set=tuple(spans))))
 
     @handles(QueryCorrectionOffsets)
-    def corrections(self, request: QueryCorrectionOffsets, context: RequestContext) -> Answer[None]:
+    def corrections(
+        self, request: QueryCorrectionOffsets, context: RequestContext
+    ) -> Response[None]:
         """Return the lowest offset that any consumer group has committed in each queue.
 
         If the compared group's offset is lower than all of those, the result for that queue is
@@ -163,12 +165,12 @@ class QueueStatisticsHandler:
         for queue_id, offset in compared.items():
             if lowest.get(queue_id, INT64_MAX) > offset:
                 lowest[queue_id] = INT64_MAX
-        return Answer(body=encode_body(CorrectionOffsets(correction_offsets=lowest)))
+        return Response(body=encode_body(CorrectionOffsets(correction_offsets=lowest)))
 
     @handles(GetAllConsumeStats)
     async def all_consume_stats(
         self, request: GetAllConsumeStats, context: RequestContext
-    ) -> Answer[None]:
+    ) -> Response[None]:
         """Return every consumer group's progress in each topic in which it has offsets."""
         broker = self.broker
         stats = []
@@ -193,10 +195,10 @@ class QueueStatisticsHandler:
             total_diff=lag,
             total_inflight_diff=in_flight,
         )
-        return Answer(body=encode_body(body))
+        return Response(body=encode_body(body))
 
     @handles(QueryConsumeQueue)
-    def entries(self, request: QueryConsumeQueue, context: RequestContext) -> Answer[None]:
+    def entries(self, request: QueryConsumeQueue, context: RequestContext) -> Response[None]:
         """Return entries of a consume queue.
 
         **Raises** TopicNotFound or QueueNotFound if the queue does not exist, and Refused if it has
@@ -230,7 +232,7 @@ class QueueStatisticsHandler:
             subscription_data=subscription,
             filter_data=filter_data,
         )
-        return Answer(body=encode_body(body))
+        return Response(body=encode_body(body))
 
     # --- helpers ---------------------------------------------------------------------------------
 

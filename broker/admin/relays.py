@@ -35,7 +35,7 @@ from dledger_py.remoting.commands.relays import (
     GetStatusFromClient,
 )
 from dledger_py.remoting.commands.statistics import MessageQueue
-from dledger_py.remoting.router import Answer, RequestContext, handles
+from dledger_py.remoting.router import RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import (
     MalformedRecord,
@@ -59,7 +59,7 @@ class RelayHandler:
     @handles(GetConsumerRunningInfo)
     async def running_info(
         self, request: GetConsumerRunningInfo, context: RequestContext
-    ) -> Answer[None]:
+    ) -> Response[None]:
         """Return the runtime state that a consumer reports."""
         with self.calls.track_in_flight(context.frame.size):
             client = self._consumer(request.consumer_group, request.client_id)
@@ -70,7 +70,7 @@ class RelayHandler:
             return relayed_response(await self.calls.call(client, request))
 
     @handles(ConsumeDirectly)
-    async def consume(self, request: ConsumeDirectly, context: RequestContext) -> Answer[None]:
+    async def consume(self, request: ConsumeDirectly, context: RequestContext) -> Response[None]:
         """Make a consumer process a message once, immediately, and return the result."""
         client_id = request.client_id or ""
         try:
@@ -89,7 +89,7 @@ class RelayHandler:
                 return relayed_response(await self.calls.call(client, named, message))
 
     @handles(GetConsumerStatus)
-    async def status(self, request: GetConsumerStatus, context: RequestContext) -> Answer[None]:
+    async def status(self, request: GetConsumerStatus, context: RequestContext) -> Response[None]:
         """Return the offsets that a group's consumers report, omitting unresponsive consumers."""
         group = self.broker.client_table.consumer_group(request.group)
         if group is None:
@@ -125,7 +125,7 @@ class RelayHandler:
         async with trio.open_nursery() as nursery:
             for client in clients:
                 nursery.start_soon(ask, client)
-        return Answer(body=encode_body(ConsumerStatus(consumer_table=table)))
+        return Response(body=encode_body(ConsumerStatus(consumer_table=table)))
 
     def _check_recipient(self, client: ConnectedClient, group: str, record: Record) -> None:
         """**Raises** AccessDenied unless the consumer is allowed to consume the message."""
@@ -149,8 +149,8 @@ class RelayHandler:
 
     async def _forward_to_peers(
         self, group: str, client_id: str, context: RequestContext
-    ) -> Answer[Any]:
-        answer = await self.calls.forward_to_members(context)
-        if answer is None:
+    ) -> Response[Any]:
+        response = await self.calls.forward_to_members(context)
+        if response is None:
             raise ClientUnknown(f"The Consumer <{group}> <{client_id}> not online")
-        return answer
+        return response

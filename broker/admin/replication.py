@@ -20,7 +20,7 @@ from dledger_py.remoting.commands.maintenance import (
     GetReplicationStatus,
     ReplicationStatus,
 )
-from dledger_py.remoting.router import Answer, RequestContext, handles
+from dledger_py.remoting.router import RequestContext, Response, handles
 
 SPEED_WINDOW_S: Final = 10
 
@@ -35,18 +35,20 @@ class ReplicationStatusHandler:
     broker: BrokerContext
 
     @handles(GetReplicationStatus)
-    async def status(self, request: GetReplicationStatus, context: RequestContext) -> Answer[None]:
+    async def status(
+        self, request: GetReplicationStatus, context: RequestContext
+    ) -> Response[None]:
         """Return the status of all followers on the leader, or this member's status otherwise."""
         broker = self.broker
         view, statistics = broker.ledger.view, broker.ledger.statistics()
         if view.role != "leader" or statistics is None:
-            return Answer(body=encode_body(self._own_status(view.leader)))
+            return Response(body=encode_body(self._own_status(view.leader)))
         end = broker.ledger.log.end_position
         followers = [
             await self._follower(number, statistics, end)
             for number in range(len(statistics.raft.peers))
         ]
-        return Answer(
+        return Response(
             body=encode_body(
                 ReplicationStatus(
                     master=True,
@@ -58,7 +60,7 @@ class ReplicationStatusHandler:
         )
 
     @handles(GetEpochs)
-    async def epochs(self, request: GetEpochs, context: RequestContext) -> Answer[None]:
+    async def epochs(self, request: GetEpochs, context: RequestContext) -> Response[None]:
         """Return the terms in the log, with their start and end positions."""
         broker = self.broker
         terms = broker.ledger.log.terms[-EPOCHS_MAX:]
@@ -70,7 +72,7 @@ class ReplicationStatusHandler:
             Epoch(epoch=term, start_offset=start, end_offset=next_start)
             for (_, term), start, next_start in zip(terms, starts, [*starts[1:], end], strict=False)
         ]
-        return Answer(
+        return Response(
             body=encode_body(
                 Epochs(
                     cluster_name=broker.config.cluster_name,

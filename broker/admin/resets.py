@@ -34,7 +34,7 @@ from dledger_py.remoting.commands.resets import (
     offsets_for,
 )
 from dledger_py.remoting.commands.statistics import MessageQueue
-from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import VERSION_3_0_7
 
 QUEUES_PER_SLICE: Final = 32  # Queues searched before yielding to other requests; about 5 ms.
@@ -103,7 +103,7 @@ class ResetHandler:
     @handles(CloneOffsets)
     def clone(
         self, request: CloneOffsets, context: RequestContext
-    ) -> Answer[None] | DeferredResponse[Any]:
+    ) -> Response[None] | DeferredResponse[Any]:
         """Copy one consumer group's offsets to another, without affecting its pending resets.
 
         **Raises** GroupNotFound if the destination group does not exist.
@@ -201,14 +201,14 @@ class ResetHandler:
 
         def done(refusal: Exception | None) -> None:
             if refusal is None:
-                deferred.answer(self._answer(search))
+                deferred.respond(self._respond(search))
             else:
                 deferred.refuse(refusal)
 
         self.broker.proposer.propose(command, lambda _reply: done(None), done)
 
-    def _answer(self, search: _Search) -> Answer[Any]:
-        return Answer(body=encode_body(OffsetsByQueue(offset_table=self._table(search))))
+    def _respond(self, search: _Search) -> Response[Any]:
+        return Response(body=encode_body(OffsetsByQueue(offset_table=self._table(search))))
 
     def _table(self, search: _Search) -> dict[MessageQueue, int]:
         topic = search.request.topic
@@ -254,7 +254,7 @@ class ResetHandler:
         )
         for client in group.clients.values():
             client.connection.request(push, offsets_for(client.language, table))
-        search.deferred.answer(self._answer(search))
+        search.deferred.respond(self._respond(search))
 
     # --- copies ----------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from dledger_py.remoting.commands.operations import (
 )
 from dledger_py.remoting.commands.settings_text import decode_settings
 from dledger_py.remoting.commands.topics import DataVersion
-from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
+from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 
 MEMBER_TIMEOUT_S: Final = 3.0  # Per member. Tools wait five seconds for the response.
 CHANGES_MAX: Final = 100  # Settings per request.
@@ -40,16 +40,16 @@ class SettingsHandler:
     @handles(GetBrokerConfig)
     def show(
         self, request: GetBrokerConfig, context: RequestContext
-    ) -> Answer[GetBrokerConfigReply]:
+    ) -> Response[GetBrokerConfigReply]:
         """Return the settings as `key=value` lines."""
         shown = shown_settings(self.broker.config, leads=self.broker.leadership.leads)
         text = "".join(f"{key}={value}\n" for key, value in shown.items())
         version = encode_body(DataVersion()).decode()
         header = GetBrokerConfigReply(version=version, now_ms=self.broker.now_ms())
-        return Answer(header, body=text.encode())
+        return Response(header, body=text.encode())
 
     @handles(UpdateBrokerConfig)
-    async def change(self, request: UpdateBrokerConfig, context: RequestContext) -> Answer[None]:
+    async def change(self, request: UpdateBrokerConfig, context: RequestContext) -> Response[None]:
         """Change settings on every member of the broker group.
 
         **Raises** NotPermitted or InvalidParameter if the change is rejected, in which case no
@@ -71,7 +71,7 @@ class SettingsHandler:
                 raise Refused(f"the change could not be saved: {error}") from error
         if FORWARDED_BY not in context.frame.fields:
             await self._forward_to_members(context)
-        return Answer()
+        return Response()
 
     async def _forward_to_members(self, context: RequestContext) -> None:
         failed: list[str] = []

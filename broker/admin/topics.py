@@ -30,7 +30,7 @@ from dledger_py.remoting.commands.topics import (
     TopicConfigs,
     TopicTableReply,
 )
-from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 
 LIST_MAX: Final = 1_000  # Topics per request. Each topic needs one log entry.
 
@@ -50,7 +50,7 @@ class TopicHandler:
     @handles(CreateTopic)
     def create(
         self, request: CreateTopic, context: RequestContext
-    ) -> Answer[None] | DeferredResponse[Any]:
+    ) -> Response[None] | DeferredResponse[Any]:
         """Create a topic, or update it if it exists. The name servers are notified immediately."""
         broker = self.broker
         if not broker.leadership.leads:
@@ -72,7 +72,7 @@ class TopicHandler:
     @handles(CreateTopics)
     def create_all(
         self, request: CreateTopics, context: RequestContext
-    ) -> Answer[None] | DeferredResponse[Any]:
+    ) -> Response[None] | DeferredResponse[Any]:
         """Create or update several topics.
 
         The request is not atomic: if one topic is rejected, the others may still have been created.
@@ -92,7 +92,7 @@ class TopicHandler:
                 puts.append(self._put(config))
         if body.check_only:
             dry_run_topics(broker.state, puts, body.created_before or 0)
-            return Answer()
+            return Response()
         return broker.proposer.propose_and_respond(puts, context)
 
     def _put(self, config: TopicConfig) -> commands.PutTopic:
@@ -112,7 +112,7 @@ class TopicHandler:
     @handles(DeleteTopic)
     def delete(
         self, request: DeleteTopic, context: RequestContext
-    ) -> Answer[None] | DeferredResponse[Any]:
+    ) -> Response[None] | DeferredResponse[Any]:
         """Delete a topic, if it exists, together with its queues and its consumer offsets.
 
         The tools send this request to every member, and each member forwards it, so the leader
@@ -123,31 +123,31 @@ class TopicHandler:
             return broker.leadership.relay(context)
         self._refuse_system_topic(request.topic)
         if request.topic not in broker.state.topics:
-            return Answer()
+            return Response()
         topics = (*retry_topics.of_topic(broker.state, request.topic), request.topic)
         deletions = [commands.DeleteTopic(stamped_ms=broker.now_ms(), name=name) for name in topics]
         return broker.proposer.propose_and_respond(deletions, context)
 
     @handles(GetTopic)
-    def get(self, request: GetTopic, context: RequestContext) -> Answer[None]:
+    def get(self, request: GetTopic, context: RequestContext) -> Response[None]:
         """Return the settings of one topic."""
         topic = known_topic(self.broker.state, request.topic)
-        return Answer(body=encode_body(topic_on_wire(topic)))
+        return Response(body=encode_body(topic_on_wire(topic)))
 
     @handles(GetAllTopics)
-    def get_all(self, request: GetAllTopics, context: RequestContext) -> Answer[TopicTableReply]:
+    def get_all(self, request: GetAllTopics, context: RequestContext) -> Response[TopicTableReply]:
         """Return the settings of all topics."""
-        return Answer(
+        return Response(
             body=encode_body(
                 topic_table_on_wire(self.broker.state.topics, self.broker.ledger.view.term)
             )
         )
 
     @handles(GetSystemTopics)
-    def system_topics(self, request: GetSystemTopics, context: RequestContext) -> Answer[None]:
+    def system_topics(self, request: GetSystemTopics, context: RequestContext) -> Response[None]:
         """Return the names of the system topics."""
         topics = [name for name in self.broker.state.topics.names() if self._is_system_topic(name)]
-        return Answer(body=encode_body(TopicList(topic_list=tuple(topics))))
+        return Response(body=encode_body(TopicList(topic_list=tuple(topics))))
 
     def _is_system_topic(self, name: str) -> bool:
         return names.is_system_topic(

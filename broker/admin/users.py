@@ -46,7 +46,7 @@ from dledger_py.remoting.commands.access import (
     UserTableReply,
 )
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
-from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import ResponseCode
 
 log = structlog.get_logger()
@@ -90,19 +90,19 @@ class UserHandler:
         return self._propose(command, caller, context)
 
     @handles(GetUser)
-    def get(self, request: GetUser, context: RequestContext) -> Answer[None]:
+    def get(self, request: GetUser, context: RequestContext) -> Response[None]:
         with self._checked(context):
             user = self.broker.state.users.get(_valid_name(request.username))
-        return Answer(body=encode_body(_info_of(user)) if user else b"")
+        return Response(body=encode_body(_info_of(user)) if user else b"")
 
     @handles(ListUsers)
-    def list_users(self, request: ListUsers, context: RequestContext) -> Answer[None]:
+    def list_users(self, request: ListUsers, context: RequestContext) -> Response[None]:
         with self._checked(context):
             users = self.broker.state.users
             return _array(_info_of(user) for user in users if request.filter in user.name)
 
     @handles(GetUserTable)
-    def table(self, request: GetUserTable, context: RequestContext) -> Answer[UserTableReply]:
+    def table(self, request: GetUserTable, context: RequestContext) -> Response[UserTableReply]:
         """Return the users and their encrypted secrets, or no users if there is no cluster key."""
         broker = self.broker
         if broker.guard.keys and broker.guard.caller(context).name != SERVER_USER:
@@ -123,7 +123,7 @@ class UserHandler:
             enforces=broker.config.access.enforces,
         )
         is_known = request.digest == self._digest
-        return Answer(header, body=b"" if is_known else msgspec.json.encode(users))
+        return Response(header, body=b"" if is_known else msgspec.json.encode(users))
 
     @handles(CreateAcl)
     def create_acl(self, request: CreateAcl, context: RequestContext) -> DeferredResponse[None]:
@@ -147,16 +147,16 @@ class UserHandler:
         return self._propose(commands.DeletePolicies(**fields, key=key), caller, context)
 
     @handles(GetAcl)
-    def get_acl(self, request: GetAcl, context: RequestContext) -> Answer[None]:
+    def get_acl(self, request: GetAcl, context: RequestContext) -> Response[None]:
         with self._checked(context):
             name = _valid_name(_user_in(request.subject))
         user = self.broker.state.users.get(name)
         if user is None:
             raise Refused(f"user {name} does not exist", code=ResponseCode.USER_NOT_EXIST)
-        return Answer(body=encode_body(acl_of(name, user.entries)) if user.entries else b"")
+        return Response(body=encode_body(acl_of(name, user.entries)) if user.entries else b"")
 
     @handles(ListAcls)
-    def list_acls(self, request: ListAcls, context: RequestContext) -> Answer[None]:
+    def list_acls(self, request: ListAcls, context: RequestContext) -> Response[None]:
         with self._checked(context):
             acls = (
                 acl_of(
@@ -245,7 +245,7 @@ class UserHandler:
         def applied(reply: Reply) -> None:
             if reply == Done(changed=True):
                 log.info("access.changed", change=type(command).__name__, user=name, by=caller.name)
-            broker.registrar.when_registered(lambda: deferred.answer(Answer()))
+            broker.registrar.when_registered(lambda: deferred.respond(Response()))
 
         broker.proposer.propose(command, applied, deferred.refuse)
         return deferred
@@ -271,5 +271,5 @@ def _info_of(user: User) -> UserInfo:
     )
 
 
-def _array(records: Iterable[object]) -> Answer[None]:
-    return Answer(body=b"[%b]" % b",".join(map(encode_body, records)))
+def _array(records: Iterable[object]) -> Response[None]:
+    return Response(body=b"[%b]" % b",".join(map(encode_body, records)))

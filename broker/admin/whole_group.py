@@ -24,7 +24,7 @@ from dledger_py.broker.clients.client_calls import relayed_response
 from dledger_py.broker.context import BrokerContext
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.statistics import ConsumeStats, StatisticReply, Sum
-from dledger_py.remoting.router import Answer, Refused, RequestContext, Route, Routes, refusal
+from dledger_py.remoting.router import Refused, RequestContext, Response, Route, Routes, refusal
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 
 MEMBER_TIMEOUT_S: Final = 0.5
@@ -61,8 +61,8 @@ READ_AT_LEADER: Final = (
     RequestCode.AUTH_LIST_ACL,
 )
 
-OwnAnswer = Callable[[], Awaitable[Answer[Any]]]
-Strategy = Callable[[BrokerContext, RequestContext, OwnAnswer], Awaitable[Answer[Any]]]
+LocalResponse = Callable[[], Awaitable[Response[Any]]]
+Strategy = Callable[[BrokerContext, RequestContext, LocalResponse], Awaitable[Response[Any]]]
 
 
 def for_whole_group(broker: BrokerContext, routes: Routes) -> Routes:
@@ -83,39 +83,41 @@ def for_whole_group(broker: BrokerContext, routes: Routes) -> Routes:
 
 
 def _with_strategy(broker: BrokerContext, route: Route, strategy: Strategy) -> Route:
-    async def handle(request: Any, context: RequestContext) -> Answer[Any]:
-        async def own_answer() -> Answer[Any]:
+    async def handle(request: Any, context: RequestContext) -> Response[Any]:
+        async def local_response() -> Response[Any]:
             try:
                 result = route.method(request, context)
-                answer: Answer[Any] = await result if route.is_async else result
+                response: Response[Any] = await result if route.is_async else result
             except Refused as error:
                 return refusal(error)
-            return answer
+            return response
 
         if FORWARDED_BY in context.frame.fields:
-            return await own_answer()
-        return await strategy(broker, context, own_answer)
+            return await local_response()
+        return await strategy(broker, context, local_response)
 
     return evolve(route, method=handle, is_async=True)
 
 
 async def _read_at_leader(
-    broker: BrokerContext, context: RequestContext, own_answer: OwnAnswer
-) -> Answer[Any]:
-    return await _leaders_answer(broker, context) or await own_answer()
+    broker: BrokerContext, context: RequestContext, local_response: LocalResponse
+) -> Response[Any]:
+    return await _response_of_leader(broker, context) or await local_response()
 
 
 async def _read_here_or_at_leader(
-    broker: BrokerContext, context: RequestContext, own_answer: OwnAnswer
-) -> Answer[Any]:
+    broker: BrokerContext, context: RequestContext, local_response: LocalResponse
+) -> Response[Any]:
     """Read locally, and try the leader only if the message is missing. Messages never change."""
-    answer = await own_answer()
-    if answer.code != ResponseCode.SYSTEM_ERROR:
-        return answer
-    return await _leaders_answer(broker, context) or answer
+    response = await local_response()
+    if response.code != ResponseCode.SYSTEM_ERROR:
+        return response
+    return await _response_of_leader(broker, context) or response
 
 
-async def _leaders_answer(broker: BrokerContext, context: RequestContext) -> Answer[Any] | None:
+async def _response_of_leader(
+    broker: BrokerContext, context: RequestContext
+) -> Response[Any] | None:
     leader = broker.view().leader
     if leader is None or leader == broker.config.node:
         return None
@@ -129,10 +131,10 @@ async def _combined(
     combine: Callable[[Sequence[bytes]], bytes],
     broker: BrokerContext,
     context: RequestContext,
-    own_answer: OwnAnswer,
-) -> Answer[Any]:
+    local_response: LocalResponse,
+) -> Response[Any]:
     """Query all members, and pass their successful responses to `combine`, the leader's first."""
-    own = await own_answer()
+    own = await local_response()
     answers = {broker.config.node: own}
 
     async def ask(member: str) -> None:
@@ -148,7 +150,7 @@ async def _combined(
         for member in sorted(answers, key=lambda member: member != leader)
         if answers[member].code == ResponseCode.SUCCESS
     ]
-    return Answer(body=combine(bodies)) if bodies else own
+    return Response(body=combine(bodies)) if bodies else own
 
 
 def _combine_progress(bodies: Sequence[bytes]) -> bytes:

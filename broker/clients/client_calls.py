@@ -26,7 +26,7 @@ from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import CLIENT_UNKNOWN, ClientGone, ClientSilent, TooManyCalls
-from dledger_py.remoting.router import Answer, RequestContext
+from dledger_py.remoting.router import RequestContext, Response
 from dledger_py.remoting.wire.frame import Frame, render_fields
 from dledger_py.remoting.wire.schema import Request
 
@@ -85,7 +85,7 @@ class ClientCalls:
             return answer
         raise ClientGone(client.client_id) if answered.is_set() else ClientSilent(client.client_id)
 
-    async def forward_to_members(self, context: RequestContext) -> Answer[Any] | None:
+    async def forward_to_members(self, context: RequestContext) -> Response[Any] | None:
         """Forward a request to the other members, and return the response of one that knows the
         client.
 
@@ -108,9 +108,9 @@ class ClientCalls:
         return None if found is None else relayed_response(found)
 
 
-def relayed_response(frame: Frame) -> Answer[Any]:
+def relayed_response(frame: Frame) -> Response[Any]:
     """Convert a response from another member or a client into this member's response."""
-    return Answer(
+    return Response(
         body=frame.body,
         code=frame.code,
         remark=frame.remark,

@@ -77,7 +77,7 @@ class SharedTable:
 
     # --- this member's own clients ---------------------------------------------------------------
 
-    def heard(self, client: SharedClient, now_ms: int) -> bool:
+    def record_heartbeat(self, client: SharedClient, now_ms: int) -> bool:
         """Record a heartbeat or an unregistration. Return False if the table is full."""
         kept_ms = SILENCE_MS if client.presence is Presence.CONNECTED else RETURN_MS
         entry = SharedEntry(

@@ -42,7 +42,7 @@ from dledger_py.remoting.commands.shared_clients import (
     SharedClientReply,
     SharedClients,
 )
-from dledger_py.remoting.router import Answer, Connection, Refused, RequestContext, handles
+from dledger_py.remoting.router import Connection, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Decode, spellings
 
@@ -94,7 +94,9 @@ class ClientSharing(SupervisedTask):
 
     # --- this member's own clients ---------------------------------------------------------------
 
-    def heard(self, client: ConnectedClient, heartbeat: HeartbeatData, user: str) -> None:
+    def record_heartbeat(
+        self, client: ConnectedClient, heartbeat: HeartbeatData, user: str
+    ) -> None:
         """Share a heartbeat that the client table has recorded."""
         if not self.broker.config.stable_address:
             return
@@ -115,7 +117,7 @@ class ClientSharing(SupervisedTask):
         unregistered = SharedClient(
             **identity._asdict(), presence=Presence.UNREGISTERED, connection=self._name(connection)
         )
-        self._table.heard(unregistered, self.broker.monotonic_ms())
+        self._table.record_heartbeat(unregistered, self.broker.monotonic_ms())
         self._remove_remote(identity)
         self._wake_polls()
 
@@ -138,7 +140,7 @@ class ClientSharing(SupervisedTask):
             users=self.broker.guard.signers_of(connection),
             consumer=consumer,
         )
-        if self._table.heard(shared, client.beat_ms):
+        if self._table.record_heartbeat(shared, client.beat_ms):
             self._local_connections[name].identities.add(identity)
             self._remove_remote(identity)
 
@@ -158,7 +160,7 @@ class ClientSharing(SupervisedTask):
     # --- requests of other members ---------------------------------------------------------------
 
     @handles(GetSharedClients)
-    async def changes(self, request: GetSharedClients, context: RequestContext) -> Answer[None]:
+    async def changes(self, request: GetSharedClients, context: RequestContext) -> Response[None]:
         """Return the changes to this member's clients, waiting briefly if there are none.
 
         A member that is shutting down reports no further changes, so that the other members keep
@@ -170,12 +172,12 @@ class ClientSharing(SupervisedTask):
         if not self._running:
             raise Refused("this member is starting or stopping, or has no stable_address")
         changes = self._table.changes(request.after, self.broker.monotonic_ms())
-        return Answer(body=encode_body(changes))
+        return Response(body=encode_body(changes))
 
     @handles(CallSharedClient)
     async def call(
         self, request: CallSharedClient, context: RequestContext
-    ) -> Answer[SharedClientReply]:
+    ) -> Response[SharedClientReply]:
         """Forward another member's request to a client that is connected to this member."""
         if request.client_code not in _CALLS:
             raise InvalidParameter(f"request code {request.client_code} cannot be sent to a client")
@@ -189,11 +191,11 @@ class ClientSharing(SupervisedTask):
             raise ClientUnknown("the client has disconnected, or its secret key has changed")
         if request.one_way:
             local.client.connection.request(for_client, context.frame.body)
-            return Answer(SharedClientReply())
+            return Response(SharedClientReply())
         with self.calls.track_in_flight(context.frame.size):
             response = await self.calls.call(local.client, for_client, context.frame.body)
         reply = SharedClientReply(client_code=response.code, client_remark=response.remark)
-        return Answer(reply, body=response.body)
+        return Response(reply, body=response.body)
 
     # --- the clients of other members ------------------------------------------------------------
 

@@ -40,7 +40,7 @@ from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.pop import ANY_QUEUE
 from dledger_py.remoting.commands.statistics import MessageQueue
-from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
 _UNSET: Final = Mode()
 
@@ -53,14 +53,14 @@ class AssignmentHandler:
     topic_queues: TopicQueues
 
     @handles(QueryAssignment)
-    async def assignment(self, request: QueryAssignment, context: RequestContext) -> Answer[None]:
+    async def assignment(self, request: QueryAssignment, context: RequestContext) -> Response[None]:
         """Return the queues of a topic that are assigned to the client."""
         query = decode_body(AssignmentQuestion, context.frame.body)
         mode = self.broker.state.request_modes.get(query.topic, query.consumer_group) or _UNSET
         queues = await self.topic_queues.of(query.topic)
         share = None if queues is None else self._assigned_queues(query, queues, mode)
         if share is None:
-            return Answer(body=encode_body(Assignments()))
+            return Response(body=encode_body(Assignments()))
         assignments = tuple(
             Assignment(
                 message_queue=MessageQueue(
@@ -70,12 +70,12 @@ class AssignmentHandler:
             )
             for queue in dict.fromkeys(share)
         )
-        return Answer(body=encode_body(Assignments(message_queue_assignments=assignments)))
+        return Response(body=encode_body(Assignments(message_queue_assignments=assignments)))
 
     @handles(SetRequestMode)
     def set_mode(
         self, request: SetRequestMode, context: RequestContext
-    ) -> Answer[Any] | DeferredResponse[Any]:
+    ) -> Response[Any] | DeferredResponse[Any]:
         """Set whether a consumer group pulls or pops a topic.
 
         The consumers switch to the new mode the next time they request their assignment.
@@ -95,14 +95,14 @@ class AssignmentHandler:
         return self.broker.proposer.propose_and_respond([command], context)
 
     @handles(GetRequestModes)
-    def modes(self, request: GetRequestModes, context: RequestContext) -> Answer[None]:
+    def modes(self, request: GetRequestModes, context: RequestContext) -> Response[None]:
         """Return all request modes that have been set."""
         table: dict[str, dict[str, RequestMode]] = {}
         for topic, group, mode, shared in self.broker.state.request_modes.state():
             table.setdefault(topic, {})[group] = RequestMode(
                 topic=topic, consumer_group=group, mode=mode, pop_share_queue_num=shared
             )
-        return Answer(body=encode_body(RequestModes(message_request_mode_map=table)))
+        return Response(body=encode_body(RequestModes(message_request_mode_map=table)))
 
     def _assigned_queues(
         self, query: AssignmentQuestion, queues: Sequence[Queue], mode: Mode

@@ -26,7 +26,7 @@ from dledger_py.remoting.commands.locks import (
     UnlockQueues,
 )
 from dledger_py.remoting.commands.statistics import MessageQueue
-from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
 QUEUES_MAX: Final = 65_536  # per request; also the queue limit of a topic
 CLIENT_ID_CHARACTERS_MAX: Final = 1024  # The client id is stored with every lock.
@@ -63,7 +63,7 @@ class LockHandler:
                 MessageQueue(topic=topic, broker_name=broker.config.broker_name, queue_id=queue_id)
                 for topic, queue_id in reply.queues
             )
-            deferred.answer(Answer(body=encode_body(QueuesLocked(queues=owned))))
+            deferred.respond(Response(body=encode_body(QueuesLocked(queues=owned))))
 
         command = commands.LockQueues(
             stamped_ms=broker.now_ms(),
@@ -77,7 +77,7 @@ class LockHandler:
     @handles(UnlockQueues)
     def unlock(
         self, request: UnlockQueues, context: RequestContext
-    ) -> Answer[Any] | DeferredResponse[Any]:
+    ) -> Response[Any] | DeferredResponse[Any]:
         """Unlock queues. The request succeeds even if the client did not own them."""
         broker = self.broker
         if not broker.leadership.leads:

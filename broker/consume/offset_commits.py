@@ -18,7 +18,7 @@ from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
 BATCH_DELAY_MS: Final = 50  # A crash loses far less than RocketMQ's flush interval of 5 s.
 BATCH_SIZE_MAX: Final = 1_000  # offsets per entry
 
-Answered = Callable[[Exception | None], None]
+CommitCallback = Callable[[Exception | None], None]
 """A callback that receives None on success, or the error to send to the client."""
 
 
@@ -36,25 +36,30 @@ class OffsetCommits:
     _pipeline: Pipeline = field(init=False)
     gathered: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
     """The offsets in the current batch, keyed by consumer group, topic and queue id."""
-    _waiting: list[Answered] = field(factory=list, init=False)
+    _waiting: list[CommitCallback] = field(factory=list, init=False)
     _since_ms: int = field(default=0, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._pipeline = Pipeline(self._proposer)
 
     def add(
-        self, group: str, topic: str, queue_id: int, offset: int, answered: Answered | None = None
+        self,
+        group: str,
+        topic: str,
+        queue_id: int,
+        offset: int,
+        on_committed: CommitCallback | None = None,
     ) -> None:
         """Commit the offset from which the consumer group will continue.
 
-        If `answered` is given, the commit is proposed at the end of this event-loop iteration, and
-        `answered` is called once it is durable on a quorum and applied.
+        If `on_committed` is given, the commit is proposed at the end of this event-loop iteration,
+        and `on_committed` is called once it is durable on a quorum and applied.
         """
         if not self.gathered:
             self._since_ms = self._monotonic_ms()
         self.gathered[group, topic, queue_id] = offset
-        if answered is not None:
-            self._waiting.append(answered)
+        if on_committed is not None:
+            self._waiting.append(on_committed)
         if len(self.gathered) >= BATCH_SIZE_MAX:
             self.propose()
 
@@ -86,21 +91,23 @@ class OffsetCommits:
         ):
             self.propose()
 
-    def propose(self, answered: Answered | None = None) -> None:
+    def propose(self, on_committed: CommitCallback | None = None) -> None:
         """Propose the current batch, even if it is empty.
 
-        `answered` is called once every earlier commit has either been applied or can no longer be
-        applied.
+        `on_committed` is called once every earlier commit has either been applied or can no longer
+        be applied.
         """
-        if answered is not None:
-            self._waiting.append(answered)
+        if on_committed is not None:
+            self._waiting.append(on_committed)
         commits = tuple((*key, offset) for key, offset in self.gathered.items())
         waiting = self._waiting
         self.gathered, self._waiting = {}, []
 
-        def answer_all(error: Exception | None) -> None:
+        def complete_all(error: Exception | None) -> None:
             for callback in waiting:
                 callback(error)
 
         command = CommitOffsets(stamped_ms=self._now_ms(), commits=commits)
-        self._pipeline.propose(encode_command(command), lambda _reply: answer_all(None), answer_all)
+        self._pipeline.propose(
+            encode_command(command), lambda _reply: complete_all(None), complete_all
+        )

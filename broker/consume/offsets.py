@@ -26,7 +26,7 @@ from dledger_py.remoting.commands.offsets import (
     TimestampReply,
     UpdateConsumerOffset,
 )
-from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
 _OFFSET: Final = b'{"offset":"%d"}'
 
@@ -42,7 +42,7 @@ class OffsetHandler:
     @handles(UpdateConsumerOffset)
     def commit(
         self, request: UpdateConsumerOffset, context: RequestContext
-    ) -> Answer[None] | DeferredResponse[None]:
+    ) -> Response[None] | DeferredResponse[None]:
         """Store a consumer group's offset, and respond once it is durable on a quorum."""
         broker = self.broker
         broker.lost_pulls.offset_committed(context, request.consumer_group, request.topic)
@@ -55,12 +55,12 @@ class OffsetHandler:
         key = (request.consumer_group, request.topic, request.queue_id, request.commit_offset)
         if context.frame.is_one_way:
             broker.offset_commits.add(*key)
-            return Answer()
+            return Response()
         deferred = context.deferred()
 
         def answered(error: Exception | None) -> None:
             if error is None:
-                deferred.answer(Answer())
+                deferred.respond(Response())
             else:
                 deferred.refuse(error)
 
@@ -70,7 +70,7 @@ class OffsetHandler:
     @handles(QueryConsumerOffset)
     def committed(
         self, request: QueryConsumerOffset, context: RequestContext
-    ) -> Answer[OffsetReply] | DeferredResponse[OffsetReply]:
+    ) -> Response[OffsetReply] | DeferredResponse[OffsetReply]:
         """Return the consumer group's committed offset.
 
         The result is never older than a commit that has already been acknowledged.
@@ -80,12 +80,12 @@ class OffsetHandler:
             return self.broker.leadership.relay(context)
         return self._linearized(context, lambda: self._committed(request))
 
-    def _committed(self, request: QueryConsumerOffset) -> Answer[OffsetReply]:
+    def _committed(self, request: QueryConsumerOffset) -> Response[OffsetReply]:
         broker = self.broker
         topic, queue_id = request.topic, request.queue_id
         offset = broker.state.offsets.get(request.consumer_group, topic, queue_id)
         if offset is not None:
-            return Answer(rendered=_OFFSET % offset)
+            return Response(rendered=_OFFSET % offset)
         topic_config = broker.state.topics.get(topic)
         first = broker.state.deletions.first_offset(topic, queue_id)
         if (
@@ -97,13 +97,13 @@ class OffsetHandler:
             # A new consumer group starts at the first offset if the queue has never been trimmed,
             # even if the queue is still empty. After a "not found" response the client would query
             # the end of the queue, and would miss any messages sent between the two requests.
-            return Answer(rendered=_OFFSET % first)
+            return Response(rendered=_OFFSET % first)
         raise OffsetNotFound
 
     @handles(GetMaxOffset)
     def end(
         self, request: GetMaxOffset, context: RequestContext
-    ) -> Answer[OffsetReply] | DeferredResponse[OffsetReply]:
+    ) -> Response[OffsetReply] | DeferredResponse[OffsetReply]:
         """Return the offset that the next message in the queue will get."""
         broker = self.broker
         if not broker.leadership.leads:
@@ -111,21 +111,23 @@ class OffsetHandler:
         known_queue(broker.state, request.topic, request.queue_id)
         return self._linearized(
             context,
-            lambda: Answer(
+            lambda: Response(
                 rendered=_OFFSET % broker.queues.next_offset(request.topic, request.queue_id)
             ),
         )
 
     @handles(GetMinOffset)
-    def begin(self, request: GetMinOffset, context: RequestContext) -> Answer[OffsetReply]:
+    def begin(self, request: GetMinOffset, context: RequestContext) -> Response[OffsetReply]:
         """Return the offset of the first message that can still be read."""
         known_queue(self.broker.state, request.topic, request.queue_id)
-        return Answer(
+        return Response(
             rendered=_OFFSET % self.broker.queues.min_offset(request.topic, request.queue_id)
         )
 
     @handles(SearchOffset)
-    async def by_time(self, request: SearchOffset, context: RequestContext) -> Answer[OffsetReply]:
+    async def by_time(
+        self, request: SearchOffset, context: RequestContext
+    ) -> Response[OffsetReply]:
         """Return the offset of the message that was stored at the given time."""
         known_queue(self.broker.state, request.topic, request.queue_id)
         # As in RocketMQ, any value other than UPPER means LOWER, even one from a later release.
@@ -133,20 +135,20 @@ class OffsetHandler:
         offset = await self.broker.stored_times.search(
             request.topic, request.queue_id, request.timestamp, boundary
         )
-        return Answer(OffsetReply(offset=offset))
+        return Response(OffsetReply(offset=offset))
 
     @handles(GetEarliestTime)
     async def earliest(
         self, request: GetEarliestTime, context: RequestContext
-    ) -> Answer[TimestampReply]:
+    ) -> Response[TimestampReply]:
         """Return the store time of the oldest message in the queue, or -1 if the queue is empty."""
         known_queue(self.broker.state, request.topic, request.queue_id)
         first = self.broker.queues.min_offset(request.topic, request.queue_id)
         stored_ms = await self.broker.stored_times.of(request.topic, request.queue_id, first)
-        return Answer(TimestampReply(timestamp=-1 if stored_ms is None else stored_ms))
+        return Response(TimestampReply(timestamp=-1 if stored_ms is None else stored_ms))
 
     def _linearized(
-        self, context: RequestContext, answer: Callable[[], Answer[OffsetReply]]
+        self, context: RequestContext, answer: Callable[[], Response[OffsetReply]]
     ) -> DeferredResponse[OffsetReply]:
         """Respond once all writes that were acknowledged before this request have been applied.
 
@@ -163,7 +165,7 @@ class OffsetHandler:
                 deferred.refuse(NoLeader())
                 return
             try:
-                deferred.answer(answer())
+                deferred.respond(answer())
             except OffsetNotFound as refusal:
                 deferred.refuse(refusal)
 

@@ -67,11 +67,11 @@ from dledger_py.remoting.commands.pull import (
     PullMessage,
 )
 from dledger_py.remoting.router import (
-    Answer,
     Connection,
     DeferredResponse,
     Refused,
     RequestContext,
+    Response,
     handles,
 )
 from dledger_py.remoting.wire import properties as props
@@ -134,7 +134,7 @@ class PullHandler:
     @handles(PullMessage)
     def pull(
         self, request: PullMessage, context: RequestContext
-    ) -> Answer[Any] | DeferredResponse[Any]:
+    ) -> Response[Any] | DeferredResponse[Any]:
         """Respond with messages from one queue, or suspend the request until a message arrives."""
         broker = self.broker
         if request.max_msg_nums > NON_PYTHON_MESSAGES_MAX and context.language != OUR_LANGUAGE:
@@ -240,7 +240,7 @@ class PullHandler:
         request = pull.request
         reset = self._pending_reset(request)
         if outcome is not None:
-            self._answer_empty(pull, NOT_FOUND, "NO_NEW_MSG", request.queue_offset)
+            self._respond_empty(pull, NOT_FOUND, "NO_NEW_MSG", request.queue_offset)
         elif reset is None:
             self._run_or_refuse(pull)
         else:
@@ -252,7 +252,7 @@ class PullHandler:
             was_announced = announced.get(queue) == reset
             announced[queue] = reset  # The next pull may arrive before `EndResets` is applied.
             if request.queue_offset != offset and not was_announced:
-                self._answer_empty(pull, MOVED, "OFFSET_RESET", offset)
+                self._respond_empty(pull, MOVED, "OFFSET_RESET", offset)
                 return
             self.broker.offset_commits.end_reset(*queue, offset)
             self._run_or_refuse(pull)
@@ -280,7 +280,7 @@ class PullHandler:
         else:
             chosen = matching(units, message_filter)
             if not chosen:
-                self._answer_empty(pull, RETRY, NO_MATCH, offset + len(units) // UNIT.size)
+                self._respond_empty(pull, RETRY, NO_MATCH, offset + len(units) // UNIT.size)
                 return
             read = partial(
                 broker.reader.read,
@@ -299,11 +299,11 @@ class PullHandler:
             def found(fetched: FetchedRecords) -> None:
                 elapsed_ms = broker.monotonic_ms() - started_ms
                 broker.rates.longest_read_ms = max(broker.rates.longest_read_ms, elapsed_ms)
-                self._answer(pull, fetched)
+                self._respond(pull, fetched)
 
             broker.cold_reads.submit(lambda: read(nowait=False), found, pull.deferred.refuse)
             return
-        self._answer(pull, fetched)
+        self._respond(pull, fetched)
 
     def _select(
         self,
@@ -329,7 +329,7 @@ class PullHandler:
             nowait=nowait,
         )
 
-    def _answer(self, pull: _Pull, fetched: FetchedRecords) -> None:
+    def _respond(self, pull: _Pull, fetched: FetchedRecords) -> None:
         request, rates = pull.request, self.broker.rates
         if pull.checked_as is not None:
             try:
@@ -338,7 +338,7 @@ class PullHandler:
                 pull.deferred.refuse(error)
                 return
         if not fetched.body:  # The filter had to read the records, and none of them matched.
-            self._answer_empty(pull, RETRY, NO_MATCH, fetched.next_offset)
+            self._respond_empty(pull, RETRY, NO_MATCH, fetched.next_offset)
             return
         rates.pulls_found.total += 1
         rates.count_delivered(
@@ -347,8 +347,8 @@ class PullHandler:
         self.broker.client_table.pulled(
             request.consumer_group, request.topic, request.queue_id, fetched.next_offset
         )
-        pull.deferred.answer(
-            Answer(
+        pull.deferred.respond(
+            Response(
                 body=fetched.body,
                 remark="FOUND",
                 rendered=self._fields(request, fetched.next_offset),
@@ -394,9 +394,9 @@ class PullHandler:
         offset = pull.offset
         if offset < first:
             status = "OFFSET_TOO_SMALL" if end else "NO_MESSAGE_IN_QUEUE"
-            self._answer_empty(pull, MOVED, status, first)
+            self._respond_empty(pull, MOVED, status, first)
         elif offset == end or not self.broker.leadership.leads:
-            self._hold_or_answer_empty(pull)
+            self._hold_or_respond_empty(pull)
         else:
             self.broker.ledger.read_barrier_nowait(
                 lambda outcome: self._run_past_end(pull, outcome)
@@ -410,22 +410,22 @@ class PullHandler:
         request = pull.request
         end = self.broker.queues.next_offset(request.topic, request.queue_id)
         if outcome is not None:
-            self._hold_or_answer_empty(pull)
+            self._hold_or_respond_empty(pull)
         elif pull.offset > end:
             status = "OFFSET_OVERFLOW_BADLY" if end else "NO_MESSAGE_IN_QUEUE"
-            self._answer_empty(pull, MOVED, status, end)
+            self._respond_empty(pull, MOVED, status, end)
         else:
             self._run(pull)
 
-    def _hold_or_answer_empty(self, pull: _Pull) -> None:
+    def _hold_or_respond_empty(self, pull: _Pull) -> None:
         broker = self.broker
         request, connection = pull.request, pull.held_for
         if connection is None or not broker.long_polls.has_room():
             if pull.offset > request.queue_offset:
-                self._answer_empty(pull, RETRY, NO_MATCH, pull.offset)
+                self._respond_empty(pull, RETRY, NO_MATCH, pull.offset)
                 return
             status = "OFFSET_OVERFLOW_ONE" if request.queue_offset else "NO_MESSAGE_IN_QUEUE"
-            self._answer_empty(pull, NOT_FOUND, status, request.queue_offset)
+            self._respond_empty(pull, NOT_FOUND, status, request.queue_offset)
             return
         if connection.closed:  # `on_close` would run its callback immediately.
             return
@@ -469,10 +469,12 @@ class PullHandler:
         end = self.broker.queues.next_offset(request.topic, request.queue_id)
         return fetched.next_offset < end, fetched.next_offset
 
-    def _answer_empty(self, pull: _Pull, code: ResponseCode, status: str, next_offset: int) -> None:
+    def _respond_empty(
+        self, pull: _Pull, code: ResponseCode, status: str, next_offset: int
+    ) -> None:
         self.broker.rates.pulls_missed.total += 1
-        pull.deferred.answer(
-            Answer(code=code, remark=status, rendered=self._fields(pull.request, next_offset))
+        pull.deferred.respond(
+            Response(code=code, remark=status, rendered=self._fields(pull.request, next_offset))
         )
 
     def _fields(self, request: PullMessage, next_offset: int) -> bytes:

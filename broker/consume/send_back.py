@@ -39,7 +39,7 @@ from dledger_py.broker.state.timer_wheel import WaitingQueue, at_level, until
 from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, retry_topic
 from dledger_py.broker.store.message_lookup import candidate_at, confirmed
 from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import (
     Record,
@@ -80,7 +80,7 @@ class SendBackHandler:
     @handles(SendBack)
     def send_back(
         self, request: SendBack, context: RequestContext
-    ) -> Answer[None] | DeferredResponse[Any]:
+    ) -> Response[None] | DeferredResponse[Any]:
         """Store a copy of the message as a retry or a dead letter."""
         broker = self.broker
         if not broker.leadership.leads:
@@ -92,7 +92,7 @@ class SendBackHandler:
         # A proxy forwards a dead letter with these values, and then acknowledges the message.
         is_forwarded = request.delay_level < 0 and request.max_reconsume_times == 0
         if group.retry_queues == 0 and not is_forwarded:
-            return Answer()  # The consumer group has disabled retries.
+            return Response()  # The consumer group has disabled retries.
         retries_max = max_retries(group, request.max_reconsume_times, context)
         deferred = context.deferred()
         broker.cold_reads.read(
@@ -140,7 +140,7 @@ class SendBackHandler:
                 broker.rates.sent_back_by_group.of((consumed, group.name)).total += 1
                 if names.is_dead_letter_topic(topic.name):
                     broker.rates.dead_letters_by_group.of((consumed, group.name)).total += 1
-                deferred.answer(Answer())
+                deferred.respond(Response())
 
         broker.put_batch.add((message,), completed, deferred.refuse)
 

@@ -20,7 +20,7 @@ from dledger_py.broker.state.commands import delays as commands
 from dledger_py.broker.state.replies import Reply
 from dledger_py.broker.state.timer_wheel import FURTHEST_MS
 from dledger_py.remoting.commands.send import RecallMessage, RecallReply
-from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
 
 @define(eq=False)
@@ -42,7 +42,7 @@ class RecallHandler:
         deferred = context.deferred()
 
         def replied(_reply: Reply) -> None:
-            deferred.answer(Answer(RecallReply(msg_id=handle.unique_id)))
+            deferred.respond(Response(RecallReply(msg_id=handle.unique_id)))
 
         command = commands.RecallMessage(
             stamped_ms=broker.now_ms(),

@@ -47,11 +47,11 @@ from dledger_py.remoting.commands.heartbeats import (
 )
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.router import (
-    Answer,
     Connection,
     DeferredResponse,
     Refused,
     RequestContext,
+    Response,
     handles,
 )
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -73,7 +73,7 @@ class HeartbeatHandler:
     @handles(Heartbeat)
     def beat(
         self, request: Heartbeat, context: RequestContext
-    ) -> Answer[HeartbeatReply] | DeferredResponse[HeartbeatReply]:
+    ) -> Response[HeartbeatReply] | DeferredResponse[HeartbeatReply]:
         """Register the client with its groups and subscriptions.
 
         The leader responds once the consumer groups and their retry topics exist and the name
@@ -112,12 +112,12 @@ class HeartbeatHandler:
             complete = broker.client_table.refresh(data, client, beat_ms)
             # Only full ones can be shared.
             complete = complete and not broker.config.stable_address
-            return Answer(HeartbeatReply(subscription_changed=not complete))
+            return Response(HeartbeatReply(subscription_changed=not complete))
         changes = broker.client_table.beat(data, client, beat_ms)
         if not is_proxied:  # A proxy's connection also carries other consumers' requests.
             self._end_unsubscribed(connection, data, changes)
             if not changes.left_out:
-                self.sharing.heard(client, data, user)
+                self.sharing.record_heartbeat(client, data, user)
         notify_consumers(self.broker, changes.changed)
         _log(changes)
         for group in changes.changed:
@@ -128,7 +128,7 @@ class HeartbeatHandler:
                     subscription.expression_type,
                     subscription.sub_string,
                 )
-        answer = Answer(HeartbeatReply(subscription_changed=bool(changes.changed)))
+        answer = Response(HeartbeatReply(subscription_changed=bool(changes.changed)))
         if remark := changes.left_out or next((conflict.remark for conflict in changes.taken), ""):
             answer.code, answer.remark = ResponseCode.SYSTEM_ERROR, remark
         elif unsupported := next(filter(None, map(_unsupported, sent.consumer_data_set)), None):
@@ -140,7 +140,7 @@ class HeartbeatHandler:
             return answer
         deferred = context.deferred()
         if not missing:  # Another consumer may have created the group a moment ago.
-            broker.registrar.when_registered(lambda: deferred.answer(answer))
+            broker.registrar.when_registered(lambda: deferred.respond(answer))
             return deferred
         *before, last = missing
         for command in before:
@@ -149,13 +149,13 @@ class HeartbeatHandler:
         # and it will send more heartbeats.
 
         def respond(_outcome: object) -> None:
-            deferred.answer(answer)
+            deferred.respond(answer)
 
         broker.proposer.propose(last, respond, respond)
         return deferred
 
     @handles(UnregisterClient)
-    def unregister(self, request: UnregisterClient, context: RequestContext) -> Answer[Any]:
+    def unregister(self, request: UnregisterClient, context: RequestContext) -> Response[Any]:
         """Remove the client from the consumer group and producer group named in the request."""
         if request.consumer_group:
             self._end_waits(context.connection, request.consumer_group)
@@ -175,10 +175,10 @@ class HeartbeatHandler:
             ClientIdentity(request.client_id, request.producer_group or "", False, user),
         ):
             self.sharing.unregistered(context.connection, identity)
-        return Answer()
+        return Response()
 
     @handles(CheckClientConfig)
-    def check(self, request: CheckClientConfig, context: RequestContext) -> Answer[Any]:
+    def check(self, request: CheckClientConfig, context: RequestContext) -> Response[Any]:
         """Validate the filter expression of a subscription.
 
         As in RocketMQ, any tag expression is valid.
@@ -187,17 +187,19 @@ class HeartbeatHandler:
         data = decode_body(CheckClientRequestBody, body).subscription_data if body else None
         if data is not None and not is_by_tag(data.expression_type):
             filter_of(data.expression_type, data.sub_string)
-        return Answer()
+        return Response()
 
     @handles(GetConsumerIds)
-    def consumer_ids(self, request: GetConsumerIds, context: RequestContext) -> Answer[Any]:
+    def consumer_ids(self, request: GetConsumerIds, context: RequestContext) -> Response[Any]:
         """Return the ids of a group's consumers, which clients use to divide up the queues."""
         if self.broker.lost_pulls.is_left_out(context.connection, request.consumer_group):
-            return Answer(body=encode_body(ConsumerIds(consumer_id_list=(OTHER_CONSUMER,))))
+            return Response(body=encode_body(ConsumerIds(consumer_id_list=(OTHER_CONSUMER,))))
         group = self.broker.client_table.consumer_group(request.consumer_group)
         if group is None:
             raise Refused(f"no consumer for this group, {request.consumer_group}")
-        return Answer(body=encode_body(ConsumerIds(consumer_id_list=tuple(sorted(group.clients)))))
+        return Response(
+            body=encode_body(ConsumerIds(consumer_id_list=tuple(sorted(group.clients))))
+        )
 
     # --- called by other components ---------------------------------------------------------------
 

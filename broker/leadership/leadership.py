@@ -50,9 +50,9 @@ from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import RoleView
 from dledger_py.remoting.commands.operations import PrepareToLead
 from dledger_py.remoting.router import (
-    Answer,
     DeferredResponse,
     RequestContext,
+    Response,
     ResponseWriter,
     refusal,
 )
@@ -258,12 +258,12 @@ class Leadership:
         write = self._unstarted.popleft()
         connection_id = write.context.connection.id
         try:
-            answer = await self._forward(write)
+            response = await self._forward(write)
         finally:
             if not write.has_ended:
                 self._end(write, self._orders[connection_id])
-        if answer is not None:
-            write.deferred.answer(answer)
+        if response is not None:
+            write.deferred.respond(response)
             self.broker.flush()
 
     def _end(self, write: ForwardedWrite, order: ConnectionOrder) -> None:
@@ -273,14 +273,14 @@ class Leadership:
         if order.is_empty:
             del self._orders[write.context.connection.id]
 
-    async def _forward(self, write: ForwardedWrite) -> Answer[Any] | None:
+    async def _forward(self, write: ForwardedWrite) -> Response[Any] | None:
         """Forward a write, retrying where that is safe, and return the response for the client.
 
         Return None if the client has disconnected, or if this member became the leader and handled
         the write itself.
         """
         deadline = write.received_at + self.wait_ms / 1000
-        refused: Answer[Any] = refusal(NoLeader())
+        refused: Response[Any] = refusal(NoLeader())
         while write.is_open():
             order = self._orders[write.context.connection.id]
             with trio.move_on_at(max(deadline, write.received_at + TURN_S)) as waiting:
@@ -296,13 +296,13 @@ class Leadership:
                 break
             pause_until = deadline
             if leader is not None and (leader != self.node or self.leads):
-                answer, final = await self._send_to_leader(leader, write, order, deadline)
-                if answer is not None and write.repeatable and _is_outcome_unknown(answer):
+                response, final = await self._send_to_leader(leader, write, order, deadline)
+                if response is not None and write.repeatable and _is_outcome_unknown(response):
                     write.may_be_stored = True
                     deadline = write.received_at + RESPONSE_TIMEOUT_S - DEPOSED_GRACE_S
-                elif answer is not None and final:
-                    return _account_for_unknown_outcome(write, answer)
-                refused = answer or refused
+                elif response is not None and final:
+                    return _account_for_unknown_outcome(write, response)
+                refused = response or refused
                 pause_until = min(trio.current_time() + REDIAL_S, deadline)
             if not write.is_open():
                 break
@@ -313,13 +313,13 @@ class Leadership:
                 return self._give_up(write, refused)
         return None
 
-    def _give_up(self, write: ForwardedWrite, refused: Answer[Any]) -> Answer[Any]:
+    def _give_up(self, write: ForwardedWrite, refused: Response[Any]) -> Response[Any]:
         self._refused += 1
         return _account_for_unknown_outcome(write, refused)
 
     async def _send_to_leader(
         self, leader: str, write: ForwardedWrite, order: ConnectionOrder, deadline: float
-    ) -> tuple[Answer[Any] | None, bool]:
+    ) -> tuple[Response[Any] | None, bool]:
         """Send a write to the leader. Return the response and whether it is final.
 
         If it is not final, the leader definitely did not execute the request, so it may be sent
@@ -352,7 +352,7 @@ class Leadership:
         if reply is None:
             connection.abort(lambda: ConnectionLost(f"{leader} did not respond"))
             return refusal(OutcomeUnknown()), True
-        answer: Answer[Any] = Answer(
+        answer: Response[Any] = Response(
             body=reply.body,
             code=reply.code,
             remark=reply.remark,
@@ -404,11 +404,11 @@ class Leadership:
             await connection.wait_closed()
 
 
-def _is_outcome_unknown(answer: Answer[Any]) -> bool:
+def _is_outcome_unknown(answer: Response[Any]) -> bool:
     return answer.code == OutcomeUnknown.code and OUTCOME_UNKNOWN in (answer.remark or "")
 
 
-def _account_for_unknown_outcome(write: ForwardedWrite, answer: Answer[Any]) -> Answer[Any]:
+def _account_for_unknown_outcome(write: ForwardedWrite, answer: Response[Any]) -> Response[Any]:
     """Replace a rejection with `OutcomeUnknown` if an earlier attempt may have stored the write.
 
     A rejection claims that nothing was stored, which would be wrong in that case. So that its

@@ -10,7 +10,7 @@ from attrs import define, field
 from dledger_py.broker.context import BrokerContext
 from dledger_py.remoting.commands.events import Event, EventList, GetEvents
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.router import Answer, RequestContext, handles
+from dledger_py.remoting.router import RequestContext, Response, handles
 
 log = structlog.get_logger()
 
@@ -74,5 +74,5 @@ class Events:
         return tuple(event for _number, event in numbered)
 
     @handles(GetEvents)
-    def answer(self, request: GetEvents, context: RequestContext) -> Answer[None]:
-        return Answer(body=encode_body(EventList(events=self.all())))
+    def respond(self, request: GetEvents, context: RequestContext) -> Response[None]:
+        return Response(body=encode_body(EventList(events=self.all())))

@@ -137,11 +137,11 @@ def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatisti
     sends = out.labelled(
         protocol_type="remoting", request_code="send_message_v2", is_long_polling="false"
     )
-    took_ms = broker.put_durations.since_start.statistics()
+    elapsed_ms = broker.put_durations.since_start.statistics()
     sends.histogram(
         "rocketmq_rpc_latency_milliseconds",
         "The time from proposing a send to responding.",
-        took_ms,
+        elapsed_ms,
     )
     out.histogram(
         "rocketmq_message_size", "The size of message bodies in bytes.", rates.sizes.statistics()

@@ -48,7 +48,7 @@ from dledger_py.remoting.commands.pop import (
     decode_handle,
     real_topic,
 )
-from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.schema import Malformed
 
 BATCH_MAX: Final = 16_384
@@ -84,7 +84,7 @@ class AckHandler:
             if renewed := self._renewed(request, handle):
                 self._propose_ack(request, renewed, deferred)
             else:
-                deferred.answer(Answer())
+                deferred.respond(Response())
 
         ack = _ack(request.consumer_group, request.topic, request.queue_id, handle, request.offset)
         self.broker.pop_batch.ack([ack], applied, deferred.refuse)
@@ -111,7 +111,7 @@ class AckHandler:
                     "into smaller batches"
                 )
         deferred = context.deferred()
-        broker.pop_batch.ack(acks, lambda: deferred.answer(Answer()), deferred.refuse)
+        broker.pop_batch.ack(acks, lambda: deferred.respond(Response()), deferred.refuse)
         return deferred
 
     @handles(ChangeInvisibleTime)
@@ -150,7 +150,7 @@ class AckHandler:
                 invisible_time=request.invisible_time,
                 revive_qid=handle.revive_qid,
             )
-            deferred.answer(Answer(header))
+            deferred.respond(Response(header))
 
         change = HandleChange(
             request.consumer_group,

@@ -29,7 +29,7 @@ from dledger_py.remoting.commands.pop import (
     PollingInfoReply,
     PopReply,
 )
-from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import ResponseCode
 
 
@@ -43,7 +43,7 @@ class PeekHandler:
     @handles(Notification)
     def notify(
         self, request: Notification, context: RequestContext
-    ) -> Answer[NotificationReply] | DeferredResponse[NotificationReply]:
+    ) -> Response[NotificationReply] | DeferredResponse[NotificationReply]:
         """Respond as soon as a pop would find a message.
 
         If a blocked queue will be unblocked sooner than expected, respond that there is no message
@@ -52,20 +52,20 @@ class PeekHandler:
         broker = self.broker
         self.pop_queues.check(request)
         if self.pop_queues.available(request):
-            return Answer(NotificationReply(has_msg=True))
+            return Response(NotificationReply(has_msg=True))
         wait_ms = broker.held_pops.wait_ms(request.poll_time)
         if not wait_ms:
-            return Answer(NotificationReply(has_msg=False))
+            return Response(NotificationReply(has_msg=False))
         if not broker.held_pops.polls.has_room():
-            return Answer(NotificationReply(has_msg=False, polling_full=True))
+            return Response(NotificationReply(has_msg=False, polling_full=True))
         deferred = context.deferred()
         held: list[HeldPull] = []
 
         def end() -> None:
             if not deferred.completed:
                 broker.held_pops.release(held)
-                deferred.answer(
-                    Answer(NotificationReply(has_msg=self.pop_queues.available(request)))
+                deferred.respond(
+                    Response(NotificationReply(has_msg=self.pop_queues.available(request)))
                 )
 
         def should_wake() -> bool:
@@ -79,11 +79,11 @@ class PeekHandler:
         return deferred
 
     @handles(PollingInfo)
-    def polling(self, request: PollingInfo, context: RequestContext) -> Answer[PollingInfoReply]:
+    def polling(self, request: PollingInfo, context: RequestContext) -> Response[PollingInfoReply]:
         """Return the number of pops that are suspended on this member only."""
         polls = self.broker.held_pops.polls
         count = polls.count(request.consumer_group, request.topic, request.queue_id)
-        return Answer(PollingInfoReply(polling_num=count))
+        return Response(PollingInfoReply(polling_num=count))
 
     @handles(PeekMessage)
     def peek(self, request: PeekMessage, context: RequestContext) -> DeferredResponse[PopReply]:
@@ -106,9 +106,9 @@ class PeekHandler:
         def found(body: bytes) -> None:
             # Even a peek at an ordinary topic includes messages from retry topics.
             if requester := self.broker.guard.restricted_requester(context):
-                body = MessageAccess(self.broker, context, requester, SUB).shown(body)
+                body = MessageAccess(self.broker, context, requester, SUB).visible_records(body)
             code = ResponseCode.SUCCESS if body else ResponseCode.PULL_NOT_FOUND
-            deferred.answer(Answer(PopReply(rest_num=remaining), body=body, code=code))
+            deferred.respond(Response(PopReply(rest_num=remaining), body=body, code=code))
 
         self.broker.cold_reads.read(read, found, deferred.refuse)
         return deferred

@@ -39,7 +39,7 @@ from dledger_py.remoting.commands.pop import (
     PopMessage,
     PopReply,
 )
-from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import ResponseCode
 
 LOST_RACES_MAX: Final = 16
@@ -130,7 +130,7 @@ class PopHandler:
     @handles(PopMessage)
     def pop(
         self, request: PopMessage, context: RequestContext
-    ) -> Answer[PopReply] | DeferredResponse[PopReply]:
+    ) -> Response[PopReply] | DeferredResponse[PopReply]:
         """Respond with messages, or suspend the request until messages are available."""
         broker = self.broker
         wait_ms = broker.held_pops.wait_ms(request.poll_time)
@@ -149,7 +149,7 @@ class PopHandler:
         if is_leader:
             self._claim_or_wait(pop)
         elif pop.may_wait and not self.pop_queues.available(request):
-            self._wait_or_answer_empty(pop, None)
+            self._wait_or_respond_empty(pop, None)
         else:
             return broker.leadership.relay(context)
         return pop.deferred
@@ -163,12 +163,12 @@ class PopHandler:
 
     # --- waiting ---------------------------------------------------------------------------------
 
-    def _wait_or_answer_empty(self, pop: _Pop, blocked_until_ms: int | None) -> None:
+    def _wait_or_respond_empty(self, pop: _Pop, blocked_until_ms: int | None) -> None:
         broker = self.broker
         if not pop.may_wait or broker.monotonic_ms() >= pop.until_ms:
-            self._answer_empty(pop, ResponseCode.POLLING_TIMEOUT, "no message was found")
+            self._respond_empty(pop, ResponseCode.POLLING_TIMEOUT, "no message was found")
         elif not broker.held_pops.polls.has_room():
-            self._answer_empty(
+            self._respond_empty(
                 pop, ResponseCode.POLLING_FULL, "too many long polls are waiting on this broker"
             )
         elif not pop.deferred.abandoned:
@@ -216,7 +216,7 @@ class PopHandler:
             pop.may_wait = False
         if not broker.leadership.leads:
             pop.may_wait = False
-            self._wait_or_answer_empty(pop, None)
+            self._wait_or_respond_empty(pop, None)
             return
         try:
             pop.message_filter = self._admit(pop.request, pop.context)
@@ -236,11 +236,11 @@ class PopHandler:
     def _claim_or_wait(self, pop: _Pop) -> None:
         """Claim messages, wait for messages, or respond that there are none."""
         if self._has_left(pop):
-            self._answer_empty(pop, ResponseCode.POLLING_TIMEOUT, "the consumer has left")
+            self._respond_empty(pop, ResponseCode.POLLING_TIMEOUT, "the consumer has left")
             return
         nothing = self._try_claim(pop)
         if nothing is not None:
-            self._wait_or_answer_empty(pop, nothing.blocked_until_ms)
+            self._wait_or_respond_empty(pop, nothing.blocked_until_ms)
 
     def _has_left(self, pop: _Pop) -> bool:
         return self.broker.held_pops.has_left(pop.context.connection, pop.request, pop.departures)
@@ -299,7 +299,7 @@ class PopHandler:
 
     def _end_search(self, pop: _Pop, search: _Search) -> _NothingFound | None:
         if search.full:
-            self._answer_empty(pop, ResponseCode.POLLING_FULL, "too many messages are in flight")
+            self._respond_empty(pop, ResponseCode.POLLING_FULL, "too many messages are in flight")
             return None
         if not pop.may_wait and pop.message_filter is not None:
             self._skip_unmatched(pop)
@@ -330,14 +330,14 @@ class PopHandler:
             elif pop.deferred.abandoned:
                 return
             elif Reason.TABLE_FULL in outcomes:
-                self._answer_empty(
+                self._respond_empty(
                     pop, ResponseCode.POLLING_FULL, "too many messages are in flight"
                 )
             elif Reason.UNKNOWN_GROUP in outcomes and pop.lost_races:
                 # The group could not be created either.
                 pop.deferred.refuse(GroupNotFound(pop.request.consumer_group))
             elif lost_races and pop.lost_races >= LOST_RACES_MAX:
-                self._answer_empty(
+                self._respond_empty(
                     pop, ResponseCode.POLLING_TIMEOUT, "other consumers popped the messages first"
                 )
             else:
@@ -384,7 +384,7 @@ class PopHandler:
         if self.broker.leadership.leads:
             self._claim_or_wait(pop)
         else:
-            self._answer_empty(
+            self._respond_empty(
                 pop, ResponseCode.POLLING_TIMEOUT, "this member is no longer the leader"
             )
 
@@ -418,7 +418,7 @@ class PopHandler:
         if pop.deferred.abandoned or self._has_left(pop):
             self.owners.release_undelivered(taken)
             if not pop.deferred.abandoned:
-                self._answer_empty(pop, ResponseCode.POLLING_TIMEOUT, "the consumer has left")
+                self._respond_empty(pop, ResponseCode.POLLING_TIMEOUT, "the consumer has left")
             return
         self.owners.record_pops(pop.context.connection, pop.request.consumer_group, taken)
 
@@ -431,11 +431,11 @@ class PopHandler:
                 for popped, body in zip(results, bodies, strict=True):
                     require_popped(broker, pop.context, popped.part.key[1], body)
             remaining = self.pop_queues.count_left(request, pop.message_filter)
-            answer = build_response(
+            response = build_response(
                 request, broker.config.broker_name, stamped_ms, results, bodies, remaining
             )
-            self._count_popped(pop, results, len(answer.body))
-            pop.deferred.answer(answer)
+            self._count_popped(pop, results, len(response.body))
+            pop.deferred.respond(response)
 
         broker.cold_reads.read(read, found, pop.deferred.refuse)
 
@@ -449,9 +449,9 @@ class PopHandler:
             group, topic, queue_id = result.part.key
             broker.client_table.pulled(group, topic, queue_id, result.part.claim.next_offset)
 
-    def _answer_empty(self, pop: _Pop, code: ResponseCode, remark: str) -> None:
+    def _respond_empty(self, pop: _Pop, code: ResponseCode, remark: str) -> None:
         self.broker.rates.pulls_missed.total += 1
-        pop.deferred.answer(empty_response(pop.request, code, remark))
+        pop.deferred.respond(empty_response(pop.request, code, remark))
 
 
 def _no_read() -> None:

@@ -33,7 +33,7 @@ from dledger_py.remoting.commands.pop import (
     order_counts,
     start_offsets,
 )
-from dledger_py.remoting.router import Answer
+from dledger_py.remoting.router import Response
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import decode_records
@@ -74,7 +74,7 @@ def build_response(
     results: Sequence[PopResponse],
     bodies: Sequence[bytes],
     remaining: int,
-) -> Answer[PopReply]:
+) -> Response[PopReply]:
     """Build the response from the claimed messages and their encoded records."""
     revive_qid = IN_ORDER if request.order else 0
     queues = list(map(_popped_queue, results))
@@ -115,17 +115,17 @@ def build_response(
         msg_offset_info=message_offsets(queues),
         order_count_info=order_counts(queues) if request.order else None,
     )
-    return Answer(
+    return Response(
         header,
         body=b"".join(starmap(client_records, zip(results, bodies, strict=True))),
         remark="FOUND",
     )
 
 
-def empty_response(request: PopMessage, code: ResponseCode, remark: str) -> Answer[PopReply]:
+def empty_response(request: PopMessage, code: ResponseCode, remark: str) -> Response[PopReply]:
     """Build a response that contains no messages."""
     header = PopReply(invisible_time=request.invisible_time)
-    return Answer(header, code=code, remark=remark)
+    return Response(header, code=code, remark=remark)
 
 
 def _popped_queue(result: PopResponse) -> PoppedQueue:

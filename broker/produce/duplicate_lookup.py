@@ -61,7 +61,7 @@ _SET_BY_BROKERS: Final = frozenset(
     }
 )
 
-_CAME_FROM_A_BROKER: Final = f"{props.MSG_REGION}\x01"
+_BROKER_ORIGIN_PROPERTIES: Final = f"{props.MSG_REGION}\x01"
 
 
 @frozen(kw_only=True)
@@ -92,7 +92,7 @@ class IncomingSend(Protocol):
     def store(self, identity: int) -> None:
         """Store the messages, which are new, under this identity (0 means no identity)."""
 
-    def answer_duplicate(self, replies: Sequence[MessageReply], original: Original) -> None:
+    def respond_as_duplicate(self, replies: Sequence[MessageReply], original: Original) -> None:
         """Respond with the outcome of the original messages, because these are duplicates."""
 
     def failed(self, error: Exception) -> None:
@@ -122,7 +122,7 @@ class DuplicateLookup:
     def covers(self, topic: str, sent_properties: str) -> bool:
         """Check whether a message with this topic and these properties is deduplicated."""
         return (
-            _CAME_FROM_A_BROKER not in sent_properties
+            _BROKER_ORIGIN_PROPERTIES not in sent_properties
             and bool(props.find(sent_properties, props.UNIQ_KEY))
             and self.is_checked(topic)
         )
@@ -133,7 +133,7 @@ class DuplicateLookup:
         For a batch, pass the first message. `sent_properties` are the properties that the producer
         sent.
         """
-        if _CAME_FROM_A_BROKER in sent_properties or props.UNIQ_KEY not in sent_properties:
+        if _BROKER_ORIGIN_PROPERTIES in sent_properties or props.UNIQ_KEY not in sent_properties:
             return 0
         topic, _queue_id, _code, record = message
         intended = intended_topic(record, 0, len(record), topic)
@@ -169,7 +169,7 @@ class DuplicateLookup:
             if originals is not None:
                 broker.rates.put_duplicates.total += len(send.messages)
                 places = [(record.queue_offset, record.physical_offset) for record in originals]
-                send.answer_duplicate(places, _original(originals[0]))
+                send.respond_as_duplicate(places, _original(originals[0]))
             elif not broker.leadership.leads:  # The leader changed during the disk read.
                 send.failed(NoLeader())
             else:
@@ -194,7 +194,7 @@ class DuplicateLookup:
         def completed(replies: Sequence[MessageReply]) -> None:
             if not isinstance(replies[0], Reason):
                 self.broker.rates.put_duplicates.total += len(send.messages)
-            send.answer_duplicate(replies, _original(originals[0]))
+            send.respond_as_duplicate(replies, _original(originals[0]))
 
         self.broker.put_batch.join(identity, completed, send.failed)
 

@@ -48,10 +48,10 @@ class FastResponses:
 
     def failed(self, sends: Sequence[FastSend], error: Exception) -> None:
         """Respond to all the sends with an error."""
-        answer = refusal(error)
+        response = refusal(error)
         for _at, count, connection, opaque, size, *_rest in sends:
             self._rates.put_refused.total += count
-            connection.respond_all(1, size, render_head(answer, opaque, JSON))
+            connection.respond_all(1, size, render_head(response, opaque, JSON))
 
     def _render(self, sends: Sequence[FastSend], replies: Sequence[MessageReply]) -> Rendered:
         render = self._answer

@@ -35,7 +35,7 @@ from dledger_py.broker.request_checks import client_host, known_topic
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.relays import PushReply, SendReplyMessage
 from dledger_py.remoting.commands.send import SendReply
-from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
+from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import unpack_host
@@ -59,7 +59,9 @@ class ReplyHandler:
     calls: ClientCalls
 
     @handles(SendReplyMessage)
-    async def reply(self, request: SendReplyMessage, context: RequestContext) -> Answer[SendReply]:
+    async def reply(
+        self, request: SendReplyMessage, context: RequestContext
+    ) -> Response[SendReply]:
         """Push the reply to the requester, and respond once the requester has received it."""
         self._admit(request, context)
         client_id = props.find(request.properties, props.REPLY_TO_CLIENT)
@@ -71,7 +73,7 @@ class ReplyHandler:
         with self.calls.track_in_flight(context.frame.size):
             client = await self._requester(client_id)
             if client is None:
-                answer: Answer[Any] | None = await self.calls.forward_to_members(context)
+                answer: Response[Any] | None = await self.calls.forward_to_members(context)
                 if answer is None:
                     raise ClientUnknown(
                         f"push reply message fail, channel of <{client_id}> not found."
@@ -92,7 +94,7 @@ class ReplyHandler:
                 f"push reply message to <{client_id}> fail: the client responded with code "
                 f"{response.code}, {response.remark or 'without a remark'}"
             )
-        return Answer(
+        return Response(
             SendReply(
                 msg_id=_NOT_STORED,
                 queue_id=max(0, request.queue_id),

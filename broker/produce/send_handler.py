@@ -33,7 +33,7 @@ from dledger_py.remoting.commands.send import (
     render_send_reply,
     send_reply_template,
 )
-from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 from dledger_py.remoting.wire import message as records
 
 _REPLY: Final = send_reply_template(REGION, trace_on=True)
@@ -58,7 +58,7 @@ class SendHandler:
     @handles(SendMessage)
     def send(
         self, request: SendMessage, context: RequestContext
-    ) -> Answer[Any] | DeferredResponse[Any]:
+    ) -> Response[Any] | DeferredResponse[Any]:
         """Store a message or a batch of messages, and respond with their ids and queue offset."""
         broker, body = self.broker, context.frame.body
         if not broker.leadership.leads:
@@ -161,11 +161,11 @@ class _Send:
             replies, broker.store_host, target.queue_id, encoded.unique_id, encoded.recall_handle
         )
         if self.topic_is_new:
-            broker.registrar.when_registered(lambda: self.deferred.answer(answer))
+            broker.registrar.when_registered(lambda: self.deferred.respond(answer))
         else:
-            self.deferred.answer(answer)
+            self.deferred.respond(answer)
 
-    def answer_duplicate(self, replies: Sequence[MessageReply], original: Original) -> None:
+    def respond_as_duplicate(self, replies: Sequence[MessageReply], original: Original) -> None:
         """Send the same response as for the original message."""
         target, unique_id = self.target, self.encoded.unique_id
         if isinstance(replies[0], Reason):
@@ -176,7 +176,7 @@ class _Send:
             handle = self.handler.encoder.recall_handle(
                 target.topic.name, original.deliver_ms, unique_id
             )
-        self.deferred.answer(
+        self.deferred.respond(
             _success_response(replies, original.store_host, original.queue_id, unique_id, handle)
         )
 
@@ -192,7 +192,7 @@ def _success_response(
     queue_id: int,
     unique_id: str,
     recall_handle: str | None,
-) -> Answer[Any]:
+) -> Response[Any]:
     """Build the response to a successful send, using a template because every send needs one.
 
     `transactionId` is set to the unique id, because Java clients read the unique id from that
@@ -202,7 +202,7 @@ def _success_response(
     ids = records.offset_message_ids(store_host, [position for _offset, position in places])
     offset = places[0][0]
     if recall_handle is not None:
-        return Answer(
+        return Response(
             SendReply(
                 msg_id=ids,
                 queue_id=queue_id,
@@ -213,4 +213,4 @@ def _success_response(
                 trace_on=True,
             )
         )
-    return Answer(rendered=render_send_reply(_REPLY, ids.encode(), queue_id, offset, unique_id))
+    return Response(rendered=render_send_reply(_REPLY, ids.encode(), queue_id, offset, unique_id))

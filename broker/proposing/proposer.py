@@ -26,7 +26,7 @@ from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, Ens
 from dledger_py.broker.state.replies import Declined, Reason, Reply
 from dledger_py.ledger import Ledger
 from dledger_py.ledger.errors import Busy, Indefinite, LedgerError, NotLeader
-from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext
+from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response
 from dledger_py.remoting.wire.codes import ResponseCode
 
 CREATING: Final = (EnsureGroups, EnsureTopics, PutTopic)
@@ -106,13 +106,13 @@ class Proposer:
 
     def propose_and_respond(
         self, commands: Sequence[Command], context: RequestContext
-    ) -> Answer[Any] | DeferredResponse[Any]:
+    ) -> Response[Any] | DeferredResponse[Any]:
         """Propose the commands of a request, and respond when all of them are finished.
 
         If any command fails, the response is the first error. The others may have been applied.
         """
         if not commands:
-            return Answer()
+            return Response()
         deferred = context.deferred()
         self.propose_and_complete(commands, deferred)
         return deferred
@@ -132,7 +132,7 @@ class Proposer:
             if remaining == 0 and errors:
                 deferred.refuse(errors[0])
             elif remaining == 0:
-                deferred.answer(Answer())
+                deferred.respond(Response())
 
         for command in commands:
             self.propose(command, finished, finished)

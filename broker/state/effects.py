@@ -100,7 +100,7 @@ class OffsetsReset:
 
 
 @frozen
-class PopsBegan:
+class DueTimeAdvanced:
     """The earliest due time of the group's in-flight messages in this queue has moved earlier."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
@@ -129,6 +129,6 @@ Effect = (
     | GroupsChanged
     | UsersChanged
     | OffsetsReset
-    | PopsBegan
+    | DueTimeAdvanced
     | QueueFreed
 )

@@ -231,11 +231,11 @@ def resume(files: QueueFiles, reached: Mapping[tuple[str, int], OffsetRange], be
     # The directory entries of all remaining files are durable, so later checkpoints need to sync
     # only those of new files.
     known = {directory_name(topic): topic for topic in topics}
-    for folder in _list_directory(files.directory):
-        if folder.name in known:
-            _remove_unneeded_files(folder, topics[known[folder.name]])
+    for directory in _list_directory(files.directory):
+        if directory.name in known:
+            _remove_unneeded_files(directory, topics[known[directory.name]])
         else:
-            remove(folder)
+            remove(directory)
 
 
 def _remove_unneeded_files(directory: Path, queues: Mapping[int, OffsetRange]) -> None:

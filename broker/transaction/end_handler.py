@@ -36,7 +36,7 @@ from dledger_py.remoting.commands.transactions import (
     UNKNOWN,
     EndTransaction,
 )
-from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -57,7 +57,7 @@ class EndTransactionHandler:
     @handles(EndTransaction)
     def end(
         self, request: EndTransaction, context: RequestContext
-    ) -> Answer[Any] | DeferredResponse[Any]:
+    ) -> Response[Any] | DeferredResponse[Any]:
         """Commit or roll back a half message, and respond once that has been applied.
 
         Repeating the same verdict succeeds. The request is rejected with code 1 if the transaction
@@ -65,7 +65,7 @@ class EndTransactionHandler:
         """
         broker = self.broker
         if request.commit_or_rollback == UNKNOWN:
-            return Answer()  # The producer does not know yet and will be asked again.
+            return Response()  # The producer does not know yet and will be asked again.
         verdict = VERDICTS.get(request.commit_or_rollback)
         if verdict is None:
             raise InvalidParameter(
@@ -98,10 +98,10 @@ class EndTransactionHandler:
             )
         return half
 
-    def _ended(self, position: int, verdict: Verdict) -> Answer[Any]:
+    def _ended(self, position: int, verdict: Verdict) -> Response[Any]:
         ended = self.broker.half_messages.ended(position)
         if ended is verdict:
-            return Answer()
+            return Response()
         detail = "" if ended is None else f": it is {ended.name.lower().replace('_', ' ')}"
         raise Refused(f"{NOT_PENDING} {position}{detail}")
 
@@ -124,7 +124,7 @@ class EndTransactionHandler:
             raise NoLeader
         half = self._pending(request)
         if half is None:
-            deferred.answer(self._ended(position, verdict))
+            deferred.respond(self._ended(position, verdict))
             return
         properties = props.decode(record.properties)
         group = properties.get(props.PRODUCER_GROUP, "")
@@ -137,7 +137,7 @@ class EndTransactionHandler:
 
         def done(error: Exception | None) -> None:
             if error is None:
-                deferred.answer(Answer())
+                deferred.respond(Response())
             else:
                 deferred.refuse(error)
 

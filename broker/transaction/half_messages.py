@@ -45,7 +45,7 @@ class HalfMessages:
     proposer: Proposer
     rates: Rates
     now_ms: Callable[[], int]
-    halves_max: int = HALF_MESSAGES_MAX
+    half_messages_max: int = HALF_MESSAGES_MAX
     _being_stored: int = 0
     _ending: dict[int, tuple[Verdict, list[Done]]] = field(factory=dict, init=False)
     _ended: dict[int, Verdict] = field(factory=dict, init=False)
@@ -58,8 +58,8 @@ class HalfMessages:
 
         **Raises** `TooManyHalfMessages` if the limit has been reached.
         """
-        if len(self.pending) + self._being_stored >= self.halves_max:
-            raise TooManyHalfMessages(self.halves_max)
+        if len(self.pending) + self._being_stored >= self.half_messages_max:
+            raise TooManyHalfMessages(self.half_messages_max)
 
     def counted(self, completed: Completed, failed: Failed) -> tuple[Completed, Failed]:
         """Count a new half message towards the limit until one of the returned callbacks is called.

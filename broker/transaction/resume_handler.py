@@ -24,7 +24,7 @@ from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.store.message_lookup import candidate_at, confirmed
 from dledger_py.remoting.commands.transactions import ResumeCheck
-from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
+from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import (
     MalformedRecord,
@@ -43,7 +43,7 @@ class ResumeHandler:
     @handles(ResumeCheck)
     def resume(
         self, request: ResumeCheck, context: RequestContext
-    ) -> Answer[None] | DeferredResponse[Any]:
+    ) -> Response[None] | DeferredResponse[Any]:
         """Store the message as a half message again, and respond once that has been applied."""
         broker = self.broker
         if not broker.leadership.leads:
@@ -83,7 +83,7 @@ class ResumeHandler:
             if isinstance(replies[0], Reason):
                 deferred.refuse(rejected_put_error(replies[0], HALF_TOPIC, 0))
             else:
-                deferred.answer(Answer())
+                deferred.respond(Response())
 
         broker.put_batch.add((message,), *broker.half_messages.counted(completed, deferred.refuse))
 

@@ -31,7 +31,7 @@ class Report:
         return not self.findings
 
 
-def judge(load: Load, limit_of: Callable[[Stream], Limit]) -> Report:
+def check_load(load: Load, limit_of: Callable[[Stream], Limit]) -> Report:
     """Check the results of a finished load and return the report."""
     faults_s = [at_s for at_s, _description in load.faults]
     found = [

@@ -7,7 +7,7 @@ from attrs import Factory, frozen
 
 from chaos.apache.limits import PAUSE_S, Fault, Setup, limit
 from chaos.apache.load import Load, open_load
-from chaos.apache.report import Report, judge
+from chaos.apache.report import Report, check_load
 from chaos.load import Say
 from dledger_py.cluster.local import LocalCluster
 
@@ -49,7 +49,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Report:
                 say(f"{plan.fault} {number + 1} of {plan.times}: {leader}")
                 await _fail_and_restore(cluster, load, leader, plan.fault)
             await load.wait_recovered()
-    return judge(
+    return check_load(
         load, lambda stream: limit(stream.client, plan.fault, setup, ordered=stream.ordered)
     )
 

@@ -59,7 +59,7 @@ def gaps(history: History) -> tuple[str, ...]:
     )
 
 
-def uninvited(history: History) -> tuple[str, ...]:
+def unexpected_messages(history: History) -> tuple[str, ...]:
     """Check that every stored message was sent, and that not all of its attempts were refused."""
     tried: dict[str, list[Outcome]] = defaultdict(list)
     for attempt in history.of(Tried):
@@ -81,5 +81,5 @@ def _where(place: Place) -> str:
     return f"queue {queue_id} of {topic} {broker} offset {offset}"
 
 
-CHECKERS = (moved, gaps, uninvited)
+CHECKERS = (moved, gaps, unexpected_messages)
 """The checkers that apply to every topic."""

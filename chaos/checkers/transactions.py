@@ -68,7 +68,7 @@ def ended_twice(history: History) -> tuple[str, ...]:
     )
 
 
-def unended(history: History) -> tuple[str, ...]:
+def unresolved(history: History) -> tuple[str, ...]:
     """Check that every acknowledged half message is committed, rolled back or expired."""
     found = copies(history, [TOPIC, EXPIRED_TOPIC])
     rolled_back = _decisions(history, commit=False, acknowledged=False)
@@ -162,7 +162,7 @@ CHECKERS = (
     rolled_back_visible,
     rolled_back_expired,
     ended_twice,
-    unended,
+    unresolved,
     checks_repeated,
     transactions_idle,
 )

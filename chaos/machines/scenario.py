@@ -9,7 +9,7 @@ from attrs import frozen
 
 from chaos.apache.limits import Setup, limit
 from chaos.apache.load import open_load
-from chaos.apache.report import Report, judge
+from chaos.apache.report import Report, check_load
 from chaos.checkers.streams import Limit, Stream
 from chaos.load import Say
 from chaos.machines.faults import FAULTS, Fault, Site
@@ -62,7 +62,7 @@ async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Rep
                     await fault.action(site, load, machine)
             await site.wait_healthy()
             await load.wait_recovered()
-    report = judge(load, lambda stream: _limit(stream, fault))
+    report = check_load(load, lambda stream: _limit(stream, fault))
     failed = []
     if any(seconds >= SILENCE_S for seconds in idle_s):
         failed.append(f"an idle connection was not reset within {SILENCE_S:g} s")

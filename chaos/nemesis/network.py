@@ -36,7 +36,7 @@ RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER enabled with a zero timeout.
 
 
 @define(eq=False)
-class Way:
+class Link:
     """The link from one member to another, which can be closed, delayed or throttled."""
 
     delay_s: float = 0.0
@@ -72,7 +72,7 @@ class Network:
     """All links and the connections that use them."""
 
     _nursery: trio.Nursery
-    _ways: dict[tuple[str, str], Way] = field(factory=dict)
+    _ways: dict[tuple[str, str], Link] = field(factory=dict)
     _listeners: dict[tuple[str, str, str], trio.SocketListener] = field(factory=dict)
     _carried: dict[trio.CancelScope, frozenset[str]] = field(factory=dict)
 
@@ -85,9 +85,9 @@ class Network:
         host, port = self._listeners[key].socket.getsockname()
         return f"{host}:{port}"
 
-    def way(self, sender: str, receiver: str) -> Way:
+    def link(self, sender: str, receiver: str) -> Link:
         """Return the link from `sender` to `receiver`."""
-        return self._ways.setdefault((sender, receiver), Way())
+        return self._ways.setdefault((sender, receiver), Link())
 
     def cut_off(
         self, node: str, others: Iterable[str], *, outwards: bool = True, inwards: bool = True
@@ -95,9 +95,9 @@ class Network:
         """Block traffic from `node` to the others, from the others to `node`, or both."""
         for other in others:
             if outwards:
-                self.way(node, other).close()
+                self.link(node, other).close()
             if inwards:
-                self.way(other, node).close()
+                self.link(other, node).close()
 
     def heal(self) -> None:
         """Open every link, and remove its delay and bandwidth limit."""
@@ -130,7 +130,7 @@ class Network:
             self._carried[scope] = frozenset((dialler, owner))
             try:
                 async with client:
-                    await self.way(dialler, owner).wait_arrival(trio.current_time(), 0)
+                    await self.link(dialler, owner).wait_arrival(trio.current_time(), 0)
                     async with await trio.open_tcp_stream(host, int(port)) as server:
                         await self._forward_both_directions(client, server, dialler, owner, scope)
             except OSError:
@@ -148,8 +148,8 @@ class Network:
     ) -> None:
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_pump, client, server, self.way(dialler, owner), scope)
-                nursery.start_soon(_pump, server, client, self.way(owner, dialler), scope)
+                nursery.start_soon(_pump, client, server, self.link(dialler, owner), scope)
+                nursery.start_soon(_pump, server, client, self.link(owner, dialler), scope)
         finally:
             if scope.cancel_called:
                 for stream in (client, server):
@@ -165,7 +165,7 @@ async def open_network() -> AsyncIterator[Network]:
 
 
 async def _pump(
-    source: trio.SocketStream, sink: trio.SocketStream, link: Way, broken: trio.CancelScope
+    source: trio.SocketStream, sink: trio.SocketStream, link: Link, broken: trio.CancelScope
 ) -> None:
     """Forward one direction until end of file. A reset on either side resets both."""
     send, receive = trio.open_memory_channel[tuple[float, bytes]](HELD_CHUNKS_MAX)

@@ -251,7 +251,7 @@ class Checker:
                 done = new in after.voters and old not in after.members
         self._require(done and not after.is_joint, "I15", node, f"{change} led to {after}")
 
-    def check_air(self, pending: int) -> None:
+    def check_pending_events(self, pending: int) -> None:
         """Check the number of pending events."""
         if pending > PENDING_EVENTS_MAX:
             raise Violation(f"I17: {pending} events pending")

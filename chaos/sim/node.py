@@ -40,7 +40,7 @@ class Node:
         # `committed`.
         self.log: list[Entry] = [*committed[: disk.first_index - 1], *disk.log]
         self.configurations = [(0, Configuration(voters=self._founders))]
-        self.note_configurations(self.log)
+        self.record_configurations(self.log)
         self.core = Raft(
             config=config,
             log=disk.log_view(),
@@ -59,7 +59,7 @@ class Node:
         """The start tick of each pending transfer, keyed by ticket."""
         self.changes: dict[int, Change] = {}
 
-    def note_configurations(self, entries: Iterable[Entry]) -> None:
+    def record_configurations(self, entries: Iterable[Entry]) -> None:
         """Record the configurations in this member's log.
 
         This record is independent of the core and, unlike the core, keeps all configurations.

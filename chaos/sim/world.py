@@ -159,7 +159,7 @@ class World:
             self.now, _, call, args = heappop(queue)
             call(*args)
             if len(queue) > 1_000:
-                self.checker.check_air(len(queue))
+                self.checker.check_pending_events(len(queue))
         self.now = until_us
 
     def run(self) -> None:
@@ -267,7 +267,7 @@ class World:
             del node.log[persist.first - 1 :]
             node.log.extend(persist.entries)
             node.forget_configurations(persist.first)
-            node.note_configurations(persist.entries)
+            node.record_configurations(persist.entries)
         node.disk.queue.append(persist)
         self._flush(node)
 

@@ -106,7 +106,7 @@ class Workload:
                         )
                     )
 
-    async def keep_offsets(self, stopped: trio.Event) -> None:
+    async def commit_offsets_repeatedly(self, stopped: trio.Event) -> None:
         """Commit increasing offsets for a separate consumer group, and read each one back."""
         offset = 0
         known: set[str] = set()

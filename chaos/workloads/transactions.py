@@ -52,7 +52,7 @@ class Transactions:
 
     attempts: Attempts
     checks: trio.MemoryReceiveChannel[Frame]
-    """The check requests from brokers, which `taken_by` queues."""
+    """The check requests from brokers, which `enqueue_check` queues."""
     _asked: dict[str, int] = field(factory=dict)
 
     async def produce(self, stopped: trio.Event) -> None:
@@ -63,7 +63,7 @@ class Transactions:
             await self._run_transaction(number)
             await trio.sleep(PAUSE_S)
 
-    async def answer_checks(self) -> None:
+    async def respond_to_checks(self) -> None:
         """Respond to transaction checks until cancelled."""
         async with trio.open_nursery() as nursery:
             async for frame in self.checks:
@@ -150,7 +150,9 @@ class Transactions:
         return attempt.outcome
 
 
-def taken_by(checks: trio.MemorySendChannel[Frame], _connection: Connection, frame: Frame) -> None:
+def enqueue_check(
+    checks: trio.MemorySendChannel[Frame], _connection: Connection, frame: Frame
+) -> None:
     """Handle a request from a broker by queueing it if it is a transaction check."""
     if frame.code == CheckTransactionState.code:
         checks.send_nowait(frame)

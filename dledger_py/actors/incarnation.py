@@ -147,7 +147,7 @@ class Slot:
     state: State = field(default=State.WAITING, init=False)
     incarnations: int = field(default=0, init=False)
     error: BaseException | None = field(default=None, init=False)
-    asked_to_end: bool = field(default=False, init=False)
+    stop_requested: bool = field(default=False, init=False)
     actor: Actor[Any] | None = field(default=None, init=False)
     _scope: trio.CancelScope = field(factory=trio.CancelScope, init=False)
     _started: trio.Event = field(factory=trio.Event, init=False)
@@ -240,14 +240,14 @@ class Slot:
         self._started.set()
 
     def _end(self, error: BaseException | None) -> None:
-        self.asked_to_end = self.state is State.STOPPING
+        self.stop_requested = self.state is State.STOPPING
         self.error = error
         if error is not None:
             self.state = State.CRASHED
             self._log_crash(error)
         else:
-            self.state = State.STOPPED if self.asked_to_end else State.RETURNED
-        self.child._mailbox.end(closed=self.asked_to_end)
+            self.state = State.STOPPED if self.stop_requested else State.RETURNED
+        self.child._mailbox.end(closed=self.stop_requested)
         self.actor = None
         self._started.set()
         self._exited.set()

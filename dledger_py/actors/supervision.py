@@ -262,7 +262,7 @@ class Supervisor:
             await self._child_exited.wait()
 
     def _on_end(self, slot: Slot) -> None:
-        if self._children.is_fatal(slot) or self._children.stopping or slot.asked_to_end:
+        if self._children.is_fatal(slot) or self._children.stopping or slot.stop_requested:
             return
         self._ended.append(slot)
         self._child_exited.set()
@@ -371,7 +371,7 @@ class DynamicSupervisor:
         call.reply(None)
 
     def _on_end(self, slot: Slot) -> None:
-        if self._children.is_fatal(slot) or self._children.stopping or slot.asked_to_end:
+        if self._children.is_fatal(slot) or self._children.stopping or slot.stop_requested:
             return
         if not _wants_restart(slot):
             self._children.slots.pop(slot.child.name, None)

@@ -152,13 +152,13 @@ class Client:
             case RequestCode.NOTIFY_CONSUMER_IDS_CHANGED:
                 self._membership.changed(frame.fields.get("consumerGroup", ""))
             case RequestCode.CHECK_TRANSACTION_STATE:
-                self._transactions.asked(connection, frame)
+                self._transactions.handle_check(connection, frame)
             case RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT:
                 self._requests.arrived(connection, frame)
             case _:
                 remark = f" request type {frame.code} not supported"
                 code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
-                connection.answer_nowait(frame, code, remark=remark)
+                connection.respond_nowait(frame, code, remark=remark)
 
     # --- sending ---------------------------------------------------------------------------------
 

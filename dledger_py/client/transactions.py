@@ -295,7 +295,7 @@ class TransactionProducer:
 
     # --- responding to checks --------------------------------------------------------------------
 
-    def asked(self, connection: Connection, frame: Frame) -> None:
+    def handle_check(self, connection: Connection, frame: Frame) -> None:
         """Handle a broker's request for the outcome of a transaction."""
         if len(self._checking) >= CHECKS_MAX:
             logger.warning("ignoring a transaction check, because too many are in progress")

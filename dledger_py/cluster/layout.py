@@ -48,7 +48,7 @@ NAMESRV = "namesrv"
 
 
 @frozen(kw_only=True)
-class MemberPlace:
+class MemberPorts:
     """The name and the ports of one broker process."""
 
     node: str
@@ -104,7 +104,7 @@ class Layout:
     directory: Path
     host: str
     namesrv_port: int
-    members: tuple[MemberPlace, ...]
+    members: tuple[MemberPorts, ...]
     cluster_name: str
     broker_names: tuple[str, ...]
     """The names of the broker groups. Each node runs one member of every group."""
@@ -121,7 +121,7 @@ class Layout:
     def namesrv_address(self) -> str:
         return f"{self.host}:{self.namesrv_port}"
 
-    def member(self, node: str) -> MemberPlace:
+    def member(self, node: str) -> MemberPorts:
         for member in self.members:
             if member.node == node:
                 return member
@@ -170,11 +170,11 @@ class Layout:
         number = self.broker_names.index(broker_name)
         return {member.node: member.addresses[number] for member in self.members}
 
-    def with_joined(self, member: MemberPlace) -> "Layout":
+    def with_joined(self, member: MemberPorts) -> "Layout":
         """Return this layout with another member, which waits to be added to its broker groups."""
         return evolve(self, members=(*self.members, member), joined=(*self.joined, member.node))
 
-    def broker_toml(self, member: MemberPlace) -> str:
+    def broker_toml(self, member: MemberPorts) -> str:
         ledger: dict[str, object] = {
             "peers": self._addresses_seen_by(member, lambda peer: peer.peer_address)
         }
@@ -197,7 +197,7 @@ class Layout:
             return _toml({**common, "cluster_id": cluster_id, **groups[0]})
         return _toml({**common, "cluster_id": self.cluster_name, "groups": groups})
 
-    def _group_of(self, member: MemberPlace, number: int) -> dict[str, object]:
+    def _group_of(self, member: MemberPorts, number: int) -> dict[str, object]:
         broker_name = self.broker_names[number]
         group: dict[str, object] = {
             "broker_name": broker_name,
@@ -211,7 +211,7 @@ class Layout:
         return group
 
     def _addresses_seen_by(
-        self, member: MemberPlace, address_of: Callable[[MemberPlace], str]
+        self, member: MemberPorts, address_of: Callable[[MemberPorts], str]
     ) -> dict[str, str]:
         """Return the addresses for one member's configuration.
 
@@ -250,7 +250,7 @@ def reserve_fixed(
     groups: int = 1,
     namesrv_port: int,
     base_port: int,
-) -> tuple[int, tuple[MemberPlace, ...]]:
+) -> tuple[int, tuple[MemberPorts, ...]]:
     """Reserve fixed ports for all servers. **Raises** PortTaken if a port is not available."""
     reservations.take(namesrv_port, what="the name server")
     members = []
@@ -262,7 +262,7 @@ def reserve_fixed(
             reservations.take(port - VIP_BELOW, what=f"the VIP channel of broker {node}")
         peer_port = reservations.take(first + 1, what=f"the peers of broker {node}")
         members.append(
-            MemberPlace(node=node, host=reservations.host, ports=ports, peer_port=peer_port)
+            MemberPorts(node=node, host=reservations.host, ports=ports, peer_port=peer_port)
         )
     return namesrv_port, tuple(members)
 
@@ -273,7 +273,7 @@ def reserve_free(
     known: Mapping[str, KnownPorts],
     *,
     groups: int = 1,
-) -> tuple[int, tuple[MemberPlace, ...]]:
+) -> tuple[int, tuple[MemberPorts, ...]]:
     """Reserve ports that the kernel chooses, reusing each server's previous ports if they are free.
 
     *known* contains the previous ports, keyed by server name. Message ids contain addresses, so
@@ -292,7 +292,7 @@ def reserve_free(
 
 def reserve_free_member(
     reservations: PortReservations, node: str, before: KnownPorts | None, *, groups: int = 1
-) -> MemberPlace:
+) -> MemberPorts:
     """Reserve the ports of one member, reusing its previous ports if they are free."""
     if (
         before is not None
@@ -305,10 +305,10 @@ def reserve_free_member(
     else:
         ports = tuple(reservations.take_any_with_vip() for _ in range(groups))
         peer_port = reservations.take_any()
-    return MemberPlace(node=node, host=reservations.host, ports=ports, peer_port=peer_port)
+    return MemberPorts(node=node, host=reservations.host, ports=ports, peer_port=peer_port)
 
 
-def fixed_grpc_ports(members: tuple[MemberPlace, ...]) -> dict[str, int]:
+def fixed_grpc_ports(members: tuple[MemberPorts, ...]) -> dict[str, int]:
     """Return the preferred gRPC port of each node.
 
     With the default broker ports, these are 8081, 8082 and so on. Otherwise, each is the port after
@@ -320,8 +320,8 @@ def fixed_grpc_ports(members: tuple[MemberPlace, ...]) -> dict[str, int]:
 
 
 def reserve_grpc(
-    reservations: PortReservations, member: MemberPlace, wanted: int = 0
-) -> MemberPlace:
+    reservations: PortReservations, member: MemberPorts, wanted: int = 0
+) -> MemberPorts:
     """Return the member with a reserved gRPC port, which is *wanted* if that port is free.
 
     The fallback is needed because many programs use port 8081.
@@ -330,7 +330,7 @@ def reserve_grpc(
 
 
 def reserve_metrics(
-    reservations: PortReservations, members: tuple[MemberPlace, ...]
+    reservations: PortReservations, members: tuple[MemberPorts, ...]
 ) -> dict[str, str]:
     """Reserve the metrics addresses, and return them keyed by server name.
 
@@ -356,7 +356,7 @@ def listen_at_stable_addresses(
     }
 
 
-def fixed_stable_ports(broker_names: tuple[str, ...], first: MemberPlace) -> dict[str, int]:
+def fixed_stable_ports(broker_names: tuple[str, ...], first: MemberPorts) -> dict[str, int]:
     """Return each group's stable port, one step below its first member: 10901, 11001 and so on."""
     return {name: port - PORT_STEP for name, port in zip(broker_names, first.ports, strict=True)}
 

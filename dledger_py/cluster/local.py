@@ -39,7 +39,7 @@ from dledger_py.cluster.layout import (
     NAMESRV_PORT,
     Dialled,
     Layout,
-    MemberPlace,
+    MemberPorts,
     directly,
     fixed_grpc_ports,
     fixed_stable_ports,
@@ -294,7 +294,7 @@ class LocalCluster:
 
     # -- control -----------------------------------------------------------------------------------
 
-    async def add_broker(self, node: str) -> MemberPlace:
+    async def add_broker(self, node: str) -> MemberPorts:
         """Start an additional broker on ports that the kernel chooses, and return its ports.
 
         The broker serves clients once `Admin.add_member` has added it to its broker group. The next
@@ -554,7 +554,7 @@ class LocalCluster:
             self.layout.member(name)
         return self._servers[name]
 
-    def _member(self, member: MemberPlace) -> Member:
+    def _member(self, member: MemberPorts) -> Member:
         server = self._servers[member.node]
         if not server.running:
             return Member(node=member.node, address=member.address, pid=None, state="down")

@@ -70,7 +70,7 @@ FORMS: Final[Mapping[str, Page]] = {
 
 _PUBLIC: Final = (sign_in.form, sign_in.sign_in, sign_in.sign_out, errors.unknown)
 
-PAGES_AT_ONCE: Final = 16  # This limits the load on the cluster. Further requests wait.
+CONCURRENT_PAGES_MAX: Final = 16  # This limits the load on the cluster. Further requests wait.
 REQUEST_TIMEOUT_S: Final = 60
 
 
@@ -85,7 +85,7 @@ async def open_app(
             LoginSessions(nursery, name_servers, find_context(tls)),
             templates,
             frozenset(name.lower() for name in host_names),
-            trio.CapacityLimiter(PAGES_AT_ONCE),
+            trio.CapacityLimiter(CONCURRENT_PAGES_MAX),
         )
         routes = [Route("/static/{name}", assets.static_file)]
         for method, table in (("POST", FORMS), ("GET", PAGES)):

@@ -42,14 +42,14 @@ SYSTEM_GROUPS: Final = frozenset(
 
 
 @frozen
-class Missing:
+class UnavailableRow:
     """A row whose statistics could not be read."""
 
     name: str
     failure: str
 
     @classmethod
-    def of(cls, name: str, error: ClientError) -> "Missing":
+    def of(cls, name: str, error: ClientError) -> "UnavailableRow":
         return cls(name, "No permission" if isinstance(error, AccessDenied) else reason(error))
 
 
@@ -149,23 +149,23 @@ async def group_summary(admin: Admin, group: str, topic: str | None = None) -> G
     return GroupSummary(group, progress, dead_letters)
 
 
-async def topic_rows(admin: Admin, names: Sequence[str]) -> Sequence[TopicSummary | Missing]:
-    async def row(name: str) -> TopicSummary | Missing:
+async def topic_rows(admin: Admin, names: Sequence[str]) -> Sequence[TopicSummary | UnavailableRow]:
+    async def row(name: str) -> TopicSummary | UnavailableRow:
         try:
             return await topic_summary(admin, name)
         except ClientError as error:
-            return Missing.of(name, error)
+            return UnavailableRow.of(name, error)
 
     return await map_concurrently(names, row)
 
 
 async def group_rows(
     admin: Admin, names: Sequence[str], topic: str | None = None
-) -> Sequence[GroupSummary | Missing]:
-    async def row(name: str) -> GroupSummary | Missing:
+) -> Sequence[GroupSummary | UnavailableRow]:
+    async def row(name: str) -> GroupSummary | UnavailableRow:
         try:
             return await group_summary(admin, name, topic)
         except ClientError as error:
-            return Missing.of(name, error)
+            return UnavailableRow.of(name, error)
 
     return await map_concurrently(names, row)

@@ -172,16 +172,16 @@ class Clock:
     async def _wait_reactions(self, patience_s: float) -> None:
         certain_s = uncertain_s = 0.0
         while True:
-            began_s = trio.current_time()
+            started_s = trio.current_time()
             await trio.sleep(min((certain_s + uncertain_s) / 10, ROUND_MAX_S / 2))  # Back off.
             broker = await self.wait_arrived()
             self._awaited_work = _finished_work(broker)
             if not (expected := set(self._reactions(broker).expected()) - self.missed):
                 return
             if any(reaction.certain for reaction in expected) and certain_s < CERTAIN_S:
-                certain_s += trio.current_time() - began_s
+                certain_s += trio.current_time() - started_s
             elif uncertain_s < patience_s:
-                uncertain_s += min(trio.current_time() - began_s, ROUND_MAX_S)
+                uncertain_s += min(trio.current_time() - started_s, ROUND_MAX_S)
             else:
                 self.missed |= expected
                 logger.info("the clock stopped waiting for %s", expected.pop().text)

@@ -34,7 +34,7 @@ LARGE_BYTES_MAX: Final = 32 << 20
 message is always admitted, regardless of its size.
 """
 
-CONTROL_FRAMES_PER_ANSWER: Final = 4
+CONTROL_FRAMES_PER_RESPONSE: Final = 4
 """A client may react to one response frame with two WINDOW_UPDATEs, a PING and a reset."""
 
 RAPID_RESET_S: Final = 1.0
@@ -127,7 +127,7 @@ class Http2Connection:
             self._charge(1)
             self.reset(stream_id, ErrorCode.REFUSED_STREAM)
         elif refusal := headers.http_error_response(metadata):
-            self._charge(1 + CONTROL_FRAMES_PER_ANSWER)
+            self._charge(1 + CONTROL_FRAMES_PER_RESPONSE)
             self.write_headers(stream_id, refusal, frames.END_STREAM)
             if not flags & frames.END_STREAM:
                 self.reset(stream_id, ErrorCode.NO_ERROR)
@@ -243,7 +243,7 @@ class Http2Connection:
 
     def write_headers(self, stream_id: int, block: bytes, flags: int = 0) -> None:
         block, self._block_prefix = self._block_prefix + block, b""
-        self._allowance += CONTROL_FRAMES_PER_ANSWER
+        self._allowance += CONTROL_FRAMES_PER_RESPONSE
         self.write(frames.HEADERS, frames.END_HEADERS | flags, stream_id, block)
 
     def reset(self, stream_id: int, code: ErrorCode) -> None:
@@ -289,8 +289,8 @@ class Http2Connection:
                 stream.unsent = memoryview(stream.unsent)[size:]
                 self._senders[stream] = None
                 # The credit is proportional to the size, so tiny windows count as a flood.
-                self._allowance += CONTROL_FRAMES_PER_ANSWER * min(1, size / 1024)
+                self._allowance += CONTROL_FRAMES_PER_RESPONSE * min(1, size / 1024)
             else:
                 stream.unsent = b""
                 stream.wake()
-                self._allowance += CONTROL_FRAMES_PER_ANSWER
+                self._allowance += CONTROL_FRAMES_PER_RESPONSE

@@ -38,8 +38,8 @@ from dledger_py.ledger.log_tail import LogTail
 from dledger_py.ledger.log_writer import LogWriter
 from dledger_py.ledger.logged_progress import CatchUpWatch
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView, StatePlace
-from dledger_py.ledger.member_keeper import MemberKeeper
 from dledger_py.ledger.members import Members, own_details
+from dledger_py.ledger.membership_updater import MembershipUpdater
 from dledger_py.ledger.peer_acceptor import GroupAcceptor, PeerAcceptor
 from dledger_py.ledger.peer_listener import PeerListener, RequestServer
 from dledger_py.ledger.pending_proposals import PendingProposals
@@ -134,7 +134,7 @@ def assemble(
     )
     acceptor, links = _connections(config, listener, peer_acceptor, driver, admission, host)
     links.set_members(members.others())
-    keeper = MemberKeeper(members, driver)
+    keeper = MembershipUpdater(members, driver)
     reader = Child(
         "entry reader",
         lambda: Essential("entry reader", EntryReader(log, driver.post, host)),

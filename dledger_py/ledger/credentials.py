@@ -82,7 +82,7 @@ class PeerCredentials:
         await self._watched.watch(host)
 
     async def _current(self, host: Host) -> Contexts:
-        await host.run_in_thread(self._watched.look, abandon_on_cancel=True)
+        await host.run_in_thread(self._watched.reload_and_log, abandon_on_cancel=True)
         if self._watched.loaded is None:
             raise TlsError("this member's own TLS certificate could not be loaded")
         return self._watched.loaded

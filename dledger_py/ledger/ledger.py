@@ -285,7 +285,9 @@ class Ledger:
         statistics = self.statistics()
         if statistics is None:
             return None
-        responsive = [name for name in self._heard_lately() if among is None or name in among]
+        responsive = [
+            name for name in self._recently_active_members() if among is None or name in among
+        ]
         alive = [
             peer
             for peer in statistics.raft.peers
@@ -368,7 +370,7 @@ class Ledger:
         alive = [
             voter
             for voter in remaining
-            if voter == self.config.node or voter in self._heard_lately()
+            if voter == self.config.node or voter in self._recently_active_members()
         ]
         if 2 * len(alive) > len(remaining) or name not in self.members.voters:
             return None
@@ -381,7 +383,7 @@ class Ledger:
     def _still_active_reason(self, name: str) -> str | None:
         """Return a message if `name` is active and so still has its data directory, or None."""
         is_leader = name == self.config.node
-        if not is_leader and name not in self._heard_lately():
+        if not is_leader and name not in self._recently_active_members():
             return None
         role = "the leader" if is_leader else "an active follower"
         return (
@@ -389,7 +391,7 @@ class Ledger:
             "replace it anyway)"
         )
 
-    def _heard_lately(self) -> tuple[str, ...]:
+    def _recently_active_members(self) -> tuple[str, ...]:
         """Return the members that have recently acknowledged an append from this leader.
 
         The time of the last contact is not sufficient on its own. A new leader initialises it for

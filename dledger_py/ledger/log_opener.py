@@ -27,7 +27,7 @@ from dledger_py.storage import (
     Identity,
     RecoveryResult,
     WrongIdentity,
-    installation_wanted,
+    is_marked_for_replacement,
     recover,
     refusal_note,
     want_installation,
@@ -94,7 +94,7 @@ class LogOpener:
             await self.host.run_in_thread(want_installation, self.files, config.data_dir)
             await self._new_installer(identity, needed.others, needed.end_position).run()
             return await self.host.run_in_thread(run_recovery)
-        if await self.host.run_in_thread(installation_wanted, self.files, config.data_dir):
+        if await self.host.run_in_thread(is_marked_for_replacement, self.files, config.data_dir):
             await self._install(recovered, identity)
             recovered = await self.host.run_in_thread(run_recovery)
         return recovered

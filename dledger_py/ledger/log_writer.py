@@ -267,9 +267,9 @@ class LogWriter:
 
     def _write_inline(self, writes: list[Write]) -> None:
         try:
-            took_s = self._perform(writes)
-            if took_s > STALL_S:
-                self._inline_paused_until_s = self._monotonic() + took_s * PAUSE_FACTOR
+            elapsed_s = self._perform(writes)
+            if elapsed_s > STALL_S:
+                self._inline_paused_until_s = self._monotonic() + elapsed_s * PAUSE_FACTOR
         except Exception as error:
             self._failure = error
             self._thread.put(_END)
@@ -454,11 +454,11 @@ class LogWriter:
             self._log.write(batches, truncation, sync=self._sync)
         self._writes += len(writes)
         self._groups += 1
-        took_s = self._monotonic() - started
-        self._mean_s += (took_s - self._mean_s) / min(self._groups, MEASURED_GROUPS)
+        elapsed_s = self._monotonic() - started
+        self._mean_s += (elapsed_s - self._mean_s) / min(self._groups, MEASURED_GROUPS)
         if self._sync:
-            self._syncs_s.add(took_s)
-        return took_s
+            self._syncs_s.add(elapsed_s)
+        return elapsed_s
 
     def _wait_for_work_s(self) -> float | None:
         """Return how long the thread may wait for work, or None if it may wait indefinitely.

@@ -26,7 +26,7 @@ Invariants:
 - *Non-members may connect and receive responses.* A member that is behind may not know its new
   leader yet. A removed member may still request votes, which the core denies.
 
-See also: `dledger_py.raft` for the rules of membership changes, `member_keeper` for recording
+See also: `dledger_py.raft` for the rules of membership changes, `membership_updater` for recording
 details and promoting learners, and `links` for the connections.
 """
 

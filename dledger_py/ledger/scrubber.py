@@ -69,8 +69,8 @@ class Scrubber(SupervisedTask):
                     raise Reopen(f"the log is damaged: {result}") from result
                 position, at_end = result.stop_position, result.at_end
                 progress.update(position - first, self.log.end_position - first)
-            took_s = round(trio.current_time() - started)
-            log.info("log.scrubbed", size_bytes=position - first, took_s=took_s)
+            elapsed_s = round(trio.current_time() - started)
+            log.info("log.scrubbed", size_bytes=position - first, took_s=elapsed_s)
             await trio.sleep_until(started + PASS_S)
 
     async def _scrub_slice(self, position: int) -> ScrubResult | Corrupt | OSError:

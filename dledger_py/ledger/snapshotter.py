@@ -52,7 +52,7 @@ from dledger_py.storage.formats import entry_crc
 log = structlog.get_logger()
 
 FOLDER = "snapshots"
-LOOK_S = 0.2
+CHECK_INTERVAL_S = 0.2
 """The interval at which the growth of the log and its durable index are polled."""
 
 SLICE_S = 0.002
@@ -243,7 +243,7 @@ class Snapshotter:
 
     async def _take_periodically(self) -> None:
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(CHECK_INTERVAL_S)
             grown_bytes = self._applier.applied_position - self._last_position
             trim = self._trim
             due = trim is not None and self._applier.applied_index >= trim.requested_at
@@ -270,7 +270,7 @@ class Snapshotter:
             # With asynchronous flush, the log may not be durable yet. The writer thread does not
             # notify the event loop of its background syncs, so poll.
             while self._log.durable_index < place.index:  # noqa: ASYNC110
-                await trio.sleep(LOOK_S)
+                await trio.sleep(CHECK_INTERVAL_S)
             size = await self._run_in_thread(self._write, place, snapshot)
         except OSError as error:
             raise FailStop(f"the snapshot at {place.index} cannot be written: {error}") from error

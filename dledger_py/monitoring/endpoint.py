@@ -70,12 +70,12 @@ class Endpoint:
                     await trio.to_thread.run_sync(importlib.import_module, "h11")
                     from dledger_py.monitoring.http import HttpServer
 
-                    await HttpServer(self.answer).run(listener)
+                    await HttpServer(self.respond).run(listener)
                 except* Exception:
                     log.exception("metrics.failed")
                 await trio.sleep(RESTART_S)
 
-    async def answer(self, path: str) -> tuple[int, Sequence[bytes]]:
+    async def respond(self, path: str) -> tuple[int, Sequence[bytes]]:
         """Return the HTTP status and the chunks of the body for a request path."""
         match path:
             case "/metrics":
@@ -153,14 +153,14 @@ async def open_name_waiter(
     """Serve probes while the block waits for DNS, so that the server is not considered dead."""
     names = NameWaiter()
 
-    async def answer_probes() -> None:
+    async def serve_probes() -> None:
         await trio.sleep(WAITING_S)
         with suppress(FailStop):  # The startup code reports this error.
             if listener := await trio.to_thread.run_sync(open_port):
                 await Endpoint([_WaitingServer(names)]).serve(listener)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(answer_probes)
+        nursery.start_soon(serve_probes)
         yield names
         nursery.cancel_scope.cancel()
 

@@ -37,7 +37,7 @@ Response = tuple[int, Sequence[bytes]]
 class HttpServer:
     """Serves each request with the response that `answer` returns for its path."""
 
-    answer: Callable[[str], Awaitable[Response]]
+    respond: Callable[[str], Awaitable[Response]]
     _connections: list[trio.CancelScope] = field(factory=list, init=False)
 
     async def run(self, listener: socket.socket) -> None:
@@ -97,7 +97,7 @@ class HttpServer:
         if request.method not in (b"GET", b"HEAD"):
             return 405, [b"only GET and HEAD are supported\n"]
         try:
-            return await self.answer(request.target.decode().partition("?")[0])
+            return await self.respond(request.target.decode().partition("?")[0])
         except Exception:
             log.exception("metrics.failed")
             return 500, [b"internal error; see metrics.failed in the server's log\n"]

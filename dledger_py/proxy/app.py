@@ -105,7 +105,7 @@ async def _run(config: ProxyConfig, listener: socket.socket, tls: ClientTls | No
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_stop_when_cancelled, stop, shield)
         if tls is not None:
-            await trio.to_thread.run_sync(tls.files.look)
+            await trio.to_thread.run_sync(tls.files.reload_and_log)
             nursery.start_soon(tls.files.watch, RealHost())
         with shield:
             async with open_service(config.namesrv, access=config.access, tls=tls) as service:

@@ -9,7 +9,7 @@ from collections import Counter
 from typing import Generic, Protocol, TypeVar
 
 
-class Pending(Protocol):
+class PendingConnection(Protocol):
     """The attributes that a pending connection needs, regardless of its protocol."""
 
     counted_bytes: int
@@ -18,7 +18,7 @@ class Pending(Protocol):
     def remote(self) -> tuple[str, int]: ...
 
 
-PendingT = TypeVar("PendingT", bound=Pending)
+PendingT = TypeVar("PendingT", bound=PendingConnection)
 
 
 class PendingConnections(Generic[PendingT]):

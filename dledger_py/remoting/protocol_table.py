@@ -20,7 +20,7 @@ from dledger_py.remoting.wire.schema import (
     Header,
     Int32,
     Request,
-    Spelling,
+    RequestVariant,
     reply_type,
     spellings,
     value_type,
@@ -80,7 +80,7 @@ def _code_table() -> Iterator[str]:
         yield f"| {int(code)} | {code.name} |"
 
 
-def _request_fields(spelling: Spelling) -> str:
+def _request_fields(spelling: RequestVariant) -> str:
     if spelling.names != wire_names(spelling.request) and spelling.code != spelling.request.code:
         aliases = (f"{name} = {attribute}" for attribute, name in spelling.names.items())
         return f"the fields of code {int(spelling.request.code)}, abbreviated: " + ", ".join(

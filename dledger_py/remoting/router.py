@@ -6,7 +6,7 @@
             self, request: QueryMaxOffset, context: RequestContext
         ) -> Answer[OffsetReply]: ...
 
-A handler returns an `Answer`, returns a `DeferredResponse` from `context.deferred()` to complete
+A handler returns an `Response`, returns a `DeferredResponse` from `context.deferred()` to complete
 later, or raises `Refused`. Each call of an `async` handler runs in a separate task. This suits
 requests that wait for another client or for the disk, but is too expensive for frequent requests.
 
@@ -78,7 +78,7 @@ class Refused(Exception):
 
 
 @define(eq=False)
-class Answer(Generic[ReplyT]):
+class Response(Generic[ReplyT]):
     """A response, consisting of header fields, a body and a code.
 
     Hot paths set `rendered` instead of `header`. It contains the same fields as a JSON object with
@@ -189,7 +189,7 @@ class DeferredResponse(Generic[ReplyT]):
         """Whether the connection has closed, so that the response will not be sent."""
         return self._connection.closed
 
-    def answer(self, answer: Answer[ReplyT]) -> None:
+    def respond(self, answer: Response[ReplyT]) -> None:
         """Send the response. It is discarded if the request is one-way or the connection closed."""
         assert not self.completed, "the request already has a response"
         self.completed = True
@@ -202,10 +202,10 @@ class DeferredResponse(Generic[ReplyT]):
 
     def refuse(self, error: Exception) -> None:
         """Send the error response that corresponds to *error*."""
-        self.answer(refusal(error))
+        self.respond(refusal(error))
 
 
-def respond(connection: ResponseWriter, frame: Frame, answer: Answer[Any]) -> None:
+def respond(connection: ResponseWriter, frame: Frame, answer: Response[Any]) -> None:
     """Respond to *frame* immediately, without a `DeferredResponse`."""
     if frame.flag & ONE_WAY:
         connection.respond(frame.size, b"", b"")
@@ -214,7 +214,7 @@ def respond(connection: ResponseWriter, frame: Frame, answer: Answer[Any]) -> No
     connection.respond(frame.size, head, answer.body)
 
 
-def render_head(answer: Answer[Any], opaque: int, serialization: int) -> bytes:
+def render_head(answer: Response[Any], opaque: int, serialization: int) -> bytes:
     """Encode the part of a response that precedes its body."""
     fields = answer.rendered
     if not fields and answer.header is not None:
@@ -224,20 +224,20 @@ def render_head(answer: Answer[Any], opaque: int, serialization: int) -> bytes:
     )
 
 
-def refusal(error: BaseException) -> Answer[Any]:
+def refusal(error: BaseException) -> Response[Any]:
     """Convert an exception to a response, using the code of a `Refused` or else SYSTEM_ERROR."""
     if isinstance(error, Refused):
         rendered = render_fields(dict(error.fields)) if error.fields else b""
-        return Answer(code=error.code, remark=error.remark, rendered=rendered)
+        return Response(code=error.code, remark=error.remark, rendered=rendered)
     if isinstance(error, Malformed):
-        return Answer(code=ResponseCode.SYSTEM_ERROR, remark=str(error))
+        return Response(code=ResponseCode.SYSTEM_ERROR, remark=str(error))
     remark = f"{type(error).__name__}: {error}"
-    return Answer(code=ResponseCode.SYSTEM_ERROR, remark=remark)
+    return Response(code=ResponseCode.SYSTEM_ERROR, remark=remark)
 
 
-def not_supported(code: int) -> Answer[Any]:
+def not_supported(code: int) -> Response[Any]:
     """Return the response to an unsupported code. The remark's leading space matches Java."""
-    return Answer(
+    return Response(
         code=ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
         remark=f" request type {code} not supported",
     )
@@ -282,19 +282,21 @@ class _Mark(Protocol[ReplyT]):
     """The type of the `handles(...)` decorator, which checks the method's response type."""
 
     @overload
-    def __call__(self, method: Callable[P, Answer[ReplyT]], /) -> Callable[P, Answer[ReplyT]]: ...
+    def __call__(
+        self, method: Callable[P, Response[ReplyT]], /
+    ) -> Callable[P, Response[ReplyT]]: ...
     @overload
     def __call__(
         self, method: Callable[P, DeferredResponse[ReplyT]], /
     ) -> Callable[P, DeferredResponse[ReplyT]]: ...
     @overload
     def __call__(
-        self, method: Callable[P, Awaitable[Answer[ReplyT]]], /
-    ) -> Callable[P, Awaitable[Answer[ReplyT]]]: ...
+        self, method: Callable[P, Awaitable[Response[ReplyT]]], /
+    ) -> Callable[P, Awaitable[Response[ReplyT]]]: ...
     @overload
     def __call__(
-        self, method: Callable[P, Answer[ReplyT] | DeferredResponse[ReplyT]], /
-    ) -> Callable[P, Answer[ReplyT] | DeferredResponse[ReplyT]]: ...
+        self, method: Callable[P, Response[ReplyT] | DeferredResponse[ReplyT]], /
+    ) -> Callable[P, Response[ReplyT] | DeferredResponse[ReplyT]]: ...
 
 
 def handles(request: type[Request[ReplyT]]) -> _Mark[ReplyT]:
@@ -343,7 +345,7 @@ class Routes:
     own checks.
     """
 
-    def answer(self, connection: ResponseWriter, frame: Frame) -> Awaitable[Any] | None:
+    def respond(self, connection: ResponseWriter, frame: Frame) -> Awaitable[Any] | None:
         """Dispatch a request. Return an awaitable for the response if the handler is async.
 
         **Raises** any unexpected exception from the handler, after responding with SYSTEM_ERROR.
@@ -365,7 +367,7 @@ class Routes:
         except Exception as error:
             respond(connection, frame, refusal(error))
             raise
-        if type(result) is Answer:
+        if type(result) is Response:
             respond(connection, frame, result)
         elif route.is_async:
             waiting: Awaitable[Any] = result

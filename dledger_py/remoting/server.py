@@ -506,7 +506,7 @@ class Server(ConnectionTable):
             connection.unanswered_bytes += frame.size
             if self._overloaded and frame.size > COUNTED_MIN_BYTES:
                 raise Overloaded(self.budget)
-            waiting = self._routes.answer(connection, frame)
+            waiting = self._routes.respond(connection, frame)
         except FailStop:
             raise
         except Overloaded as error:

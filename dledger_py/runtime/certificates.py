@@ -43,14 +43,14 @@ class Expiry:
     subject: str
 
 
-class Expiring(Protocol):
+class CertificateSource(Protocol):
     """An object that is loaded from certificate files and knows when they expire."""
 
     @property
     def expires(self) -> Expiry | None: ...
 
 
-LoadedT = TypeVar("LoadedT", bound=Expiring)
+LoadedT = TypeVar("LoadedT", bound=CertificateSource)
 
 
 class WatchedFiles(Generic[LoadedT]):
@@ -73,9 +73,9 @@ class WatchedFiles(Generic[LoadedT]):
             self.warn_of_expiry(host.now_ns() / 1e9)
             with trio.move_on_after(CHECK_INTERVAL_S):
                 await wait_reload()
-            await host.run_in_thread(self.look, abandon_on_cancel=True)
+            await host.run_in_thread(self.reload_and_log, abandon_on_cancel=True)
 
-    def look(self) -> None:
+    def reload_and_log(self) -> None:
         """Call `load_if_changed` and log any failure. **Blocks**. Any thread may call this."""
         with self._check_lock:
             try:

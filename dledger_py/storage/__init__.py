@@ -16,7 +16,7 @@ from dledger_py.storage.incoming import BadSnapshot, IncomingLog, begin_incoming
 from dledger_py.storage.log import Log, LogStatistics, Truncation
 from dledger_py.storage.log_replacement import (
     drop_installation,
-    installation_wanted,
+    is_marked_for_replacement,
     want_installation,
 )
 from dledger_py.storage.recovery import RecoveryResult, TornTail, recover
@@ -65,7 +65,7 @@ __all__ = [
     "drop_installation",
     "drop_refusal_note",
     "forget_summaries",
-    "installation_wanted",
+    "is_marked_for_replacement",
     "note_refusal",
     "open_incoming",
     "open_repair",

@@ -107,7 +107,7 @@ class Log:
         self._lock = threading.Lock()
         self._sparse_index = sparse_index
         self._start = start
-        self._truncations_asked = 0
+        self._truncations_requested = 0
         self._truncations_done = 0
         self._ceiling: int | None = None
 
@@ -253,7 +253,7 @@ class Log:
                 self._terms.append(run)
         self._configurations += batch.configurations
         self._end = batch.end
-        if self._truncations_asked == self._truncations_done:
+        if self._truncations_requested == self._truncations_done:
             written = self._appender.end.position
             while self._unwritten and self._unwritten[0].end.position <= written:
                 self._unwritten.popleft()
@@ -275,7 +275,7 @@ class Log:
         end = self._end_before(first_index)
         with self._lock:
             assert end.position >= self._start.position
-            self._truncations_asked += 1
+            self._truncations_requested += 1
             self._ceiling = (
                 end.position if self._ceiling is None else min(self._ceiling, end.position)
             )
@@ -358,8 +358,8 @@ class Log:
         self._appender.truncate(truncation.end)
         with self._lock:
             self._truncations_done += 1
-            assert self._truncations_done <= self._truncations_asked
-            if self._truncations_done == self._truncations_asked:
+            assert self._truncations_done <= self._truncations_requested
+            if self._truncations_done == self._truncations_requested:
                 self._ceiling = None
 
     def _summarise(self, before: End, end: End) -> None:
@@ -369,7 +369,7 @@ class Log:
         than the segment.
         """
         with self._lock:
-            if self._truncations_asked != self._truncations_done:
+            if self._truncations_requested != self._truncations_done:
                 return
             summary = summarise(
                 before, end, self._sparse_index, tuple(self._terms), tuple(self._configurations)
@@ -446,7 +446,7 @@ class Log:
             with self._lock:
                 if not self.first_index <= first_index <= self._end.index:
                     raise self._unknown(first_index)
-                truncations, start = self._truncations_asked, self._start
+                truncations, start = self._truncations_requested, self._start
                 limit = self._readable()
                 floor = self._sparse_index.floor(first_index)
             try:
@@ -454,7 +454,7 @@ class Log:
             except (Corrupt, FileNotFoundError):
                 # A concurrent truncation may have changed these bytes, or a trim may have removed
                 # the files. In that case, read again. Otherwise the error is real.
-                if truncations == self._truncations_asked and start is self._start:
+                if truncations == self._truncations_requested and start is self._start:
                     raise
 
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
@@ -502,7 +502,11 @@ class Log:
         """
         while True:
             with self._lock:
-                truncations, start, limit = self._truncations_asked, self._start, self._readable()
+                truncations, start, limit = (
+                    self._truncations_requested,
+                    self._start,
+                    self._readable(),
+                )
                 position = max(from_position, start.position)
                 if position >= limit:
                     return ScrubResult(start_position=limit, stop_position=limit, at_end=True)
@@ -511,7 +515,7 @@ class Log:
                 stop = self._scrub(floor, position, max_bytes, limit)
             except (Corrupt, FileNotFoundError):
                 # See `read_run`.
-                if truncations == self._truncations_asked and start is self._start:
+                if truncations == self._truncations_requested and start is self._start:
                     raise
             else:
                 return ScrubResult(

@@ -44,7 +44,7 @@ def want_installation(files: FileSystem, directory: str) -> None:
     replace_file(files, directory, INSTALL_NAME, encode_marker(Marker(phase=Phase.WANTED)))
 
 
-def installation_wanted(files: FileSystem, directory: str) -> bool:
+def is_marked_for_replacement(files: FileSystem, directory: str) -> bool:
     """Check whether the directory is marked for a log replacement.
 
     **Raises** Corrupt if the mark is damaged, and OSError if I/O fails.

@@ -13,8 +13,8 @@ from dledger_py.remoting.wire.message import decode_records
 from tests.access.test_guard import user
 from tests.broker.harness import header
 from tests.broker.pop_harness import INVISIBLE_MS, PopHarness, pop
-from tests.broker.test_check_back import Asking
-from tests.broker.test_delays import go_on
+from tests.broker.test_check_back import CheckBackHarness
+from tests.broker.test_delays import advance_clock
 from tests.broker.transaction_requests import position_of, prepared
 
 SECRET = "salary"
@@ -60,7 +60,7 @@ def retry(broker, *topics):
     """Put one message from each topic into the retry topic of the consumer group `hr`."""
     for topic in topics:
         send_back(broker, send(broker, topic), 1)
-    go_on(broker, 1000)
+    advance_clock(broker, 1000)
 
 
 def pub_trace(topic, word):
@@ -69,7 +69,7 @@ def pub_trace(topic, word):
 
 async def fill(broker):
     """Put messages from both topics into every place where the broker stores messages."""
-    checks = Asking(broker)
+    checks = CheckBackHarness(broker)
     for topic, word in WORDS.items():
         prepared(broker, word.encode(), topic, TAGS=word, KEYS=f"all {word}", UNIQ_KEY=word)
     await checks.after(10)
@@ -82,7 +82,7 @@ async def fill(broker):
         send_back(broker, send(broker, topic), 18)
         send(broker, TRACE, pub_trace(topic, word), KEYS=f"all {word}")
         broker.ask(pop(consumer_group="hr", topic=topic, init_mode=0))
-    broker.passes(INVISIBLE_MS + 1)
+    broker.advance(INVISIBLE_MS + 1)
 
 
 def stored_places(broker):

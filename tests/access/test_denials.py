@@ -14,7 +14,7 @@ from dledger_py.remoting.router import Refused
 from tests.access import payroll
 from tests.access.acls import acl
 from tests.access.test_guard import user
-from tests.proxy.sites import message, open_site, publishing, subscribing
+from tests.proxy.harness import message, open_site, publishing, subscribing
 
 
 @pytest.fixture

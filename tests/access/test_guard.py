@@ -34,7 +34,7 @@ from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.schema import encode, spellings
 from tests.access.acls import acl
 from tests.broker.harness import BrokerHarness, header
-from tests.broker.test_check_back import Asking
+from tests.broker.test_check_back import CheckBackHarness
 from tests.broker.transaction_requests import GROUP, position_of, prepared, stored, verdict
 
 SECRET = "open sesame"
@@ -80,7 +80,7 @@ def send(broker, by):
 
 def raw(broker, by, code, fields, body=b"x"):
     """Send a raw request and return the response code."""
-    assert None is broker.routes.answer(by, Frame(code=code, fields=fields, body=body))
+    assert None is broker.routes.respond(by, Frame(code=code, fields=fields, body=body))
     broker.end_iteration()
     return by.answers.pop().code
 
@@ -157,7 +157,7 @@ async def test_a_log_position_gives_no_access_to_another_topic(broker):
 
 
 async def test_only_publishers_of_the_topic_can_view_and_end_a_transaction(broker):
-    asking, half = Asking(broker), prepared(broker)
+    asking, half = CheckBackHarness(broker), prepared(broker)
     other = user(broker, "Allow All Topic:mine", name="other")
     shop = user(broker, "Allow Pub Topic:orders")
     broker.produce(GROUP, by=other)

@@ -19,7 +19,7 @@ from tests.access.payroll import DEAD, HALF, RETRY, SECRET, TIMER, TRACE, bodies
 from tests.access.test_guard import user
 from tests.broker.harness import CLUSTER, STORE_HOST
 from tests.broker.pop_harness import INVISIBLE_MS, pop
-from tests.proxy.sites import message, open_site
+from tests.proxy.harness import message, open_site
 
 # These requests return no messages. Other tests cover the messages that they copy, move or send to
 # other clients.
@@ -73,7 +73,7 @@ async def responses(broker, by):
             flags = {"order", "_UNIQUE_KEY_QUERY"}
             fields = {name: str(values.get(name, 0)) for name in names - optional - flags}
             frame = Frame(code=spelling.code, fields=by.credentials.signed(fields, b""))
-            if waiting := broker.routes.answer(by, frame):
+            if waiting := broker.routes.respond(by, frame):
                 with suppress(Refused, Malformed):
                     yield spelling.code, topic, (await waiting).body
             broker.end_iteration()
@@ -128,10 +128,10 @@ def test_pop_cannot_receive_a_denied_retry_left_by_a_more_privileged_consumer(br
     payroll.send_back(broker, send(broker, "Payroll"), -1)
     request = pop(consumer_group="audit", topic=DEAD, init_mode=0)
     assert [SECRET] == bodies(broker.ask(request))
-    broker.passes(INVISIBLE_MS + 1)
+    broker.advance(INVISIBLE_MS + 1)
 
     assert 16 == broker.ask(request, by=eve(broker)).code
-    broker.passes(INVISIBLE_MS + 1)
+    broker.advance(INVISIBLE_MS + 1)
     assert [SECRET] == bodies(broker.ask(request))
 
 
@@ -140,7 +140,7 @@ def test_a_pop_does_not_skip_the_retries_of_its_own_group(broker):
     request = pop(consumer_group="hr", topic=RETRY, init_mode=0)
 
     assert 16 == broker.ask(request, by=eve(broker)).code
-    broker.passes(INVISIBLE_MS + 1)
+    broker.advance(INVISIBLE_MS + 1)
     assert [SECRET] == bodies(broker.ask(request))
 
 
@@ -194,7 +194,7 @@ def test_pop_of_an_allowed_topic_returns_no_denied_messages_from_a_shared_retry_
     for _ in range(2):  # The second time, the message is in the group's own retry topic.
         answer = broker.ask(pop(consumer_group="shop", topic="orders", init_mode=0), by=by)
         assert SECRET.encode() not in answer.body
-        broker.passes(INVISIBLE_MS + 1)
+        broker.advance(INVISIBLE_MS + 1)
 
 
 def test_a_pull_skips_the_denied_retries_of_another_group_in_a_shared_retry_topic(broker):

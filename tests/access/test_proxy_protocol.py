@@ -30,7 +30,7 @@ from dledger_py.remoting.wire.message import unpack_host
 from tests.broker.running_brokers import PATIENCE_S, brokers, send
 from tests.grpc.wire import HELLO, Running, request
 from tests.monitoring.scraping import exchange
-from tests.proxy.sites import message, open_site, signed, wait_registered
+from tests.proxy.harness import message, open_site, signed, wait_registered
 from tests.remoting.proxy_headers import CLIENT, LOCAL, v1, v2
 
 TRUSTED = ("127.0.0.1",)

@@ -30,7 +30,7 @@ async def test_no_member_delivers_a_reply_to_a_client_id_that_two_users_claim(tm
     def connect(member, user: str):
         def on_request(connection, frame) -> None:
             received.append(user)
-            connection.answer_nowait(frame, 0)
+            connection.respond_nowait(frame, 0)
 
         return dial(member, credentials=Credentials(user, f"secret-{user}"), on_request=on_request)
 
@@ -47,7 +47,7 @@ async def test_no_member_delivers_a_reply_to_a_client_id_that_two_users_claim(tm
                 await admin.call(CreateUser(username=user), password)
                 policy = encode_body(acl(f"Allow Pub Topic:{user}"))
                 await admin.call(CreateAcl(subject=f"User:{user}"), policy)
-            await group.wait_applied_alike()
+            await group.wait_all_applied()
 
             async with connect(first, "alice") as alice, connect(second, "eve") as eve:
                 await alice.call(Heartbeat(), HEARTBEAT)

@@ -65,7 +65,7 @@ from dledger_py.remoting.commands.topics import (
     TopicTable,
 )
 from dledger_py.remoting.commands.transactions import ResumeCheck
-from dledger_py.remoting.router import Answer, Refused, RequestContext, handles, routes
+from dledger_py.remoting.router import Refused, RequestContext, Response, handles, routes
 from dledger_py.remoting.server import Server
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import (
@@ -115,7 +115,7 @@ class FakeBroker:
     port: int = 0
 
     @handles(GetBrokerRuntime)
-    async def runtime(self, request: GetBrokerRuntime, context: RequestContext) -> Answer[None]:
+    async def runtime(self, request: GetBrokerRuntime, context: RequestContext) -> Response[None]:
         while not self.answers:
             await trio.sleep_forever()
         table = {
@@ -138,32 +138,32 @@ class FakeBroker:
         }
         answer = encode_body(KeyValueTable(table=table | self.figures))
         self.when_asked()
-        return Answer(body=answer)
+        return Response(body=answer)
 
     @handles(GetTopicStats)
-    def topic_stats(self, request: GetTopicStats, context: RequestContext) -> Answer[None]:
+    def topic_stats(self, request: GetTopicStats, context: RequestContext) -> Response[None]:
         table = {
             _queue(number): QueueOffsets(
                 min_offset=0, max_offset=10 + number, last_update_timestamp=1_700_000_000_123
             )
             for number in (1, 0)
         }
-        return Answer(body=encode_body(TopicStats(offset_table=table)))
+        return Response(body=encode_body(TopicStats(offset_table=table)))
 
     @handles(GetConsumeStats)
-    def consume_stats(self, request: GetConsumeStats, context: RequestContext) -> Answer[None]:
+    def consume_stats(self, request: GetConsumeStats, context: RequestContext) -> Response[None]:
         if request.consumer_group != "billing" or request.topic not in (None, "Orders"):
-            return Answer(body=encode_body(ConsumeStats()))
+            return Response(body=encode_body(ConsumeStats()))
         table = {
             _queue(number): QueueProgress(
                 broker_offset=10, consumer_offset=7, pull_offset=9, last_timestamp=1
             )
             for number in self.behind_in
         }
-        return Answer(body=encode_body(ConsumeStats(offset_table=table, consume_tps=1.5)))
+        return Response(body=encode_body(ConsumeStats(offset_table=table, consume_tps=1.5)))
 
     @handles(GetConsumerConnections)
-    def consumers(self, request: GetConsumerConnections, context: RequestContext) -> Answer[None]:
+    def consumers(self, request: GetConsumerConnections, context: RequestContext) -> Response[None]:
         if request.consumer_group != "billing":
             raise Refused("not online", code=ResponseCode.CONSUMER_NOT_ONLINE)
         client = ClientConnection(
@@ -172,19 +172,19 @@ class FakeBroker:
         connections = ConsumerConnections(
             connection_set=(client,), subscription_differences=self.differences
         )
-        return Answer(body=encode_body(connections))
+        return Response(body=encode_body(connections))
 
     @handles(QueryTopicGroups)
-    def groups(self, request: QueryTopicGroups, context: RequestContext) -> Answer[None]:
+    def groups(self, request: QueryTopicGroups, context: RequestContext) -> Response[None]:
         names = ("billing",) if request.topic == "Orders" else ()
-        return Answer(body=encode_body(GroupList(group_list=names)))
+        return Response(body=encode_body(GroupList(group_list=names)))
 
     @handles(QueryMessage)
-    def query(self, request: QueryMessage, context: RequestContext) -> Answer[QueryReply]:
+    def query(self, request: QueryMessage, context: RequestContext) -> Response[QueryReply]:
         found = []
         for raw in self.stored.get((request.topic, request.key), ()):
             if len(raw) < RECORD_OVERHEAD:
-                return Answer(QueryReply(), body=raw)  # for those who test what is no record
+                return Response(QueryReply(), body=raw)  # for those who test what is no record
             record = decode_record(raw)
             before = request.before_offset if self.knows_pages else None
             if record.store_timestamp_ms <= request.end_timestamp and (
@@ -194,34 +194,34 @@ class FakeBroker:
         if not found:
             raise self.none_found
         newest = sorted(found, reverse=True)[: min(request.max_num, self.page_max)]
-        return Answer(QueryReply(), body=b"".join(raw for _, raw in newest))
+        return Response(QueryReply(), body=b"".join(raw for _, raw in newest))
 
     @handles(ViewMessage)
-    def view(self, request: ViewMessage, context: RequestContext) -> Answer[None]:
+    def view(self, request: ViewMessage, context: RequestContext) -> Response[None]:
         for records in self.stored.values():
             for record in records:
                 if decode_record(record).physical_offset == request.offset:
-                    return Answer(body=record)
+                    return Response(body=record)
         raise Refused("can not find message by the offset")
 
     @handles(CreateTopic)
-    def create(self, request: CreateTopic, context: RequestContext) -> Answer[None]:
+    def create(self, request: CreateTopic, context: RequestContext) -> Response[None]:
         return self._change(request)
 
     @handles(TransferLeadership)
-    def transfer(self, request: TransferLeadership, context: RequestContext) -> Answer[None]:
+    def transfer(self, request: TransferLeadership, context: RequestContext) -> Response[None]:
         return self._change(request)
 
     @handles(ChangeMembers)
-    def change_members(self, request: ChangeMembers, context: RequestContext) -> Answer[None]:
+    def change_members(self, request: ChangeMembers, context: RequestContext) -> Response[None]:
         return self._change(request)
 
     @handles(DeleteTopic)
-    def delete(self, request: DeleteTopic, context: RequestContext) -> Answer[None]:
+    def delete(self, request: DeleteTopic, context: RequestContext) -> Response[None]:
         return self._change(request)
 
     @handles(SendMessage)
-    def send(self, request: SendMessage, context: RequestContext) -> Answer[SendReply]:
+    def send(self, request: SendMessage, context: RequestContext) -> Response[SendReply]:
         self._change((request.topic, request.queue_id, context.frame.body))
         unique_id = find_property(request.properties, "UNIQ_KEY")
         reply = SendReply(
@@ -230,73 +230,75 @@ class FakeBroker:
             queue_offset=17,
             transaction_id=unique_id,
         )
-        return Answer(reply)
+        return Response(reply)
 
     @handles(GetTopic)
-    def topic(self, request: GetTopic, context: RequestContext) -> Answer[None]:
+    def topic(self, request: GetTopic, context: RequestContext) -> Response[None]:
         if request.topic in ("New", "%RETRY%nobody", "%DLQ%nobody"):
             raise Refused("no such topic", code=ResponseCode.TOPIC_NOT_EXIST)
         config = TopicConfig(
             topic_name=request.topic, read_queue_nums=self.read_queues, write_queue_nums=2
         )
-        return Answer(body=encode_body(config))
+        return Response(body=encode_body(config))
 
     @handles(GetGroup)
-    def group(self, request: GetGroup, context: RequestContext) -> Answer[None]:
+    def group(self, request: GetGroup, context: RequestContext) -> Response[None]:
         if request.group != "billing":
             raise Refused("no group", code=ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
-        return Answer(body=encode_body(GroupConfig(group_name="billing", retry_queue_nums=7)))
+        return Response(body=encode_body(GroupConfig(group_name="billing", retry_queue_nums=7)))
 
     @handles(QueryGroupTopics)
-    def topics_of_group(self, request: QueryGroupTopics, context: RequestContext) -> Answer[None]:
+    def topics_of_group(self, request: QueryGroupTopics, context: RequestContext) -> Response[None]:
         names = ("Orders",) if request.group == "deleted" else ()
-        return Answer(body=encode_body(TopicList(topic_list=names)))
+        return Response(body=encode_body(TopicList(topic_list=names)))
 
     @handles(GetAllGroups)
-    def all_groups(self, request: GetAllGroups, context: RequestContext) -> Answer[GroupTableReply]:
+    def all_groups(
+        self, request: GetAllGroups, context: RequestContext
+    ) -> Response[GroupTableReply]:
         table = {name: GroupConfig(group_name=name) for name in self.group_names}
-        return Answer(
+        return Response(
             GroupTableReply(), body=encode_body(GroupTable(subscription_group_table=table))
         )
 
     @handles(CreateGroup)
-    def create_group(self, request: CreateGroup, context: RequestContext) -> Answer[None]:
+    def create_group(self, request: CreateGroup, context: RequestContext) -> Response[None]:
         return self._change(decode_body(GroupConfig, context.frame.body))
 
     @handles(DeleteGroup)
-    def delete_group(self, request: DeleteGroup, context: RequestContext) -> Answer[None]:
+    def delete_group(self, request: DeleteGroup, context: RequestContext) -> Response[None]:
         return self._change(request)
 
     @handles(CloneOffsets)
-    def clone(self, request: CloneOffsets, context: RequestContext) -> Answer[None]:
+    def clone(self, request: CloneOffsets, context: RequestContext) -> Response[None]:
         return self._change(request)
 
     @handles(ResumeCheck)
-    def resume(self, request: ResumeCheck, context: RequestContext) -> Answer[None]:
+    def resume(self, request: ResumeCheck, context: RequestContext) -> Response[None]:
         return self._change(request)
 
     @handles(ResetOffsets)
-    def reset(self, request: ResetOffsets, context: RequestContext) -> Answer[None]:
+    def reset(self, request: ResetOffsets, context: RequestContext) -> Response[None]:
         self._change(request)
-        return Answer(body=encode_body(OffsetsByQueue(offset_table={_queue(0): 4, _queue(1): 5})))
+        return Response(body=encode_body(OffsetsByQueue(offset_table={_queue(0): 4, _queue(1): 5})))
 
     @handles(GetConsumerRunningInfo)
-    def running(self, request: GetConsumerRunningInfo, context: RequestContext) -> Answer[None]:
+    def running(self, request: GetConsumerRunningInfo, context: RequestContext) -> Response[None]:
         if request.client_id != "c-1":
             raise Refused("no such client")
-        return Answer(body=b'{"mqTable":{{"queueId":0,"topic":"Orders"}:{"locked":false}}}')
+        return Response(body=b'{"mqTable":{{"queueId":0,"topic":"Orders"}:{"locked":false}}}')
 
     @handles(GetProducerConnections)
-    def producers(self, request: GetProducerConnections, context: RequestContext) -> Answer[None]:
+    def producers(self, request: GetProducerConnections, context: RequestContext) -> Response[None]:
         if request.producer_group != "pg":
             raise Refused("no producer")
         client = ClientConnection(
             client_id="p-1", client_addr="10.0.0.8:1", language="GO", version=431
         )
-        return Answer(body=encode_body(ProducerConnections(connection_set=(client,))))
+        return Response(body=encode_body(ProducerConnections(connection_set=(client,))))
 
     @handles(GetAllProducers)
-    def all_producers(self, request: GetAllProducers, context: RequestContext) -> Answer[None]:
+    def all_producers(self, request: GetAllProducers, context: RequestContext) -> Response[None]:
         producer = ProducerInfo(
             client_id="p-1",
             remote_address="10.0.0.8:1",
@@ -304,23 +306,23 @@ class FakeBroker:
             version=431,
             last_update_timestamp=1,
         )
-        return Answer(body=encode_body(ProducerTable(data={"pg": (producer,)})))
+        return Response(body=encode_body(ProducerTable(data={"pg": (producer,)})))
 
     @handles(GetBrokerConfig)
     def config(
         self, request: GetBrokerConfig, context: RequestContext
-    ) -> Answer[GetBrokerConfigReply]:
-        return Answer(GetBrokerConfigReply(version="{}"), body=b"maxMessageSize=4\n")
+    ) -> Response[GetBrokerConfigReply]:
+        return Response(GetBrokerConfigReply(version="{}"), body=b"maxMessageSize=4\n")
 
     @handles(UpdateBrokerConfig)
-    def update_config(self, request: UpdateBrokerConfig, context: RequestContext) -> Answer[None]:
+    def update_config(self, request: UpdateBrokerConfig, context: RequestContext) -> Response[None]:
         return self._change(context.frame.body)
 
-    def _change(self, request: object) -> Answer[None]:
+    def _change(self, request: object) -> Response[None]:
         if self.refuse is not None:
             raise self.refuse
         self.changes.append(request)
-        return Answer()
+        return Response()
 
     def put(
         self,

@@ -125,7 +125,7 @@ async def test_a_machine_that_reaches_only_a_follower_gets_the_results_of_the_gr
             return None if topics is stale and name == "Lagging" else get(topics, name)
 
         await admin.update_topic("Lagging", read_queues=3, write_queues=3)
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         monkeypatch.setattr(table, "get", get)
         assert 3 == (await admin.topic_config(balancer.address, "Lagging")).read_queue_nums
 

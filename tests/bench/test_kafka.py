@@ -10,7 +10,7 @@ import pytest
 import trio
 from crc32c import crc32c
 
-from bench.peers.kafka import Kafka, Metadata, ask_metadata
+from bench.peers.kafka import Kafka, Metadata, request_metadata
 
 DEADLINE_S = 60
 NOT_LEADER, TOPIC_EXISTS = 6, 36
@@ -251,7 +251,7 @@ async def test_a_failed_load_reports_an_error_instead_of_results(generator, opti
 async def test_metadata_names_the_leaders_of_topics_that_have_one():
     async with open_broker() as broker:
         broker.replicas = {"Leaderless": [-1, 0, 2], "T": [1, 0, 2]}
-        metadata = await ask_metadata(broker.address)
+        metadata = await request_metadata(broker.address)
 
     assert ([0, 1, 2], {"T": broker.address}) == (list(metadata.brokers), metadata.leaders)
 
@@ -259,7 +259,7 @@ async def test_metadata_names_the_leaders_of_topics_that_have_one():
 async def test_metadata_is_empty_if_the_broker_is_not_listening_yet():
     with trio.socket.socket() as reserved:
         await reserved.bind(("127.0.0.1", 0))
-        metadata = await ask_metadata(f"127.0.0.1:{reserved.getsockname()[1]}")
+        metadata = await request_metadata(f"127.0.0.1:{reserved.getsockname()[1]}")
 
     assert Metadata(brokers={}, leaders={}) == metadata
 

@@ -76,7 +76,7 @@ def test_the_foreign_share_excludes_the_servers_and_the_benchmark(
     before = usage(at_s=10, server_s=5, own_s=1, machine_s=100)
     after = usage(at_s=14, server_s=8, own_s=1.5, machine_s=106)
 
-    difference = measure.spent(before, after, load_s=0.5)
+    difference = measure.usage_between(before, after, load_s=0.5)
 
     assert 3 == difference.server_cpu_s
     # We used 3 + 1 of the 6 s, so other programs used 2 s of the 8 s available.
@@ -88,14 +88,14 @@ def test_the_setup_phase_of_a_load_is_excluded() -> None:
         usage(at_s=at_s, server_s=0, own_s=0, machine_s=0) for at_s in (0.0, 1.0, 2.0, 3.0, 5.0)
     ]
 
-    assert 2.0 == measure.began(samples, seconds=2.9).at_s
-    assert 0.0 == measure.began(samples, seconds=100).at_s
+    assert 2.0 == measure.start_sample(samples, seconds=2.9).at_s
+    assert 0.0 == measure.start_sample(samples, seconds=100).at_s
 
 
 def test_a_sample_covers_each_process_and_the_machine() -> None:
-    before = measure.look([])
+    before = measure.sample_usage([])
     with burnt(1) as (pid, used_s):
-        after = measure.look([pid])
+        after = measure.sample_usage([pid])
 
     assert used_s == pytest.approx(after.cpu_s[pid], abs=0.05)
     assert after.machine_s - before.machine_s >= 0.25

@@ -42,7 +42,7 @@ from dledger_py.remoting.commands.heartbeats import (
 )
 from dledger_py.remoting.commands.relays import SendReplyMessage
 from dledger_py.remoting.commands.send import SendMessage
-from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext
+from dledger_py.remoting.router import DeferredResponse, RequestContext, Response
 from dledger_py.remoting.wire.codes import OUR_VERSION, RequestCode
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request
 from dledger_py.remoting.wire.message import pack_host
@@ -105,7 +105,7 @@ class Connection:
     def forget(self, number: int) -> None:
         self.awaited.pop(number, None)
 
-    def say(
+    def reply_to_last(
         self, code: int = 0, body: bytes = b"", remark: str | None = None, **fields: str
     ) -> None:
         """Respond to the most recent request from the broker."""
@@ -429,7 +429,7 @@ class BrokerHarness:
         frame = Framer().feed(data)[0]
         frame.version = version
         frame.language = language
-        return self.routes.answer(by or self.client, frame)
+        return self.routes.respond(by or self.client, frame)
 
     def end_iteration(self) -> None:
         """End the event-loop iteration, then commit and apply its proposals."""
@@ -448,9 +448,11 @@ class BrokerHarness:
         assert len(answers) <= 1
         return answers[0] if answers else None
 
-    async def ask_async(self, request: Request[Any], body: bytes = b"", **how: Any) -> Answer[Any]:
+    async def ask_async(
+        self, request: Request[Any], body: bytes = b"", **how: Any
+    ) -> Response[Any]:
         """Send a request whose handler may wait for the disk or for another client."""
-        answer: Answer[Any] = await self.put(request, body, **how)
+        answer: Response[Any] = await self.put(request, body, **how)
         return answer
 
     # --- setup helpers ----------------------------------------------------------------------------

@@ -47,7 +47,7 @@ class TwoBrokerGroups:
 
 @define(eq=False, slots=False)
 class PopHarness(BrokerHarness):
-    """A harness for pop tests. `furnish` creates the topic `orders` with two queues."""
+    """A harness for pop tests. `populate` creates the topic `orders` with two queues."""
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
@@ -63,7 +63,7 @@ class PopHarness(BrokerHarness):
             self.pop_batch.propose_if_due()
         super().end_iteration()
 
-    def passes(self, ms: int) -> None:
+    def advance(self, ms: int) -> None:
         """Advance both clocks by `ms` and run the work that becomes due."""
         self.now_ms += ms
         self.ticks_ms += ms
@@ -71,7 +71,7 @@ class PopHarness(BrokerHarness):
         self.redelivery.start_due()
         self.end_iteration()
 
-    def furnish(self) -> "PopHarness":
+    def populate(self) -> "PopHarness":
         self.ask(CreateTopic(topic="orders", read_queue_nums=2, write_queue_nums=2, perm=6))
         self.beat(GROUP, "orders")
         return self
@@ -89,12 +89,12 @@ class PopHarness(BrokerHarness):
                 body,
             )
 
-    def pop(self, **how: Any) -> "Got":
+    def pop(self, **how: Any) -> "PopResult":
         """Send a pop request, which by default does not wait for messages."""
         by = {name: how.pop(name) for name in ("by", "fields") if name in how}
         frame = self.ask(pop(**how), **by)
         assert frame is not None
-        return Got(frame, how.get("topic", "orders"))
+        return PopResult(frame, how.get("topic", "orders"))
 
     def ack(self, handle: Handle, **how: Any) -> int:
         frame = self.ask(ack(handle, **how))
@@ -116,7 +116,7 @@ class PopHarness(BrokerHarness):
         return frame
 
 
-class Got:
+class PopResult:
     """A pop response, decoded the way clients decode it."""
 
     def __init__(self, frame: Frame, topic: str = "orders") -> None:
@@ -124,7 +124,7 @@ class Got:
         self._read(frame.code, decode(PopReply, frame.fields), frame.body, topic)
 
     @classmethod
-    def of(cls, code: int, reply: PopReply, body: bytes) -> "Got":
+    def of(cls, code: int, reply: PopReply, body: bytes) -> "PopResult":
         """Decode a response that was received over a real connection."""
         got = cls.__new__(cls)
         got.remark = None

@@ -166,7 +166,7 @@ class BrokerGroup:
         await self.wait_until(lambda: context.state.feature_level.has(HIGHEST))
         await self.wait_until(lambda: all(map(context.ledger.members.directory_id_of, self.names)))
 
-    async def wait_applied_alike(self) -> None:
+    async def wait_all_applied(self) -> None:
         """Wait until all running members have applied as many entries as the leader."""
         leader = await self.wait_leader()
         index = leader.broker.context.ledger.applied_index
@@ -181,7 +181,7 @@ class BrokerGroup:
         await self.wait_until(
             lambda: all(m.broker.context.ledger.view.leader == leader.node for m in others)
         )
-        await self.wait_applied_alike()
+        await self.wait_all_applied()
         return others
 
     def _running(self) -> list[Member]:

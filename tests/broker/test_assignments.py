@@ -30,7 +30,7 @@ from tests.broker.pop_harness import GROUP, PopHarness
 
 @pytest.fixture
 def harness(tmp_path) -> PopHarness:
-    return PopHarness(tmp_path).furnish()
+    return PopHarness(tmp_path).populate()
 
 
 async def share(

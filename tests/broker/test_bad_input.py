@@ -192,7 +192,7 @@ def random_body(rng: random.Random, code: int) -> bytes:
 BATCH: Final = encode_batch_body([BatchItem(0, b"one", b""), BatchItem(0, b"two", b"KEYS\x01k")])
 
 
-async def answer_to(
+async def response_to(
     connection: Connection, code: int, wire: Mapping[str, str], body: bytes
 ) -> Frame:
     """Send a request that is built from raw fields, and return the response."""
@@ -238,7 +238,7 @@ async def test_requests_with_random_field_values_get_a_response(
                     await _prepare(client)
                     for code in codes:
                         wire, body = random_fields(rng, code), random_body(rng, code)
-                        frame = await answer_to(client, code, wire, body)
+                        frame = await response_to(client, code, wire, body)
                         codes_seen[code].add(frame.code)
                         if frame.code == 1 and EXCEPTION.match(frame.remark or ""):
                             problems.append((code, frame.remark, wire, body[:80]))
@@ -399,7 +399,7 @@ async def test_each_invalid_request_gets_a_specific_code_and_remark(tmp_path: Pa
                 defaults = {wire: _default(wire, kind) for wire, kind in _kinds(code).items()}
                 sent_fields: dict[str, str | None] = defaults | VALID.get(code, {}) | changed
                 wire = {name: value for name, value in sent_fields.items() if value is not None}
-                frame = await answer_to(client, code, wire, body)
+                frame = await response_to(client, code, wire, body)
                 if frame.code != expected or remark not in (frame.remark or ""):
                     problems.append((code, description, expected, frame.code, frame.remark))
 

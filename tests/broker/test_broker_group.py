@@ -46,7 +46,7 @@ async def test_any_member_accepts_writes_and_serves_reads(tmp_path) -> None:
             end = await client.call(GetMaxOffset(topic="orders", queue_id=0))
             offset = await reader.call(offset_query())
             await client.call(CreateTopic(topic="t", read_queue_nums=1, write_queue_nums=1, perm=6))
-            await group.wait_applied_alike()
+            await group.wait_all_applied()
             copies = [
                 await pull(connection, "orders") for connection in (client, reader, at_leader)
             ]
@@ -78,7 +78,7 @@ async def test_a_long_poll_on_a_follower_receives_a_message_sent_to_the_leader(t
 
         async with dial(follower) as consumer, dial(leader) as producer:
             await send(producer, "orders")
-            await group.wait_applied_alike()
+            await group.wait_all_applied()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait_for_one, consumer)
                 while not follower.broker.context.long_polls.statistics().held:
@@ -103,13 +103,13 @@ async def test_a_follower_applies_sql_filters_to_messages_sent_to_the_leader(tmp
             await producer.call(
                 CreateTopic(topic="orders", read_queue_nums=1, write_queue_nums=1, perm=6)
             )
-            await group.wait_applied_alike()
+            await group.wait_all_applied()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait_for_one, consumer)
                 while not polls.statistics().held:
                     await trio.lowlevel.checkpoint()
                 await send(producer, "orders", b"other", properties="n\x011\x02")
-                await group.wait_applied_alike()
+                await group.wait_all_applied()
                 held = polls.statistics().held
                 await send(producer, "orders", b"wanted", properties="n\x012\x02")
             again = await pull(consumer, "orders", sql="n < 2")
@@ -153,7 +153,7 @@ async def test_a_stopped_leader_is_replaced_without_losing_acknowledged_messages
                 for number in range(5, 10):
                     nursery.start_soon(send_on, client, number)
             second = await group.wait_leader()
-            await group.wait_applied_alike()
+            await group.wait_all_applied()
             offset = await client.call(offset_query())
             pulled = await pull(client, "orders")
         await group.start(first.node)

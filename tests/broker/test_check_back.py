@@ -27,7 +27,7 @@ TIMES = CheckTimes()
 
 
 @define(eq=False)
-class Asking:
+class CheckBackHarness:
     """A broker with its check-back task and a connected producer."""
 
     harness: BrokerHarness
@@ -86,8 +86,8 @@ class Asking:
 
 
 @pytest.fixture
-def checker(tmp_path) -> Asking:
-    return Asking(BrokerHarness(tmp_path))
+def checker(tmp_path) -> CheckBackHarness:
+    return CheckBackHarness(BrokerHarness(tmp_path))
 
 
 async def test_a_check_carries_the_fields_that_the_producer_needs_to_respond(checker) -> None:
@@ -325,7 +325,7 @@ async def test_a_new_leader_continues_the_check_count_of_the_previous_one(checke
     checker.producer()
     for _ in range(10):
         await checker.after(300)
-    successor = Asking(checker.harness)
+    successor = CheckBackHarness(checker.harness)
 
     assert [1] * 5 + [0] == [await successor.after(300) for _ in range(6)]
     assert 0 == len(checker.harness.machine.transactions)

@@ -16,7 +16,7 @@ async def test_a_reply_reaches_a_requester_that_reconnects_after_it_was_sent(tmp
     def take(connection, frame):
         if frame.code == 326:
             pushed.append(frame.body)
-            connection.answer_nowait(frame, 0)
+            connection.respond_nowait(frame, 0)
 
     async with stable_group(tmp_path) as group:
         leader, (follower, _) = await group.wait_leader(), await group.wait_followers()

@@ -113,7 +113,11 @@ async def test_the_cache_is_cleared_when_leadership_ends() -> None:
         harness.loader.role_changed(view())
         await harness.on_loaded.wait()
         harness.loader.role_changed(view("follower", 4))
-        assert (False, False, 0) == (harness.cache.enabled, harness.loader.loaded, len(harness.cache))
+        assert (False, False, 0) == (
+            harness.cache.enabled,
+            harness.loader.loaded,
+            len(harness.cache),
+        )
         harness.loader.role_changed(view("candidate", 5))
         await trio.testing.wait_all_tasks_blocked()
     assert 1 == len(harness.threads.read)

@@ -76,7 +76,7 @@ def bodies(harness: BrokerHarness, topic: str = "orders", queue_id: int = 1) -> 
     return [record.body for record in stored(harness, topic, queue_id)]
 
 
-def go_on(harness: BrokerHarness, ms: int = 0) -> None:
+def advance_clock(harness: BrokerHarness, ms: int = 0) -> None:
     """Advance the clock in steps, and let the leader deliver the messages that become due."""
     end = harness.now_ms + ms
     while True:
@@ -97,9 +97,9 @@ def start_due(harness: BrokerHarness) -> None:
 @pytest.mark.parametrize("level", [1, 3, 18])
 def test_each_delay_level_delays_by_its_configured_time(harness, level) -> None:
     answer = send(harness, DELAY=str(level), TAGS="TagA")
-    go_on(harness, LEVELS_MS[level - 1] - 1)
+    advance_clock(harness, LEVELS_MS[level - 1] - 1)
     before = bodies(harness)
-    go_on(harness, 1)
+    advance_clock(harness, 1)
     (record,) = stored(harness)
 
     assert (1, 0) == (int(answer.fields["queueId"]), int(answer.fields["queueOffset"]))
@@ -120,9 +120,9 @@ def test_each_delay_level_delays_by_its_configured_time(harness, level) -> None:
 def test_delivered_and_moved_messages_are_counted(harness) -> None:
     send(harness, b"1", DELAY="1")
     send(harness, b"2", TIMER_DELAY_MS="25000")
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
     at_first = harness.deliveries.statistics()
-    go_on(harness, 24_000)
+    advance_clock(harness, 24_000)
     in_the_end = harness.deliveries.statistics()
 
     assert (1, 0) == (at_first.delivered, at_first.moved_on)
@@ -131,7 +131,7 @@ def test_delivered_and_moved_messages_are_counted(harness) -> None:
 
 def test_a_delay_level_above_the_maximum_uses_the_last_level(harness) -> None:
     send(harness, DELAY="99")
-    go_on(harness, LEVELS_MS[-1])
+    advance_clock(harness, LEVELS_MS[-1])
 
     (record,) = stored(harness)
     assert "18" == properties_of(record.properties)["DELAY"]
@@ -162,9 +162,9 @@ def test_delivery_times_are_exact_to_the_millisecond(
     if not exhaustive:  # Simulating five days in one-second steps takes four seconds.
         monkeypatch.setattr("dledger_py.broker.leadership.scheduler.SLEEP_MAX_S", 60.0)
     send(harness, TIMER_DELIVER_MS=str(harness.now_ms + delay_ms))
-    go_on(harness, delay_ms - 1)
+    advance_clock(harness, delay_ms - 1)
     before = bodies(harness)
-    go_on(harness, 1)
+    advance_clock(harness, 1)
 
     assert [] == before
     assert [b"x"] == bodies(harness)
@@ -184,9 +184,9 @@ def test_the_first_delay_property_with_a_value_takes_precedence(
     harness, properties, delay_ms
 ) -> None:
     send(harness, **properties)
-    go_on(harness, delay_ms - 1)
+    advance_clock(harness, delay_ms - 1)
     before = bodies(harness)
-    go_on(harness, 1)
+    advance_clock(harness, 1)
 
     assert ([], [b"x"]) == (before, bodies(harness))
 
@@ -219,7 +219,7 @@ def test_many_delayed_messages_keep_their_order_and_are_delivered_once(harness) 
     delays = [900, 50, 25_000, 50, 1_000_000, 900, 20_500]
     for number, delay_ms in enumerate(delays):
         send(harness, b"%d" % number, TIMER_DELAY_MS=str(delay_ms))
-    go_on(harness, 2_000_000)
+    advance_clock(harness, 2_000_000)
 
     due = sorted(range(len(delays)), key=lambda number: (delays[number], number))
     assert [b"%d" % number for number in due] == bodies(harness)
@@ -230,7 +230,7 @@ def test_a_slot_that_needs_several_entries_is_delivered_before_the_next(harness)
         send(harness, b"%d" % number * 100_000, TIMER_DELAY_MS="50")
     send(harness, b"3", TIMER_DELAY_MS="100")
     harness.now_ms += 100
-    go_on(harness)
+    advance_clock(harness)
 
     assert [b"0", b"1", b"2", b"3"] == [
         record.body[:1] for offset in range(4) for record in stored(harness, offset=offset)[:1]
@@ -243,7 +243,7 @@ def test_a_slot_whose_entry_commits_slowly_is_delivered_before_the_next(harness)
     harness.now_ms += 50
     harness.deliveries.start_due()
     harness.now_ms += 50
-    go_on(harness)
+    advance_clock(harness)
 
     assert [b"0", b"1", b"2"] == bodies(harness)
 
@@ -259,7 +259,7 @@ def test_a_slot_that_is_being_read_is_delivered_before_the_next(harness) -> None
     start_due(harness)
     meanwhile = bodies(harness)
     harness.cold_reads.run()
-    go_on(harness)
+    advance_clock(harness)
 
     assert [] == meanwhile
     assert [b"0", b"1"] == bodies(harness)
@@ -309,10 +309,10 @@ def test_delay_levels_do_not_wait_for_each_other(harness) -> None:
     harness.deliveries.start_due()
     moving, harness.ledger.proposed = harness.ledger.proposed, []
     harness.now_ms += 5000
-    go_on(harness)
+    advance_clock(harness)
     meanwhile = bodies(harness)
     harness.ledger.proposed = moving
-    go_on(harness)
+    advance_clock(harness)
 
     assert ([b"3"], [b"3", b"1", b"2"]) == (meanwhile, bodies(harness))
 
@@ -322,7 +322,7 @@ def test_a_large_slot_is_moved_in_several_entries(harness) -> None:
         send(harness, b"%d" % number * 100_000, TIMER_DELAY_MS="50")
     harness.now_ms += 50
     entries = harness.ledger.entries
-    go_on(harness)
+    advance_clock(harness)
 
     assert 2 == harness.ledger.entries - entries
     assert 3 == harness.machine.queues.next_offset("orders", 1)
@@ -332,7 +332,7 @@ def test_a_large_slot_is_moved_in_several_entries(harness) -> None:
 def test_a_message_above_the_entry_size_target_is_moved_alone(harness) -> None:
     send(harness, b"1" * (BYTES_MAX + 1), DELAY="1")
     send(harness, b"2", DELAY="1")
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
 
     assert 2 == harness.machine.queues.next_offset("orders", 1)
 
@@ -341,9 +341,9 @@ def test_each_message_in_a_waiting_queue_has_its_own_delivery_time(harness) -> N
     send(harness, b"1", DELAY="1")
     harness.now_ms += 500
     send(harness, b"2", DELAY="1")
-    go_on(harness, 999)
+    advance_clock(harness, 999)
     before = bodies(harness)
-    go_on(harness, 1)
+    advance_clock(harness, 1)
 
     assert ([b"1"], [b"1", b"2"]) == (before, bodies(harness))
 
@@ -354,7 +354,7 @@ def test_the_number_of_moves_in_flight_is_limited(harness) -> None:
     harness.now_ms += 2000
     harness.deliveries.start_due()
     in_flight, pause_s = len(harness.ledger.proposed), harness.deliveries.sleep_s()
-    go_on(harness)
+    advance_clock(harness)
 
     assert (IN_FLIGHT_MAX, SLEEP_MAX_S) == (in_flight, pause_s)
     assert IN_FLIGHT_MAX + 2 == len(bodies(harness))
@@ -368,7 +368,7 @@ def test_messages_after_a_move_in_flight_wait_for_it(harness) -> None:
     send(harness, b"2", DELAY="1")
     harness.deliveries.start_due()
     meanwhile, harness.ledger.proposed = harness.ledger.proposed, moving
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
 
     assert [] == meanwhile
     assert [b"1", b"2"] == bodies(harness)
@@ -385,7 +385,7 @@ def test_a_new_leader_continues_deliveries(harness) -> None:
     meanwhile = bodies(harness)
     harness.leadership.leads = True
     harness.deliveries.role_changed()
-    go_on(harness)
+    advance_clock(harness)
 
     assert [] == meanwhile
     assert [b"0", b"1", b"2"] == bodies(harness)
@@ -414,7 +414,7 @@ def test_a_move_with_unknown_outcome_is_checked_after_a_pause(harness) -> None:
     harness.now_ms += PAUSE_MS - 1
     harness.deliveries.start_due()
     immediate = list(harness.ledger.proposed)
-    go_on(harness, 1)
+    advance_clock(harness, 1)
 
     assert (PAUSE_MS / 1000, []) == (pause_s, immediate)
     assert [b"x"] == bodies(harness)
@@ -427,7 +427,7 @@ def test_a_retry_pause_is_not_extended_when_the_clock_is_set_back(harness) -> No
     harness.ledger.refuse(Indefinite("unknown outcome"))
     harness.now_ms -= HOUR_MS
     send(harness, b"2", TIMER_DELAY_MS="50")
-    go_on(harness, 50)
+    advance_clock(harness, 50)
 
     assert [b"2"] == bodies(harness)
 
@@ -463,7 +463,7 @@ def test_a_reelected_leader_restarts_delivery_from_the_current_state(harness) ->
     moved_by_another(harness)
     regain_leadership(harness)
     send(harness, b"2", DELAY="1")
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
 
     assert [b"2"] == bodies(harness)
 
@@ -487,9 +487,9 @@ def test_a_move_from_an_earlier_term_may_be_committed_late(harness) -> None:
     lose_leadership(harness)
     regain_leadership(harness)
     harness.ledger.complete()
-    go_on(harness, 499)
+    advance_clock(harness, 499)
     before = bodies(harness)
-    go_on(harness, 1)
+    advance_clock(harness, 1)
 
     assert ([b"1"], [b"1", b"2"]) == (before, bodies(harness))
 
@@ -505,7 +505,7 @@ def test_a_cold_read_may_finish_after_leadership_is_lost(harness) -> None:
     moved_by_another(harness)
     regain_leadership(harness)
     send(harness, b"2", DELAY="1")
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
 
     assert [b"2"] == bodies(harness)
 
@@ -535,9 +535,9 @@ def test_a_follower_delivers_nothing(harness) -> None:
 def test_setting_the_clock_back_postpones_delivery(harness) -> None:
     send(harness, DELAY="1")
     harness.now_ms -= HOUR_MS
-    go_on(harness, HOUR_MS)
+    advance_clock(harness, HOUR_MS)
     before = bodies(harness)
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
 
     assert ([], [b"x"]) == (before, bodies(harness))
 
@@ -563,7 +563,7 @@ def test_a_cold_read_that_timed_out_in_the_queue_is_retried(harness) -> None:
     harness.deliveries.start_due()
     harness.cold_reads.fail(TooBusy())
     harness.ledger.cached = True
-    go_on(harness, PAUSE_MS)
+    advance_clock(harness, PAUSE_MS)
 
     assert [b"x"] == bodies(harness)
 
@@ -576,9 +576,9 @@ def test_a_trimmed_delayed_message_does_not_block_others(harness, monkeypatch) -
 
     with monkeypatch.context() as without:
         without.setattr(FakeLedger, "read_bytes", gone)
-        go_on(harness, 1000)
+        advance_clock(harness, 1000)
     send(harness, b"2", DELAY="1")
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
 
     assert [b"2"] == bodies(harness)
     assert 1 == harness.deliveries.statistics().dropped
@@ -608,7 +608,7 @@ def test_a_delayed_message_for_a_deleted_topic_is_dropped_and_the_next_delivered
     send(harness, b"1", topic="bills", DELAY="1")
     send(harness, b"2", DELAY="1")
     harness.ask(DeleteTopic(topic="bills"))
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
 
     assert [b"2"] == bodies(harness)
     assert 1 == harness.deliveries.statistics().dropped
@@ -620,7 +620,7 @@ def test_a_topic_may_be_deleted_between_reading_and_moving_a_message(harness) ->
     harness.deliveries.start_due()
     harness.ledger.apply(encode_command(DropTopic(stamped_ms=1, name="orders")))
     harness.ledger.complete()
-    go_on(harness)
+    advance_clock(harness)
 
     assert 1 == harness.machine.moves.cursor(SCHEDULE_TOPIC, 0)
 
@@ -641,7 +641,7 @@ def test_a_delayed_message_for_a_removed_queue_goes_to_another_queue(harness) ->
 def test_a_delayed_message_to_a_topic_without_queues_is_dropped(harness) -> None:
     send(harness, DELAY="1")
     create(harness, "orders", queues=0)
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
 
     assert 0 == harness.machine.topics.get("orders").queues
     assert 1 == harness.deliveries.statistics().dropped
@@ -654,7 +654,7 @@ def test_foreign_messages_in_a_waiting_topic_are_dropped(harness) -> None:
 
 def test_properties_of_an_earlier_delay_are_ignored(harness) -> None:
     send(harness, DELAY="1", REAL_TOPIC="bills", REAL_QID="9", TIMER_OUT_MS="99999999999999")
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
 
     (record,) = stored(harness)
     assert ("orders", 1) == (record.topic, record.queue_id)
@@ -666,7 +666,7 @@ def test_a_retry_uses_its_delay_level_instead_of_its_original_delivery_time(harn
     send(harness, b"1", topic=retry, DELAY="0", TIMER_DELAY_SEC="3600")
     send(harness, b"2", topic=retry, DELAY="3", TIMER_DELAY_SEC="3600")
     immediate = bodies(harness, retry, 0)
-    go_on(harness, 10_000)
+    advance_clock(harness, 10_000)
 
     assert [b"1"] == immediate
     assert [b"1", b"2"] == bodies(harness, retry, 0)
@@ -677,9 +677,9 @@ def test_the_log_is_retained_for_delayed_messages(harness) -> None:
     send(harness, b"1", DELAY="1")
     send(harness, b"2", DELAY="2")
     first = harness.deliveries.first_needed_position()
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
     second = harness.deliveries.first_needed_position()
-    go_on(harness, 5000)
+    advance_clock(harness, 5000)
 
     assert (None, None) == (initially, harness.deliveries.first_needed_position())
     assert first < second
@@ -700,7 +700,7 @@ def test_a_recalled_message_is_not_delivered(harness) -> None:
     kept = send(harness, b"1", TIMER_DELAY_SEC="60")
     recalled = send(harness, b"2", TIMER_DELAY_SEC="60")
     answer = recall(harness, handle_of(recalled))
-    go_on(harness, 61_000)
+    advance_clock(harness, 61_000)
 
     assert RecallHandle(
         topic="orders", broker_name=BROKER, deliver_ms=1_700_000_060_000, unique_id="U1"
@@ -713,7 +713,7 @@ def test_a_timed_message_records_the_start_and_end_of_its_delay(harness) -> None
     began_ms = harness.now_ms
     send(harness, b"timed", TIMER_DELAY_MS="700")
     send(harness, b"by level", DELAY="1")
-    go_on(harness, 1_000)
+    advance_clock(harness, 1_000)
     timed, by_level = (properties_of(record.properties) for record in stored(harness))
 
     assert began_ms <= int(timed["TIMER_ENQUEUE_MS"]) < began_ms + 700
@@ -759,7 +759,7 @@ def test_each_message_in_a_move_in_flight_can_be_recalled(harness, index, left) 
     answer = recall(harness, handles[index])
     harness.ledger.proposed = moving
     harness.now_ms += 50
-    go_on(harness)
+    advance_clock(harness)
 
     assert (1, 0) == (len(moving), answer.code)
     assert left == bodies(harness)
@@ -767,7 +767,7 @@ def test_each_message_in_a_move_in_flight_can_be_recalled(harness, index, left) 
 
 def test_a_message_that_was_delivered_cannot_be_recalled(harness) -> None:
     handle = handle_of(send(harness, TIMER_DELAY_MS="50"))
-    go_on(harness, 50)
+    advance_clock(harness, 50)
     late = recall(harness, handle)
     harness.now_ms -= 40
     by_another_clock = recall(harness, handle)
@@ -819,7 +819,7 @@ def test_a_recall_handle_for_another_topic_or_broker_is_rejected(
 def test_only_messages_with_their_own_delivery_time_can_be_recalled(harness) -> None:
     recall(harness, handle_of(send(harness, b"1", TIMER_DELAY_SEC="60")))
     send(harness, b"1", DELAY="1")
-    go_on(harness, 61_000)
+    advance_clock(harness, 61_000)
 
     assert [b"1"] == bodies(harness)
 
@@ -830,8 +830,8 @@ def test_a_recall_applies_to_only_one_delivery_time(harness) -> None:
         handle_of(send(harness, b"1", TIMER_DELAY_SEC=seconds)) for seconds in ("60", "70", "80")
     )
     codes = [recall(harness, handle).code for handle in (first, other)]
-    go_on(harness, 61_000)
-    go_on(harness, 20_000)
+    advance_clock(harness, 61_000)
+    advance_clock(harness, 20_000)
 
     assert [0, 0] == codes
     assert [b"1"] == bodies(harness)
@@ -846,7 +846,7 @@ def test_delay_levels_follow_the_settings(harness) -> None:
     seen = {}
     for second in range(61):
         seen |= {body: second for body in bodies(harness) if body not in seen}
-        go_on(harness, 1000)
+        advance_clock(harness, 1000)
 
     assert {b"second": 5, b"first": 7, b"beyond": 60} == seen
     # The offset is listed under its level, as with the default levels.
@@ -918,7 +918,7 @@ def test_operators_can_see_the_delivery_progress_of_each_level(harness) -> None:
     for level in ("1", "1", "3"):
         send(harness, DELAY=level)
     before = parse(harness.ask(GetDelayOffsets()).body)["offsetTable"]
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
 
     assert {} == before
     assert {"1": 2} == parse(harness.ask(GetDelayOffsets()).body)["offsetTable"]
@@ -930,8 +930,8 @@ def test_a_message_with_a_future_timestamp_does_not_block_its_queue(harness) -> 
     harness.now_ms -= 96 * HOUR_MS
     harness.deliveries.role_changed()
     send(harness, b"next", DELAY="3")
-    go_on(harness, LEVELS_MS[2] - 1)
+    advance_clock(harness, LEVELS_MS[2] - 1)
     before = bodies(harness)
-    go_on(harness, 1)
+    advance_clock(harness, 1)
 
     assert ([], [b"from the future", b"next"]) == (before, bodies(harness))

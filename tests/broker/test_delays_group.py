@@ -41,7 +41,7 @@ async def test_a_leader_change_neither_loses_nor_repeats_delayed_messages(tmp_pa
         second = await group.wait_leader()
         await group.wait_until(lambda: delivered(second) >= COUNT)
         await group.start(first.node)
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         found = [await bodies(member) for member in group.members.values()]
         waiting = [m.broker.deliveries.first_needed_position() for m in group.members.values()]
 

@@ -11,7 +11,7 @@ from dledger_py.remoting.commands.operations import TransferLeadership
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire.message import decode_records
 from tests.broker.running_brokers import BrokerGroup, brokers, dial, pull, send
-from tests.broker.test_reopening import Dialled, Nodes
+from tests.broker.test_reopening import DialTarget, Nodes
 from tests.broker.transaction_requests import half_send
 from tests.polling import wait_next_poll
 
@@ -68,7 +68,7 @@ async def test_a_new_leader_detects_duplicates_of_messages_stored_by_the_old_one
             await group.wait_leader()
             after = await send_all(client, queue_id=1)
             stored = await count_stored(client)
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         half_counts = pending_halves(group)
         leads = [member.leads for member in (follower, other)]
         sizes = [len(member.broker.context.deduplication_cache) for member in (follower, other)]
@@ -135,7 +135,7 @@ async def test_a_member_that_installed_a_snapshot_detects_duplicates(tmp_path, m
     """
     monkeypatch.setattr(retention, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(retention, "HELD_BYTES_MAX", 0)
-    monkeypatch.setattr(snapshotter, "LOOK_S", 0.01)
+    monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.01)
     small = {"retention_bytes": 40_000, "retention_hours": 0}
     async with brokers(tmp_path, 3, **small) as group:
         group.ledger_settings["segment_size_bytes"] = 10_000
@@ -149,7 +149,7 @@ async def test_a_member_that_installed_a_snapshot_detects_duplicates(tmp_path, m
         while len(nodes.broker(away).context.state.topics) < 10:
             await wait_next_poll()
         await nodes.stop(away)
-        async with dial(Dialled(nodes.broker(leader))) as client:
+        async with dial(DialTarget(nodes.broker(leader))) as client:
             for number in range(200):
                 last = await send(client, "orders", b"%0500d" % number, properties=text(number, {}))
             while nodes.broker(leader).context.ledger.first_position < 60_000:

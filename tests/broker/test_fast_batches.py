@@ -69,7 +69,7 @@ def ask(harness, body, **fields):
     )
     frame = Framer().feed(encode_request(BATCH, 70, encode(request, BATCH), body))[0]
     harness.client.answers.clear()
-    harness.routes.answer(harness.client, frame)
+    harness.routes.respond(harness.client, frame)
     harness.end_iteration()
     (answer,) = harness.client.answers
     return answer

@@ -63,7 +63,7 @@ def ask_raw(harness: BrokerHarness, fields: dict[str, str], body: bytes, *, one_
     connection = harness.client
     data = encode_request(V2, OPAQUE, fields, body, one_way=one_way)
     before = connection.completed
-    assert harness.routes.answer(connection, Framer().feed(data)[0]) is None
+    assert harness.routes.respond(connection, Framer().feed(data)[0]) is None
     harness.end_iteration()
     assert connection.completed == before + 1
     matching = [answer for answer in connection.answers if answer.opaque == OPAQUE]
@@ -204,7 +204,7 @@ def test_the_fast_path_leaves_one_way_sends_to_the_handler(pair) -> None:
 def test_the_fast_path_is_off_on_followers_and_on_full_disks(pair) -> None:
     pair.fast_path.leadership.leads = False
     data = encode_request(V2, OPAQUE, common_send(), b"body")
-    pair.fast_path.routes.answer(pair.fast_path.client, Framer().feed(data)[0])
+    pair.fast_path.routes.respond(pair.fast_path.client, Framer().feed(data)[0])
     assert 1 == len(pair.fast_path.leadership.relayed)
 
     pair.fast_path.leadership.leads = True
@@ -247,7 +247,7 @@ def test_sends_to_a_concurrently_deleted_topic_are_rejected_on_both_paths(pair) 
     def action(harness: BrokerHarness) -> None:
         harness.put(DeleteTopic(topic="orders"))
         data = encode_request(V2, 70, common_send(), b"late")
-        harness.routes.answer(harness.client, Framer().feed(data)[0])
+        harness.routes.respond(harness.client, Framer().feed(data)[0])
         harness.end_iteration()
 
     pair.both(action)
@@ -266,7 +266,7 @@ def test_failed_proposals_get_the_same_response_on_both_paths(pair, error) -> No
     for harness in (pair.fast_path, pair.plain):
         for opaque in (1, 2):
             data = encode_request(V2, opaque, common_send(), b"body")
-            harness.routes.answer(harness.client, Framer().feed(data)[0])
+            harness.routes.respond(harness.client, Framer().feed(data)[0])
         harness.batch.propose()
         harness.ledger.refuse(error)
     assert pair.fast_path.client.answers[-2:] == pair.plain.client.answers[-2:]
@@ -279,7 +279,7 @@ def test_each_connection_gets_the_responses_to_its_own_sends(pair) -> None:
     clients = [harness.connect() for _ in range(3)]
     for opaque, number in enumerate((0, 0, 1, 2, 0, 2), 1):
         data = encode_request(V2, opaque, common_send(), b"body")
-        harness.routes.answer(clients[number], Framer().feed(data)[0])
+        harness.routes.respond(clients[number], Framer().feed(data)[0])
     clients[1].close()
     harness.end_iteration()
     assert [[1, 2, 5], [], [4, 6]] == [[a.opaque for a in c.answers] for c in clients]

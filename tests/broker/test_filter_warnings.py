@@ -31,7 +31,7 @@ def pull(harness, expression):
 
 @pytest.mark.parametrize("subscribe", [heartbeat, pop, pull])
 def test_a_suspicious_tag_filter_is_logged_once(tmp_path, subscribe) -> None:
-    harness = PopHarness(tmp_path).furnish()
+    harness = PopHarness(tmp_path).populate()
     with capture_logs() as logs:
         for expression in ("paid,shipped", "paid,shipped", "paid || shipped"):
             subscribe(harness, expression)

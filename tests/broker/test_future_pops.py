@@ -11,15 +11,15 @@ FOUR_DAYS_MS = 4 * 86_400_000
 
 
 def bodies_after(harness, ms, **how):
-    harness.passes(ms)
+    harness.advance(ms)
     harness.broker.future_pops.start_due()
     harness.end_iteration()
-    harness.passes(0)
+    harness.advance(0)
     return [record.body for record in harness.pop(**how).records]
 
 
 def popped_in_the_future(tmp_path, **how):
-    harness = PopHarness(tmp_path).furnish()
+    harness = PopHarness(tmp_path).populate()
     harness.send(b"a")
     harness.now_ms += FOUR_DAYS_MS
     (handle,) = harness.pop(**how).handles

@@ -18,7 +18,7 @@ from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.wire.properties import encode as properties_text
 from tests.broker.pop_harness import GROUP
 from tests.broker.running_brokers import PATIENCE_S, BrokerGroup, Member, brokers, dial, send
-from tests.broker.test_popping_group import acknowledge, digests, furnish, popped
+from tests.broker.test_pops_group import acknowledge, digests, popped, populate
 
 LONG_MS = 3_600_000
 
@@ -26,7 +26,7 @@ LONG_MS = 3_600_000
 async def next_leader(group: BrokerGroup) -> Member:
     """Stop the leader and return its successor."""
     first = await group.wait_leader()
-    await group.wait_applied_alike()
+    await group.wait_all_applied()
     await group.stop(first.node)
     return await group.wait_leader()
 
@@ -63,7 +63,7 @@ async def test_a_queue_lock_survives_leader_changes_until_it_is_released(tmp_pat
     async with brokers(tmp_path, 3) as group:
         await group.start()
         async with dial(await group.wait_leader()) as client:
-            await furnish(client, 0)
+            await populate(client, 0)
             await client.call(CreateGroup(), encode_body(GroupConfig(group_name=GROUP)))
             first_locked = await locked(client, "one")
         async with dial(await next_leader(group)) as client:
@@ -73,7 +73,7 @@ async def test_a_queue_lock_survives_leader_changes_until_it_is_released(tmp_pat
             other_refused = await locked(client, "other")
             await client.call(UnlockQueues(), queues_of("one"))
             free = await locked(client, "other")
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         states = digests(group)
 
     assert ([0], [], [0], [], [0]) == (first_locked, other_locked, still, other_refused, free)
@@ -85,7 +85,7 @@ async def test_an_ordered_pop_can_be_retried_on_the_next_leader(tmp_path) -> Non
         await group.start()
         how = {"order": True, "invisible_time": LONG_MS, "max_msg_nums": 2}
         async with dial(await group.wait_leader()) as client:
-            await furnish(client, 4)
+            await populate(client, 4)
             first = await popped(client, attempt_id="a1", **how)
         async with dial(await next_leader(group)) as client:
             other = await popped(client, attempt_id="a2", **how)
@@ -96,7 +96,7 @@ async def test_an_ordered_pop_can_be_retried_on_the_next_leader(tmp_path) -> Non
             blocked = await popped(client, attempt_id="a3", **how)
             await acknowledge(client, *again.handles)
             rest = await popped(client, attempt_id="a3", **how)
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         states = digests(group)
 
     assert [b"0", b"1"] == first.bodies == again.bodies
@@ -111,7 +111,7 @@ async def test_a_replaced_handle_is_invalid_on_the_next_leader(tmp_path) -> None
     async with brokers(tmp_path, 3) as group:
         await group.start()
         async with dial(await group.wait_leader()) as client:
-            await furnish(client, 3)
+            await populate(client, 3)
             got = await popped(client, invisible_time=LONG_MS)
             first, second, third = got.handles
             changed = await change(client, first, LONG_MS)
@@ -121,7 +121,7 @@ async def test_a_replaced_handle_is_invalid_on_the_next_leader(tmp_path) -> None
             await acknowledge(client, first, second)
             at = leader.broker.context.state.offsets.get(GROUP, "orders", 0)
             split = await change(client, third, LONG_MS)
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         left = leader.broker.context.state.pops.count
         states = digests(group)
 

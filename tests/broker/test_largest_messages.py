@@ -14,7 +14,7 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import BatchItem, Record, decode_records, encode_batch_body
 from tests.broker.harness import header
 from tests.broker.pop_harness import PopHarness, pop
-from tests.broker.test_delays import go_on
+from tests.broker.test_delays import advance_clock
 from tests.broker.transaction_requests import stored, verdict
 
 LIMIT = props.PROPERTIES_SIZE_MAX
@@ -64,7 +64,7 @@ class LargeMessageHarness:
                 break
         if "transaction" in kind:
             assert 0 == self.harness.ask(verdict(header(SendMessage, answer))).code
-        go_on(self.harness, 1000)
+        advance_clock(self.harness, 1000)
         return self.only(self.topic)
 
     def only(self, topic: str) -> Record:
@@ -82,9 +82,9 @@ class LargeMessageHarness:
         assert (0, None) == (answer.code, answer.remark)
 
     def retry_after_its_pause(self) -> Record:
-        go_on(self.harness, LEVELS_MS[2] - 1)
+        advance_clock(self.harness, LEVELS_MS[2] - 1)
         assert [] == stored(self.harness, self.retries, 0)
-        go_on(self.harness, 1)
+        advance_clock(self.harness, 1)
         return self.only(self.retries)
 
     def pop(self) -> Record:
@@ -116,7 +116,7 @@ def test_the_largest_properties_survive_pops_and_become_a_dead_letter(shop, kind
     shop.send_largest(kind)
     for attempt in range(2):
         assert attempt == shop.pop().reconsume_times
-        shop.harness.passes(60_000)
+        shop.harness.advance(60_000)
     dead_letter = shop.only(shop.dead_letters)
 
     if shop.topic == "orders" and kind != "batch":
@@ -169,7 +169,7 @@ def test_no_record_is_packed_while_a_member_may_be_unable_to_unpack_it(tmp_path)
 def test_a_producer_cannot_pass_its_body_off_as_properties(tmp_path) -> None:
     shop = LargeMessageHarness(tmp_path, "short")
     shop.send("orders", props.encode({PACKED: "2", "DELAY": "1"}))
-    go_on(shop.harness, 1000)
+    advance_clock(shop.harness, 1000)
 
     shop.only("orders")
 

@@ -18,7 +18,7 @@ from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire.message import decode_records
 from dledger_py.remoting.wire.properties import encode as properties_text
 from tests.broker.harness import BrokerHarness, header
-from tests.broker.test_delays import go_on
+from tests.broker.test_delays import advance_clock
 from tests.broker.transaction_requests import prepared, verdict
 
 MOVED = 21
@@ -127,7 +127,7 @@ def test_a_delayed_message_for_a_deleted_topic_is_not_delivered(harness) -> None
     send(harness, b"old timed", TIMER_DELIVER_MS=deferred)
     recreate_topic(harness)
     send(harness, b"new", DELAY="3")
-    go_on(harness, 61_000)
+    advance_clock(harness, 61_000)
 
     assert (0, 1, [b"new"]) == pull(harness, 0)
 
@@ -137,7 +137,7 @@ def test_a_delayed_retry_for_a_deleted_topic_is_not_delivered(harness) -> None:
     send(harness, b"old", topic="%RETRY%shop", **again)
     recreate_topic(harness)
     send(harness, b"new", topic="%RETRY%shop", **again)
-    go_on(harness, 11_000)
+    advance_clock(harness, 11_000)
 
     assert 1 == harness.queues.next_offset("%RETRY%shop", 0)
 
@@ -148,7 +148,7 @@ def test_a_message_of_a_deleted_topic_may_be_sent_again(harness, properties) -> 
     send(harness, b"order", **properties)
     recreate_topic(harness)
     send(harness, b"order", **properties)
-    go_on(harness, 11_000)
+    advance_clock(harness, 11_000)
 
     assert [b"order"] == pull(harness, harness.queues.min_offset("orders", 0))[2]
 

@@ -23,7 +23,7 @@ from dledger_py.remoting.wire.message import Record, decode_records
 from dledger_py.remoting.wire.properties import decode as properties_of
 from dledger_py.remoting.wire.properties import encode as properties_text
 from tests.broker.harness import BrokerHarness, header
-from tests.broker.test_delays import go_on
+from tests.broker.test_delays import advance_clock
 
 NAMESPACES = ("MQ_INST_1", "MQ_INST_2")
 RETRY, DEAD = "%RETRY%MQ_INST_1%shop", "%DLQ%MQ_INST_1%shop"
@@ -85,7 +85,7 @@ def test_a_message_sent_back_is_retried_and_finally_becomes_a_dead_letter(harnes
     for topic in (RETRY, DEAD):
         back = SendBack(offset=record.physical_offset, delay_level=0, group="MQ_INST_1%shop")
         assert 0 == harness.ask(back).code
-        go_on(harness, 10_000)
+        advance_clock(harness, 10_000)
         assert topic in harness.machine.topics
         if topic == RETRY:
             (record,) = stored(harness, RETRY)
@@ -113,7 +113,7 @@ def stored(harness: BrokerHarness, topic: str) -> list[Record]:
 
 def test_delayed_and_transactional_messages_reach_their_namespaced_topic(harness) -> None:
     send(harness, "MQ_INST_1%orders", b"later", DELAY="1")
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
     send(harness, "MQ_INST_1%orders", b"half", TRAN_MSG="true", PGROUP="MQ_INST_1%pg")
     (half,) = stored(harness, "RMQ_SYS_TRANS_HALF_TOPIC")
 

@@ -17,7 +17,7 @@ from dledger_py.remoting.wire.message import BatchItem, decode_records, encode_b
 from dledger_py.remoting.wire.properties import encode
 from tests.broker.harness import BrokerHarness
 from tests.broker.running_brokers import PATIENCE_S, brokers
-from tests.broker.test_delays import go_on
+from tests.broker.test_delays import advance_clock
 
 RETRY, DEAD = "%RETRY%shop", "%DLQ%shop"
 
@@ -112,7 +112,7 @@ def test_a_delayed_message_is_delivered_even_if_the_permission_was_removed(harne
     )
     assert 0 == harness.ask(request, b"later").code
     allow(harness, "orders", 4)
-    go_on(harness, 1000)
+    advance_clock(harness, 1000)
 
     assert [b"later"] == [record.body for record in decode_records(_messages(harness, "orders"))]
 

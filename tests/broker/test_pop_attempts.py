@@ -10,17 +10,17 @@ from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import Notification
 from dledger_py.remoting.commands.pull import MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.topics import CreateTopic
-from tests.broker.pop_harness import GROUP, INVISIBLE_MS, Got, PopHarness, pop
+from tests.broker.pop_harness import GROUP, INVISIBLE_MS, PopHarness, PopResult, pop
 
 LEAVE = UnregisterClient(client_id="c1", consumer_group=GROUP)
 
 
 @pytest.fixture
 def harness(tmp_path) -> PopHarness:
-    return PopHarness(tmp_path).furnish()
+    return PopHarness(tmp_path).populate()
 
 
-def attempts(got: Got) -> list[int]:
+def attempts(got: PopResult) -> list[int]:
     """Return the attempt counts as a client computes them. A retry has the count in its record."""
     return [count + times for count, times in zip(got.counts, got.times, strict=True)]
 
@@ -34,7 +34,7 @@ def test_a_suspended_delivery_is_not_an_attempt(harness, order) -> None:
         got = harness.pop(order=order)
         seen += attempts(got)
         harness.change(got.handles[0], 0, suspend=suspend)
-        harness.passes(1)
+        harness.advance(1)
 
     assert [0, 0, 0, 1, 1] == seen
     assert "%DLQ%shop" not in harness.machine.topics
@@ -46,7 +46,7 @@ def test_below_level_3_every_delivery_counts(harness, monkeypatch, order) -> Non
     harness.machine.feature_level.number = 2
     harness.send(b"0", b"1")
     harness.change(harness.pop(order=order).handles[0], 0, suspend=True)
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
 
     assert [1, 1] == attempts(harness.pop(order=order))
 
@@ -58,7 +58,7 @@ def test_an_ordered_pop_counts_an_attempt_only_for_the_message_that_failed(harne
     for handle in got.handles[1:]:  # Returning a message does not mean that it was attempted.
         harness.change(handle, 0)
     assert [1, 0, 0] == harness.pop(order=True).counts
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
     only_bad = harness.pop(order=True, max_msg_nums=1)
     assert [2] == only_bad.counts
     harness.ack(only_bad.handles[0])
@@ -70,7 +70,7 @@ def test_after_a_failure_an_ordered_pop_returns_one_queue_at_a_time(harness) -> 
     harness.send(b"a1", b"a2")
     harness.send(b"b1", b"b2", queue_id=1)
     assert 4 == len(harness.pop(order=True).bodies)
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
     batches = [harness.pop(order=True).bodies for _ in range(2)]
 
     assert [[b"a1", b"a2"], [b"b1", b"b2"]] == sorted(batches)
@@ -140,7 +140,7 @@ def test_a_pop_that_is_applied_after_its_consumer_left_returns_its_messages(harn
     harness.send(b"0", b"1")
     harness.put(pop(order=order))
     harness.ask(LEAVE)
-    harness.passes(1)
+    harness.advance(1)
 
     assert [0, 0] == attempts(harness.pop(order=order, by=harness.connect()))
 
@@ -158,7 +158,7 @@ def test_unordered_pops_of_a_fifo_topic_dead_letter_only_the_bad_message(harness
     harness.send(b"bad", b"a", b"b")
     for _ in range(3):
         assert b"bad" == harness.pop().bodies[0]
-        harness.passes(INVISIBLE_MS)
+        harness.advance(INVISIBLE_MS)
 
     assert [b"a", b"b"] == harness.pop().bodies
     assert 1 == harness.machine.queues.next_offset("%DLQ%shop", 0)
@@ -167,7 +167,7 @@ def test_unordered_pops_of_a_fifo_topic_dead_letter_only_the_bad_message(harness
 def test_a_retry_with_full_properties_keeps_its_handle_for_older_clients(harness) -> None:
     harness.send(b"full", properties=f"p\x01{'x' * 32_650}\x02")
     harness.pop()
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
     (record,) = harness.pop().records
 
     assert ("orders", 32_650) == (record.topic, len(record.property("p")))

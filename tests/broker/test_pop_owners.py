@@ -10,7 +10,7 @@ from tests.broker.pop_harness import GROUP, PopHarness, pop
 
 @pytest.fixture
 def harness(tmp_path) -> PopHarness:
-    return PopHarness(tmp_path).furnish()
+    return PopHarness(tmp_path).populate()
 
 
 def leave(harness: PopHarness) -> None:
@@ -18,10 +18,10 @@ def leave(harness: PopHarness) -> None:
 
 
 def advance_clock(harness: PopHarness, ms: int) -> None:
-    harness.passes(ms)
+    harness.advance(ms)
     harness.heartbeats.expire()
     harness.end_iteration()
-    harness.passes(0)
+    harness.advance(0)
 
 
 def test_messages_of_an_unregistered_consumer_are_available_immediately(harness) -> None:
@@ -86,7 +86,7 @@ def test_messages_in_an_undelivered_response_are_available_immediately(harness) 
     harness.put(pop(), by=proxy)
     proxy.close()
     harness.end_iteration()
-    harness.passes(0)
+    harness.advance(0)
 
     assert [b"x"] == harness.pop().bodies
 

@@ -6,14 +6,14 @@ from dledger_py.broker.pop.pop_handler import SEARCH_MS_MAX
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.commands.topics import CreateTopic
-from tests.broker.pop_harness import Got, PopHarness, pop
+from tests.broker.pop_harness import PopHarness, PopResult, pop
 
 MANY = 65_536
 
 
 @pytest.fixture
 def harness(tmp_path) -> PopHarness:
-    return PopHarness(tmp_path).furnish()
+    return PopHarness(tmp_path).populate()
 
 
 def resize(harness: PopHarness, queues: int) -> None:
@@ -76,5 +76,5 @@ def test_a_long_search_yields_to_other_requests_and_continues(harness, monkeypat
         harness.end_iteration()
         answer = harness.client.answers[-1] if harness.client.answers[-1].body else None
 
-    assert [b"wanted"] == Got(answer).bodies
+    assert [b"wanted"] == PopResult(answer).bodies
     assert len(searched) == len(set(searched)), "the search restarted"

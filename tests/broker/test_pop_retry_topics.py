@@ -15,7 +15,7 @@ from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
 from dledger_py.remoting.wire.schema import decode
-from tests.broker.pop_harness import GROUP, INVISIBLE_MS, Got, PopHarness, ack, pop, waiting
+from tests.broker.pop_harness import GROUP, INVISIBLE_MS, PopHarness, PopResult, ack, pop, waiting
 
 PAIRS = (("shop", "eu_orders"), ("shop_eu", "orders"))
 SHARED = "%RETRY%shop_eu_orders"
@@ -23,7 +23,7 @@ SHARED = "%RETRY%shop_eu_orders"
 
 @pytest.fixture
 def harness(tmp_path) -> PopHarness:
-    harness = PopHarness(tmp_path).furnish()
+    harness = PopHarness(tmp_path).populate()
     harness.ask(CreateTopic(topic="eu_orders", read_queue_nums=1, write_queue_nums=1, perm=6))
     for group, topic in PAIRS:
         harness.beat(group, topic)
@@ -42,7 +42,7 @@ def fail_one_of_each(harness: PopHarness) -> None:
     for group, topic in PAIRS:
         harness.ask(SendMessage(producer_group="p", topic=topic, queue_id=0), topic.encode())
         harness.pop(consumer_group=group, topic=topic)
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
 
 
 def popped_by_each(harness: PopHarness) -> list[list[bytes]]:
@@ -67,7 +67,7 @@ def test_retries_stored_before_the_upgrade_reach_only_their_group(harness) -> No
     upgrade(harness)
 
     assert [[b"eu_orders"], [b"orders"]] == popped_by_each(harness)
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
     assert [[b"eu_orders"], [b"orders"]] == popped_by_each(harness)
     assert 2 == harness.queues.next_offset(SHARED, 0)
     assert [2, 2] == [harness.machine.offsets.get(group, SHARED, 0) for group, _topic in PAIRS]
@@ -115,9 +115,9 @@ def test_a_pop_that_waits_during_the_upgrade_gets_the_next_retry(harness) -> Non
     harness.pop(invisible_time=1_000)
     poll = waiting(harness)
     upgrade(harness)
-    harness.passes(1_000)
+    harness.advance(1_000)
 
-    assert [Origin.RETRY_V2] == [handle.origin for handle in Got(poll()).handles]
+    assert [Origin.RETRY_V2] == [handle.origin for handle in PopResult(poll()).handles]
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_a_java_client_before_5_2_can_acknowledge_a_retry(harness, changes) -> N
     """The client sends the popped topic's name and derives a new handle's origin from it."""
     harness.send(b"0")
     harness.pop()
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
     (handle,) = harness.pop().handles
     for _ in range(changes):
         request = ChangeInvisibleTime(

@@ -70,7 +70,7 @@ async def test_the_leader_registers_as_id_0_and_followers_use_their_own_ids(tmp_
         async with dial(leader) as client:
             await send(client, "fresh")
         created = await route(port, "fresh", lambda addresses: "0" in addresses)
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         await group.stop(leader.node)
         second = await group.wait_leader()
         address = second.broker.context.config.advertised

@@ -20,7 +20,7 @@ from dledger_py.remoting.commands.relays import (
 )
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
-from dledger_py.remoting.router import Answer, Refused
+from dledger_py.remoting.router import Refused, Response
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import decode_record, offset_message_id
 from tests.broker.harness import BROKER, STORE_HOST, BrokerHarness, Connection, header
@@ -59,9 +59,9 @@ def directly(msg_id: str, **fields: Any) -> ConsumeDirectly:
 @asynccontextmanager
 async def relaying(
     harness: BrokerHarness, *arguments: Any
-) -> AsyncIterator[Callable[[], Answer[Any]]]:
+) -> AsyncIterator[Callable[[], Response[Any]]]:
     """Relay a request to the consumer, and yield a function that later returns the response."""
-    answers: list[Answer[Any]] = []
+    answers: list[Response[Any]] = []
 
     async def ask() -> None:
         answers.append(await harness.ask_async(*arguments))
@@ -74,7 +74,7 @@ async def relaying(
 
 async def test_the_request_and_the_response_are_relayed_unchanged(harness, consumer) -> None:
     async with relaying(harness, RUNNING) as answer:
-        consumer.say(17, b'{"any":1}', "odd", field="value")
+        consumer.reply_to_last(17, b'{"any":1}', "odd", field="value")
 
     assert [RUNNING] == consumer.told
     assert (17, b'{"any":1}', "odd", b'{"field":"value"}') == (
@@ -90,7 +90,7 @@ async def test_consume_directly_sends_the_message_to_the_consumer(
 ) -> None:
     request = directly(stored, topic="orders", group_sys_flag=3)
     async with relaying(harness, request) as answer:
-        consumer.say(0, b'{"consumeResult":"CR_SUCCESS"}')
+        consumer.reply_to_last(0, b'{"consumeResult":"CR_SUCCESS"}')
     record = decode_record(consumer.told_bodies[-1])
 
     assert [directly(stored, topic="orders", group_sys_flag=3, broker_name=BROKER)] == consumer.told
@@ -183,9 +183,9 @@ async def test_every_consumer_in_the_group_is_queried_for_its_offsets(harness, c
     harness.beat("shop", "orders", client_id="c4", by=gone)
     async with relaying(harness, STATUS) as answer:
         assert GetStatusFromClient(topic="orders", group="shop") == consumer.told[-1]
-        consumer.say(0, offset_table(5))
-        second.say(0, offset_table(6))
-        broken.say(0, b"rubbish")
+        consumer.reply_to_last(0, offset_table(5))
+        second.reply_to_last(0, offset_table(6))
+        broken.reply_to_last(0, b"rubbish")
         gone.close()
 
     table = parse(answer().body)["consumerTable"]
@@ -200,7 +200,7 @@ async def test_a_single_consumer_can_be_queried(harness, consumer) -> None:
     async with relaying(
         harness, GetConsumerStatus(topic="o", group="shop", client_addr="c2")
     ) as answer:
-        second.say(0, offset_table(6))
+        second.reply_to_last(0, offset_table(6))
 
     assert ([], 1) == (consumer.told, len(second.told))
     assert ["c2"] == list(parse(answer().body)["consumerTable"])
@@ -212,7 +212,7 @@ async def test_a_consumer_that_fails_or_does_not_respond_is_omitted(
     second = harness.connect()
     harness.beat("shop", "orders", client_id="c2", by=second)
     async with relaying(harness, STATUS) as answer:
-        second.say(1, offset_table(6))
+        second.reply_to_last(1, offset_table(6))
 
     assert {} == parse(answer().body)["consumerTable"]
 
@@ -220,7 +220,7 @@ async def test_a_consumer_that_fails_or_does_not_respond_is_omitted(
 async def test_the_status_table_is_bounded(harness, consumer, monkeypatch) -> None:
     monkeypatch.setattr(relays, "TABLE_BYTES_MAX", len(offset_table(5)) - 1)
     async with relaying(harness, STATUS) as answer:
-        consumer.say(0, offset_table(5))
+        consumer.reply_to_last(0, offset_table(5))
     monkeypatch.setattr(relays, "QUERIED_CONSUMERS_MAX", 0)
     with pytest.raises(Refused, match="1 consumers") as raised:
         await harness.ask_async(STATUS)

@@ -39,7 +39,7 @@ async def test_a_reply_reaches_its_requester_through_any_member_under_any_leader
     def take(connection: Connection, frame: Frame) -> None:
         if frame.code == 326:
             taken.append(frame)
-            connection.answer_nowait(frame, 0)
+            connection.respond_nowait(frame, 0)
 
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -73,7 +73,7 @@ async def test_consume_directly_works_through_any_member(tmp_path) -> None:
     def consume(connection: Connection, frame: Frame) -> None:
         if frame.code == 309:
             consumed.append(frame)
-            connection.answer_nowait(frame, 0, {}, b'{"consumeResult":"CR_SUCCESS"}')
+            connection.respond_nowait(frame, 0, {}, b'{"consumeResult":"CR_SUCCESS"}')
 
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -81,7 +81,7 @@ async def test_consume_directly_works_through_any_member(tmp_path) -> None:
         async with dial(follower, on_request=consume) as consumer, dial(other) as tool:
             await consumer.call(Heartbeat(), BEAT, timeout_s=PATIENCE_S)
             stored = await send(tool, "orders", b"hello")
-            await group.wait_applied_alike()
+            await group.wait_all_applied()
             answer = await tool.call(
                 ConsumeDirectly(consumer_group="shop", client_id="c1", msg_id=stored.header.msg_id)
             )

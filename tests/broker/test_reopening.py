@@ -113,7 +113,7 @@ async def test_a_corrupt_message_is_served_once_it_is_repaired(tmp_path) -> None
         victim = await _start_and_store(nodes)
         with capture_logs() as logs:
             _corrupt(tmp_path / victim, b"message 7!")
-            async with dial(Dialled(nodes.broker(victim))) as connection:
+            async with dial(DialTarget(nodes.broker(victim))) as connection:
                 with pytest.raises(ClientError):
                     await pull(connection, TOPIC)
             await nodes.until(lambda: nodes.ready.count(victim) == 2)
@@ -129,7 +129,7 @@ async def _start_and_store(nodes: Nodes) -> str:
     await nodes.until(lambda: len(nodes.ready) == 3)
     leader = await nodes.wait_leader(*names)
     victim = next(name for name in names if name != leader)
-    async with dial(Dialled(nodes.broker(leader))) as connection:
+    async with dial(DialTarget(nodes.broker(leader))) as connection:
         for number in range(20):
             await send(connection, TOPIC, b"message %d!" % number)
     ledger = nodes.broker(victim).context.ledger
@@ -140,7 +140,7 @@ async def _start_and_store(nodes: Nodes) -> str:
 
 
 async def _check_repaired(nodes: Nodes, victim: str, logs) -> None:
-    async with dial(Dialled(nodes.broker(victim))) as connection:
+    async with dial(DialTarget(nodes.broker(victim))) as connection:
         reply = await pull(connection, TOPIC)
 
     assert [b"message %d!" % number in reply.body for number in range(20)] == [True] * 20
@@ -150,7 +150,7 @@ async def _check_repaired(nodes: Nodes, victim: str, logs) -> None:
     assert [1, 1] == [len(nodes.made[name]) for name in nodes.group.names if name != victim]
 
 
-class Dialled:
+class DialTarget:
     def __init__(self, broker) -> None:
         self.address = broker.context.server.addresses[0]
 

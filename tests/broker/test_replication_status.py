@@ -24,7 +24,7 @@ async def test_members_report_their_replication_progress_and_term_boundaries(tmp
         await group.wait_initialised()
         async with dial(leader) as client:
             await send(client, "orders", b"hello")
-            await group.wait_applied_alike()
+            await group.wait_all_applied()
             while True:  # The followers' last responses may still be in flight.
                 body = (await client.call(GetReplicationStatus())).body
                 status = decode_body(ReplicationStatus, body)

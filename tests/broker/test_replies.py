@@ -15,7 +15,7 @@ from dledger_py.broker.errors import CLIENT_UNKNOWN
 from dledger_py.remoting.commands.clients import UnregisterClient
 from dledger_py.remoting.commands.relays import PushReply, SendReplyMessage
 from dledger_py.remoting.commands.topics import CreateTopic
-from dledger_py.remoting.router import Answer, Refused
+from dledger_py.remoting.router import Refused, Response
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.properties import decode as properties_of
 from dledger_py.remoting.wire.properties import encode as properties_text
@@ -46,9 +46,9 @@ def reply(**fields: Any) -> SendReplyMessage:
 @asynccontextmanager
 async def replying(
     harness: BrokerHarness, *arguments: Any, **how: Any
-) -> AsyncIterator[Callable[[], Awaitable[Answer[Any]]]]:
+) -> AsyncIterator[Callable[[], Awaitable[Response[Any]]]]:
     """Start sending a reply to the requester, and yield a function that awaits the response."""
-    send, receive = trio.open_memory_channel[Answer[Any] | Refused](1)
+    send, receive = trio.open_memory_channel[Response[Any] | Refused](1)
 
     async def ask() -> None:
         try:
@@ -69,7 +69,7 @@ async def test_a_reply_is_pushed_to_its_requester(harness, requester, code) -> N
     entries = harness.ledger.entries
     async with replying(harness, request, b"pong", code=code) as response:
         (push,) = requester.told
-        requester.say()
+        requester.reply_to_last()
         answer = await response()
 
     assert isinstance(push, PushReply)
@@ -100,7 +100,7 @@ async def test_a_reply_is_pushed_to_its_requester(harness, requester, code) -> N
 
 async def test_a_reply_without_a_queue_id_is_assigned_a_queue(harness, requester) -> None:
     async with replying(harness, reply(queue_id=-1)) as response:
-        requester.say()
+        requester.reply_to_last()
         answer = await response()
 
     assert (0, 0) == (requester.told[-1].queue_id, answer.header.queue_id)
@@ -108,7 +108,7 @@ async def test_a_reply_without_a_queue_id_is_assigned_a_queue(harness, requester
 
 async def test_a_reply_succeeds_once_the_requester_has_accepted_it(harness, requester) -> None:
     async with replying(harness, reply()) as response:
-        requester.say(code=1, remark="not mine")
+        requester.reply_to_last(code=1, remark="not mine")
         error = await response()
 
     assert (1, True) == (error.code, "not mine" in error.remark)
@@ -233,7 +233,7 @@ async def test_replies_in_flight_are_bounded(harness, requester, monkeypatch, bo
         with pytest.raises(Refused, match="too many") as raised:
             await harness.ask_async(reply(), bytes(8_000))
     async with replying(harness, reply(), bytes(8_000)) as response:  # There is capacity again.
-        requester.say()
+        requester.reply_to_last()
         answer = await response()
 
     assert (14, 0) == (raised.value.code, answer.code)

@@ -41,7 +41,7 @@ async def test_the_next_leader_knows_which_resets_are_still_pending(tmp_path, ta
             committed = (await client.call(offset_query())).header.offset
             codes = [(await pull(client, "orders", offset)).code for offset in (2, 0, 2)]
         await group.start(first.node)
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         pending = [m.broker.context.state.resets.count for m in group.members.values()]
 
     assert {0: 0} == {

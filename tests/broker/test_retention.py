@@ -211,7 +211,7 @@ def test_a_log_without_entries_has_no_first_message():
 @pytest.fixture
 def frequent_checks(monkeypatch):
     monkeypatch.setattr(retention, "CHECK_INTERVAL_S", 0.01)
-    monkeypatch.setattr(snapshotter, "LOOK_S", 0.01)
+    monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.01)
 
 
 def first_position(folder):
@@ -237,7 +237,7 @@ async def test_a_group_deletes_the_oldest_messages_and_serves_the_rest(tmp_path,
             members = list(group.members.values())
             while not all(is_within_limit(m.broker.context.ledger.log, 40_000) for m in members):
                 await wait_next_poll()
-            await group.wait_applied_alike()
+            await group.wait_all_applied()
             first = (await client.call(GetMinOffset(topic="orders", queue_id=0))).header.offset
             too_old = await pull(client, "orders", 0)
             oldest = await pull(client, "orders", first)

@@ -51,7 +51,7 @@ def test_known_unsupported_codes_are_rejected_by_name(tmp_path) -> None:
     harness, client = BrokerHarness(tmp_path), Connection(1)
     for code in UNSUPPORTED:
         (frame,) = Framer().feed(encode_request(code, code, {"any": "thing"}, b"body"))
-        harness.routes.answer(client, frame)
+        harness.routes.respond(client, frame)
 
     assert {3} == {answer.code for answer in client.answers}
     assert {

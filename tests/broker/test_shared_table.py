@@ -71,8 +71,8 @@ def test_an_uncertain_client_expires_if_it_does_not_return() -> None:
 
 def test_closing_an_abandoned_connection_does_not_remove_its_client() -> None:
     table = SharedTable()
-    table.heard(report(CONNECTED), NOW_MS)
-    table.heard(report(CONNECTED, "new"), NOW_MS + 1)
+    table.record_heartbeat(report(CONNECTED), NOW_MS)
+    table.record_heartbeat(report(CONNECTED, "new"), NOW_MS + 1)
 
     table.disconnected(IDENTITY, "old", NOW_MS + 2)
 
@@ -82,7 +82,7 @@ def test_closing_an_abandoned_connection_does_not_remove_its_client() -> None:
 def test_many_clients_are_shared_in_pages_exactly_once_each() -> None:
     table, ids = SharedTable(), [f"c{number}" for number in range(1500)]
     for client_id in ids:
-        table.heard(evolve(report(CONNECTED), client_id=client_id), NOW_MS)
+        table.record_heartbeat(evolve(report(CONNECTED), client_id=client_id), NOW_MS)
 
     pages, after = [], 0
     while after < table.position:

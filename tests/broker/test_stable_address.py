@@ -175,8 +175,8 @@ def test_each_of_several_groups_needs_its_own_stable_address() -> None:
 async def test_the_leader_probe_checks_one_named_group_or_all_groups(path, status) -> None:
     endpoint = Endpoint(groups={"broker-a": lambda: True, "二": lambda: False})
 
-    assert status == (await endpoint.answer(path))[0]
-    assert 503 == (await Endpoint().answer(path))[0]
+    assert status == (await endpoint.respond(path))[0]
+    assert 503 == (await Endpoint().respond(path))[0]
 
 
 async def test_a_stopping_leader_fails_its_probes_and_serves_while_it_drains(tmp_path) -> None:
@@ -263,7 +263,7 @@ async def test_the_leader_reaches_the_clients_of_a_follower(tmp_path) -> None:
         if frame.code == RequestCode.CHECK_TRANSACTION_STATE:
             checks.append(frame)
         elif frame.code == RequestCode.GET_CONSUMER_RUNNING_INFO:
-            connection.answer_nowait(frame, 0, {}, b"running")
+            connection.respond_nowait(frame, 0, {}, b"running")
 
     half = {props.UNIQ_KEY: "id-1", props.PRODUCER_GROUP: "pg", "TRAN_MSG": "true"}
     async with stable_group(tmp_path, transaction_timeout_ms=1) as group:

@@ -95,7 +95,7 @@ def test_the_broker_sets_the_destination_of_a_half_message(harness) -> None:
 
 
 def test_half_messages_are_rejected_when_too_many_are_pending(harness) -> None:
-    harness.halves.halves_max = 2
+    harness.halves.half_messages_max = 2
     first = prepared(harness)
     harness.put(half_send(), b"in flight")
     refused = harness.ask(half_send(), b"one too many")
@@ -112,7 +112,7 @@ def test_half_messages_are_rejected_when_too_many_are_pending(harness) -> None:
 
 
 def test_failed_half_messages_do_not_count_as_pending(harness) -> None:
-    harness.halves.halves_max = 1
+    harness.halves.half_messages_max = 1
     harness.put(half_send(), b"lost")
     harness.batch.propose()
     harness.ledger.refuse(NotLeader(None))

@@ -30,7 +30,7 @@ async def prepare(client: Connection, body: bytes = b"pay") -> Any:
 
 async def bodies_everywhere(group: BrokerGroup) -> list[list[bytes]]:
     """Return the message bodies that a consumer receives from each running member."""
-    await group.wait_applied_alike()
+    await group.wait_all_applied()
     found = []
     for member in group.members.values():
         if not member.ended.is_set():

@@ -9,13 +9,13 @@ from dledger_py.remoting.wire.frame import encode_request
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
 from dledger_py.remoting.wire.schema import encode
 from tests.broker.pop_harness import PopHarness
-from tests.broker.test_delays import go_on
+from tests.broker.test_delays import advance_clock
 from tests.broker.transaction_requests import stored
 
 
 @pytest.fixture
 def harness(tmp_path) -> PopHarness:
-    return PopHarness(tmp_path).furnish()
+    return PopHarness(tmp_path).populate()
 
 
 def send(harness, properties, *, in_batch=False, topic="orders"):
@@ -57,7 +57,7 @@ def test_the_delivery_time_of_alibabas_clients_delays_the_message(harness) -> No
     later = {"__STARTDELIVERTIME": str(harness.now_ms + 5000)}
     assert (13, 0) == (send(harness, later, in_batch=True).code, send(harness, later).code)
 
-    go_on(harness, 4999)
+    advance_clock(harness, 4999)
     assert [] == stored(harness)
-    go_on(harness, 1)
+    advance_clock(harness, 1)
     assert [b"body"] == [record.body for record in stored(harness)]

@@ -8,7 +8,7 @@ import trio
 from attrs import define
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from chaos.nemesis.network import Network, Way, open_network
+from chaos.nemesis.network import Link, Network, open_network
 
 DEADLINE_S = 20
 HOLD_S = 0.2  # How long a test waits to confirm that nothing arrives.
@@ -117,7 +117,7 @@ async def test_a_dead_peer_is_seen_through_the_network() -> None:
 
 
 async def test_bytes_arrive_after_the_delay(autojump_clock: MockClock) -> None:
-    way = Way(delay_s=3.0)
+    way = Link(delay_s=3.0)
     start = trio.current_time()
     await way.wait_arrival(start, 10)
     delayed = trio.current_time() - start
@@ -128,7 +128,7 @@ async def test_bytes_arrive_after_the_delay(autojump_clock: MockClock) -> None:
 
 
 async def test_a_throttled_link_limits_the_bytes_per_second(autojump_clock: MockClock) -> None:
-    way = Way(bytes_per_s=1000)
+    way = Link(bytes_per_s=1000)
     start = trio.current_time()
     for _ in range(3):
         await way.wait_arrival(start, 500)
@@ -137,7 +137,7 @@ async def test_a_throttled_link_limits_the_bytes_per_second(autojump_clock: Mock
 
 
 async def test_a_blocked_link_holds_back_data_that_is_already_in_flight() -> None:
-    way = Way()
+    way = Link()
     arrived = trio.Event()
 
     async def travel() -> None:

@@ -5,7 +5,7 @@ import pytest
 from chaos.apache.limits import BEHAVIOURS, Setup, limit
 from chaos.apache.load import Load
 from chaos.apache.programs import LAUNCHERS
-from chaos.apache.report import judge
+from chaos.apache.report import check_load
 from chaos.checkers.streams import Effect, Limit, Stream, effects, findings
 
 LIMIT = Limit(send_s=2, consumer_s=3)
@@ -72,7 +72,9 @@ def test_effects_are_attributed_to_the_last_fault_and_startup_is_ignored():
 
 def test_the_report_has_a_row_of_figures_and_fails_on_a_long_pause():
     stream = stream_of("a0@0 r0@0 f1@1 a2@3 r2@3 r2@3 a3@4 r3@4")
-    report = judge(Load(streams=[stream], faults=[(0.5, "kill"), (3.5, "kill")]), lambda _: LIMIT)
+    report = check_load(
+        Load(streams=[stream], faults=[(0.5, "kill"), (3.5, "kill")]), lambda _: LIMIT
+    )
     row = [cell.strip() for cell in report.text.splitlines()[2].split("|")[1:-1]]
     assert row == ["java", "3", "1", "2.00 s", "3.00 s", "2.00 s", "3.00 s", "0", "1", ""]
     assert not report.passed

@@ -299,7 +299,7 @@ async def test_the_servers_requests_reach_the_callback_and_can_be_answered() -> 
 
     def on_request(connection: Connection, frame: Frame) -> None:
         asked.append(frame)
-        connection.answer_nowait(frame, 0, {"it": "works"})
+        connection.respond_nowait(frame, 0, {"it": "works"})
 
     async with (
         running(server),

@@ -94,7 +94,7 @@ def test_each_port_of_haproxy_is_documented_and_never_refuses() -> None:
 
 async def test_the_probes_that_haproxy_checks_exist() -> None:
     paths = set(re.findall(r"httpchk GET (\S+)", HAPROXY))
-    statuses = {path: (await Endpoint().answer(path))[0] for path in paths}
+    statuses = {path: (await Endpoint().respond(path))[0] for path in paths}
 
     assert {"/leader": 503, "/readyz": 503, "/livez": 200} == statuses
 

@@ -14,7 +14,7 @@ from attrs import evolve
 
 from dledger_py.admin import Admin
 from dledger_py.client import Client, connect
-from dledger_py.cluster.layout import MemberPlace, node_names
+from dledger_py.cluster.layout import MemberPorts, node_names
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.servers import ServerProcess
@@ -122,7 +122,7 @@ async def test_the_last_of_three_is_rescued_and_joined_by_a_new_one(tmp_path: Pa
 async def joined(cluster: LocalCluster, node: str) -> AsyncIterator[None]:
     """While a new member runs, from when it has a vote on."""
     reservations = PortReservations()
-    place = MemberPlace(
+    place = MemberPorts(
         node=node,
         host="127.0.0.1",
         ports=(reservations.take_any_with_vip(),),

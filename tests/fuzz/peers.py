@@ -15,7 +15,7 @@ from dledger_py.ledger.peer_frames import FrameReader, PeerFrameError, encode_ar
 from dledger_py.storage import batch
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES, End
 from tests.fuzz import inputs
-from tests.native.conftest import BothWays
+from tests.native.conftest import ExtensionComparer
 from tests.storage.log_harness import Entry
 
 GUIDED_BY = (
@@ -38,7 +38,7 @@ def check(data: bytes) -> None:
     else:
         frames = inputs.pairs(pieces)
     with pytest.MonkeyPatch.context() as monkeypatch:
-        both = BothWays(monkeypatch)
+        both = ExtensionComparer(monkeypatch)
         for header, body in (frames or ())[:4]:
             header = header[: peer_frames.HELLO_LIMIT_BYTES]  # `FrameReader` guarantees this limit.
             body = sealed(body) if options & SEALED else body

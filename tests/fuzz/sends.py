@@ -19,7 +19,7 @@ from dledger_py.remoting.wire.signatures import SIGNATURE, compute_signature
 from tests.broker.harness import BrokerHarness
 from tests.broker.test_fast_sends import COMMON, SPECIAL, V2, common_send
 from tests.fuzz import inputs
-from tests.native.conftest import BothWays
+from tests.native.conftest import ExtensionComparer
 from tests.native.test_sends import Pair, Recording, batch, framed, items, send
 from tests.native.test_signatures import ALICE, GuardedPair, signed
 from tests.remoting.test_captured_frames import FOLDER, read
@@ -61,7 +61,7 @@ def check(data: bytes) -> None:
     options, pieces = inputs.split(data)
     stream = data[1:] if options & RAW else stream_of(pieces, options)
     with pytest.MonkeyPatch.context() as monkeypatch:
-        pair = brokers(BothWays(monkeypatch), guarded=bool(options & GUARDED))
+        pair = brokers(ExtensionComparer(monkeypatch), guarded=bool(options & GUARDED))
         python, compiled = pair.brokers
         offset = next_offset(python)
         pair.receive(exactly_allocated(stream))
@@ -100,7 +100,7 @@ def exactly_allocated(data: bytes) -> array:
     return array("B", data)[:]
 
 
-def brokers(both: BothWays, *, guarded: bool) -> Pair:
+def brokers(both: ExtensionComparer, *, guarded: bool) -> Pair:
     if guarded in _pairs and _pairs[guarded][0].brokers[0].ledger.entries > ENTRIES_MAX:
         _pairs.pop(guarded)[1].cleanup()
     if guarded not in _pairs:
@@ -113,7 +113,7 @@ def brokers(both: BothWays, *, guarded: bool) -> Pair:
     return pair
 
 
-def start_brokers(folder: Path, both: BothWays, *, guarded: bool) -> Pair:
+def start_brokers(folder: Path, both: ExtensionComparer, *, guarded: bool) -> Pair:
     if guarded:
         pair = GuardedPair(folder, both)
         pair.add(ALICE, "Topic:orders")

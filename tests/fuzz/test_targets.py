@@ -10,7 +10,7 @@ import pytest
 from dledger_py.native.interface import HotPath
 from tests.fuzz import peers, sends
 from tests.fuzz.engine import TARGETS
-from tests.native.conftest import BothWays
+from tests.native.conftest import ExtensionComparer
 from tests.native.mutations import mutated
 
 MUTATIONS = 400
@@ -32,8 +32,8 @@ def test_a_target_passes_on_its_seeds_and_their_mutations(name) -> None:
 def test_the_seeds_reach_the_compiled_code(monkeypatch) -> None:
     taken = Counter()
 
-    def counting(patch) -> BothWays:
-        both = BothWays(patch)
+    def counting(patch) -> ExtensionComparer:
+        both = ExtensionComparer(patch)
         both.taken = taken
         return both
 

@@ -48,7 +48,7 @@ async def test_renewed_certificate_is_used_for_new_connections_and_old_ones_stay
         old = [await running.connect(), await running.connect(tls=any_certificate())]
         before = await certificate_of(running)
         issue(ca, tmp_path)
-        tls.files.look()
+        tls.files.reload_and_log()
 
         assert before != await certificate_of(running)
         for client in old:

@@ -193,7 +193,7 @@ class Group:
     def _notify(self) -> None:
         self._news.set()
 
-    def keep_away(self, name: str) -> None:
+    def close_listener(self, name: str) -> None:
         """Close this member's listener until it is started, so that frames sent to it are lost."""
         self._sockets[name].close()
         self.make(name)  # The new member opens its own listener when it is started.

@@ -15,7 +15,7 @@ from dledger_py.ledger.configured_peers import (
 )
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.storage.refusal import REFUSAL_NAME
-from tests.ledger.test_group import commands, commit_all, wait_written_down
+from tests.ledger.test_group import commands, commit_all, wait_directory_ids_recorded
 
 
 def initial_member(node, *names, **addresses):
@@ -141,7 +141,7 @@ async def test_settings_older_than_a_membership_change_do_not_stop_any_member(op
         initial_members = peer_addresses(group, "n0", "n1", "n2")
         await group.start("n0", "n1", "n2", peers=initial_members)
         leader = await group.wait_leader()
-        await wait_written_down(group, *initial_members)
+        await wait_directory_ids_recorded(group, *initial_members)
         await group.start("n3", join=True, peers=peer_addresses(group, "n0", "n3"))
         await leader.ledger.add_member("n3", group.peers["n3"])
         for name in initial_members:

@@ -15,7 +15,7 @@ from dledger_py.ledger.duplicates import (
 from dledger_py.ledger.peer_frames import Hello
 from dledger_py.storage.refusal import REFUSAL_NAME
 from tests.ledger.conftest import Group
-from tests.ledger.test_group import commands, commit_all, wait_written_down
+from tests.ledger.test_group import commands, commit_all, wait_directory_ids_recorded
 
 INITIAL_MEMBERS = ("n0", "n1", "n2")
 
@@ -35,7 +35,7 @@ def copied_group(group, names, folder):
 async def start_and_write(group):
     await group.start()
     leader = await group.wait_leader()
-    await wait_written_down(group, *INITIAL_MEMBERS)
+    await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
     await group.wait_heard()
     await commit_all(leader, commands(3))
     await group.wait_applied(3)

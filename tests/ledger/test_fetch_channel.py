@@ -12,7 +12,7 @@ from dledger_py.ledger.fetch_server import FetchRateLimiter
 from dledger_py.ledger.peer_frames import CHANNEL_FETCH, Hello, encode_hello
 from dledger_py.raft.membership import decode
 from dledger_py.runtime.host import RealHost
-from tests.ledger.test_snapshotter import Diary, commit_all, texts
+from tests.ledger.test_snapshotter import SnapshotRecorder, commit_all, texts
 from tests.polling import wait_next_poll
 
 HOST = RealHost()
@@ -93,7 +93,7 @@ async def test_uncommitted_entries_are_never_served(open_group):
 
 
 async def test_newest_snapshot_is_served_in_chunks(open_group):
-    async with open_group(2, machine=Diary) as group:
+    async with open_group(2, machine=SnapshotRecorder) as group:
         await group.start()
         await group.wait_heard()
         await commit_all(await group.wait_leader(), texts(10))

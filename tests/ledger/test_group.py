@@ -25,7 +25,7 @@ def commands(count, first=0):
     return [b"command %d" % number for number in range(first, first + count)]
 
 
-async def wait_written_down(group, *names):
+async def wait_directory_ids_recorded(group, *names):
     """Wait until the log contains the directory ids of these members."""
 
     def known():
@@ -296,7 +296,7 @@ async def test_commit_index_is_persisted_when_the_group_becomes_idle(open_group,
         await group.start()
         leader = await group.wait_leader()
         # After this, the group appends no entries by itself.
-        await wait_written_down(group, *group.names)
+        await wait_directory_ids_recorded(group, *group.names)
 
         def all_written():
             last = leader.ledger.statistics().raft.last_index

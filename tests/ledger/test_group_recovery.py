@@ -21,7 +21,7 @@ from dledger_py.storage import Corrupt, Identity, RealFiles, recover
 from dledger_py.storage.backup import back_up
 from dledger_py.storage.fault_injection import FaultyFiles, PowerCut
 from dledger_py.storage.inspection import NoLog
-from tests.ledger.test_group import commands, commit_all, wait_written_down
+from tests.ledger.test_group import commands, commit_all, wait_directory_ids_recorded
 from tests.ledger.test_membership import members_of as members_in
 from tests.ledger.test_membership import wait_voters
 from tests.polling import wait_next_poll
@@ -176,7 +176,7 @@ async def test_last_of_three_members_continues_alone_and_accepts_new_members(ope
     async with open_group(4) as group:
         await group.start(*ALL, peers={name: group.peers[name] for name in ALL})
         leader = await group.wait_leader()
-        await wait_written_down(group, *ALL)
+        await wait_directory_ids_recorded(group, *ALL)
         await commit_all(leader, commands(20))
         await group.wait_applied(20, *ALL)
         for name in ALL:
@@ -201,7 +201,7 @@ async def test_lost_members_that_return_with_old_data_are_rejected(open_group, t
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *ALL)
+        await wait_directory_ids_recorded(group, *ALL)
         await commit_all(leader, commands(5))
         await group.wait_applied(5)
         for name in ALL:
@@ -239,7 +239,7 @@ async def test_restored_group_has_the_committed_entries(open_group, tmp_path):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *ALL)
+        await wait_directory_ids_recorded(group, *ALL)
         await commit_all(leader, commands(20))
         written = leader.ledger.parts.writer._hard_state
         last = leader.ledger.statistics().raft.last_index
@@ -275,7 +275,7 @@ async def test_restored_group_has_the_committed_entries(open_group, tmp_path):
         await group.wait_applied(21)
         for member in group.members.values():
             assert [*commands(20), b"and on"] == member.machine.commands
-        await wait_written_down(group, *ALL)  # This happens in every new group.
+        await wait_directory_ids_recorded(group, *ALL)  # This happens in every new group.
 
 
 def test_old_group_rejects_a_restored_member(tmp_path):

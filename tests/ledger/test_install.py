@@ -22,17 +22,17 @@ from tests.ledger.test_membership import (
     wait_voters,
 )
 from tests.ledger.test_repair import Disks, PowerFailure, others_than
-from tests.ledger.test_snapshotter import Diary, texts
+from tests.ledger.test_snapshotter import SnapshotRecorder, texts
 from tests.polling import wait_next_poll
 
 SEGMENT_BYTES = 700
-SETTINGS = {"machine": Diary, "segment_size_bytes": SEGMENT_BYTES}
+SETTINGS = {"machine": SnapshotRecorder, "segment_size_bytes": SEGMENT_BYTES}
 
 
 @pytest.fixture(autouse=True)
 def short_retry_delays(monkeypatch):
     monkeypatch.setattr(log_installer, "RETRY_S", 0.01)
-    monkeypatch.setattr(snapshotter, "LOOK_S", 0.005)
+    monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.005)
 
 
 class TrimmableDisks(Disks):
@@ -62,7 +62,7 @@ class TrimmableDisks(Disks):
 async def left_behind(group, disks, *, before=20, after=40, used=True):
     """Stop a follower early, then let the other members trim the entries that it is missing."""
     if not used:
-        group.keep_away(group.names[2])
+        group.close_listener(group.names[2])
     await group.start(*(group.names if used else group.names[:2]))
     leader = await group.wait_leader()
     await commit_all(leader, texts(before))
@@ -227,9 +227,11 @@ async def test_install_resumes_from_another_member_when_the_first_source_fails(
     open_group, monkeypatch
 ):
     disks = TrimmableDisks()
-    async with open_group(3, files=disks, machine=Diary, segment_size_bytes=1 << 20) as group:
+    async with open_group(
+        3, files=disks, machine=SnapshotRecorder, segment_size_bytes=1 << 20
+    ) as group:
         name = "n2"
-        group.keep_away(name)
+        group.close_listener(name)
         await group.start("n0", "n1")
         leader = await group.wait_leader()
         for number in range(8):
@@ -344,7 +346,7 @@ async def test_corrupt_snapshot_is_not_installed(open_group, monkeypatch):
 
 
 def non_restoring_machine():
-    return Diary(willing=False)
+    return SnapshotRecorder(willing=False)
 
 
 async def test_derived_state_is_rebuilt_from_the_installed_log(
@@ -356,7 +358,7 @@ async def test_derived_state_is_rebuilt_from_the_installed_log(
         await fall_behind(group, name)
         group.machine = non_restoring_machine
         await group.start(name)
-        group.machine = Diary
+        group.machine = SnapshotRecorder
         await check_caught_up(group, disks, name, 60)
         (rebuilt,) = [c for c in group.members[name].machine.calls if c.startswith("rebuilt")]
 

@@ -7,7 +7,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader
-from tests.ledger.test_group import commands, commit_all, wait_written_down
+from tests.ledger.test_group import commands, commit_all, wait_directory_ids_recorded
 from tests.polling import wait_next_poll
 
 INITIAL_MEMBERS = ("n0", "n1", "n2")
@@ -47,7 +47,7 @@ async def test_initial_members_are_recorded_together_and_only_once(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *INITIAL_MEMBERS)
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         before = leader.ledger.statistics().raft.last_index
         await commit_all(leader, commands(3))
         await wait_all_tasks_blocked()
@@ -167,7 +167,7 @@ async def test_permanent_learner_receives_the_log_but_is_not_promoted(open_group
         await leader.ledger.add_member("n3", group.peers["n3"], stays_learner=True)
         await commit_all(leader, commands(10))
         await group.wait_applied(10)
-        await wait_written_down(group, "n3")
+        await wait_directory_ids_recorded(group, "n3")
 
         assert ("n3",) == members_of(leader).learners
         for name in INITIAL_MEMBERS:
@@ -216,7 +216,7 @@ async def test_invalid_membership_changes_are_rejected_with_a_reason(open_group)
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *INITIAL_MEMBERS)
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
 
         with pytest.raises(ChangeRefused, match="n1 is already a member"):
             await leader.ledger.add_member("n1", "127.0.0.1:1")
@@ -230,10 +230,10 @@ async def test_removal_that_would_leave_no_reachable_majority_is_rejected(open_g
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *INITIAL_MEMBERS)
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         gone, running = (name for name in INITIAL_MEMBERS if name != leader.name)
         await group.stop(gone)
-        while gone in leader.ledger._heard_lately():
+        while gone in leader.ledger._recently_active_members():
             await wait_next_poll()
 
         with pytest.raises(ChangeRefused, match=f"no majority, because {gone} cannot be reached"):
@@ -246,7 +246,7 @@ async def test_member_that_still_has_its_data_directory_is_not_replaced(open_gro
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *INITIAL_MEMBERS)
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         await group.wait_heard()
         gone, running = (name for name in INITIAL_MEMBERS if name != leader.name)
 
@@ -266,16 +266,18 @@ async def test_member_that_pauses_briefly_is_not_considered_silent(open_group, m
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *INITIAL_MEMBERS)
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         await group.wait_heard()
         running = next(name for name in INITIAL_MEMBERS if name != leader.name)
-        heard, moments = leader.ledger._heard_lately, []
+        heard, moments = leader.ledger._recently_active_members, []
 
         def held_up():
             moments.append(heard())
             return [peer for peer in moments[-1] if peer != running or len(moments) > 4]
 
-        monkeypatch.setattr(type(leader.ledger), "_heard_lately", lambda _self: held_up())
+        monkeypatch.setattr(
+            type(leader.ledger), "_recently_active_members", lambda _self: held_up()
+        )
         with pytest.raises(ChangeRefused, match=f"{running} is an active follower"):
             await leader.ledger.remove_member(running, only_silent=True)
 
@@ -284,7 +286,7 @@ async def test_a_new_leader_does_not_count_on_members_it_has_not_heard_from(open
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
         first = await group.wait_leader()
-        await wait_written_down(group, *INITIAL_MEMBERS)
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         await group.stop(first.name)
         second = await group.wait_leader(but=first.name)
         (third,) = (name for name in INITIAL_MEMBERS if name not in (first.name, second.name))
@@ -302,7 +304,7 @@ async def test_member_with_a_wiped_directory_is_rejected_and_rejoins_as_a_new_me
         await group.start()
         leader = await group.wait_leader()
         await commit_all(leader, commands(10))
-        await wait_written_down(group, *INITIAL_MEMBERS)
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         wiped = group.follower().name
         await group.stop(wiped)
         shutil.rmtree(tmp_path / wiped)
@@ -333,7 +335,7 @@ async def test_member_that_was_down_while_the_leader_was_replaced_follows_the_ne
     async with open_group(5, election_timeout_ms=400) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *group.names)
+        await wait_directory_ids_recorded(group, *group.names)
         await group.wait_heard()
         behind, wiped, *_ = (name for name in group.names if name != leader.name)
         if restarted:
@@ -347,7 +349,7 @@ async def test_member_that_was_down_while_the_leader_was_replaced_follows_the_ne
         await leader.ledger.add_member(wiped, group.peers[wiped])
         running = [name for name in group.names if name != behind]
         await wait_voters(group, group.names, *running)
-        await wait_written_down(group, *running)
+        await wait_directory_ids_recorded(group, *running)
         await commit_all(leader, commands(5))
         await group.wait_applied(5, *running)
         await leader.ledger.transfer_leadership(wiped)
@@ -380,7 +382,7 @@ async def test_member_with_a_wiped_directory_does_not_elect_a_leader_with_a_shor
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *INITIAL_MEMBERS)
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         behind, wiped = (name for name in INITIAL_MEMBERS if name != leader.name)
         await group.stop(behind)
         await commit_all(leader, commands(10))
@@ -402,7 +404,7 @@ async def test_a_member_without_a_vote_neither_elects_nor_is_elected(open_group)
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *INITIAL_MEMBERS)
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         await group.wait_heard()  # No later hello will report that its directory id is known.
         without = group.follower()
         members_of(without)._admitted = False
@@ -424,7 +426,7 @@ async def test_moved_member_is_reached_at_the_address_in_the_log(open_group):
     async with open_group(4) as group:
         await group.start("n0", "n1", "n2", peers=initial_members(group))
         leader = await group.wait_leader()
-        await wait_written_down(group, *INITIAL_MEMBERS)
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         moved = group.follower().name
         await group.stop(moved)
         peers = {**initial_members(group), moved: group.peers["n3"]}  # The address of n3 is unused.
@@ -474,7 +476,7 @@ async def test_member_that_is_re_added_while_running_reports_its_details_again(o
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *INITIAL_MEMBERS)
+        await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         back = group.follower().name
         await leader.ledger.remove_member(back)
         await leader.ledger.add_member(back, group.peers[back])

@@ -19,7 +19,7 @@ from tests.ledger.conftest import Recorder
 
 @define(eq=False)
 class CapturedState:
-    """A captured state of a `Diary`, which records the methods that are called on it."""
+    """A captured state of a `SnapshotRecorder`, which records the methods that are called on it."""
 
     body: bytes
     calls: list[str]
@@ -46,7 +46,7 @@ class CapturedState:
 
 
 @define(eq=False)
-class Diary(Recorder):
+class SnapshotRecorder(Recorder):
     """A `Recorder` that supports snapshots."""
 
     willing: bool = True
@@ -86,8 +86,8 @@ class ObservedState(CapturedState):
 
 
 @define(eq=False)
-class ObservingDiary(Diary):
-    """A `Diary` that has access to its log."""
+class ObservingRecorder(SnapshotRecorder):
+    """A `SnapshotRecorder` that has access to its log."""
 
     log: Log | None = None
     noted: list[tuple[int, int]] = field(factory=list)
@@ -103,13 +103,13 @@ class ObservingDiary(Diary):
 
 
 def non_restoring_machine():
-    return Diary(willing=False)
+    return SnapshotRecorder(willing=False)
 
 
 @pytest.fixture(autouse=True)
 def frequent_checks(monkeypatch):
     """Make the snapshotter check the log's growth continuously."""
-    monkeypatch.setattr(snapshotter, "LOOK_S", 0.0)
+    monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.0)
 
 
 def texts(count, first=0):
@@ -138,7 +138,7 @@ def snapshots_of(folder):
 async def test_shutdown_writes_a_snapshot_and_startup_applies_only_later_entries(
     open_group, tmp_path
 ):
-    async with open_group(3, machine=Diary) as group:
+    async with open_group(3, machine=SnapshotRecorder) as group:
         await group.start()
         leader = await group.wait_leader()
         await commit_all(leader, texts(10))
@@ -160,7 +160,7 @@ async def test_shutdown_writes_a_snapshot_and_startup_applies_only_later_entries
 
 
 async def test_whole_group_restarts_from_its_snapshots(open_group):
-    async with open_group(3, machine=Diary) as group:
+    async with open_group(3, machine=SnapshotRecorder) as group:
         for life in range(3):
             await group.start()
             leader = await group.wait_leader()
@@ -177,7 +177,7 @@ async def test_whole_group_restarts_from_its_snapshots(open_group):
 async def test_growing_log_is_snapshotted_repeatedly_and_snapshots_survive_a_kill(
     open_group, tmp_path
 ):
-    async with open_group(1, machine=Diary, snapshot_every_bytes=2000) as group:
+    async with open_group(1, machine=SnapshotRecorder, snapshot_every_bytes=2000) as group:
         await group.start()
         leader = await group.wait_leader()
         for number in range(200):
@@ -206,7 +206,7 @@ async def test_snapshot_is_not_written_before_its_entries_are_on_disk(open_group
         return disks.setdefault(name, FaultyFiles(seed=name))
 
     settings = {
-        "machine": ObservingDiary,
+        "machine": ObservingRecorder,
         "flush": "async",
         "async_flush_ms": 600_000,
         "files": files,
@@ -240,7 +240,7 @@ async def test_whole_log_is_replayed_if_the_state_machine_cannot_restore_the_sna
 
 
 async def test_member_whose_log_ends_before_its_snapshot_does_not_start(open_group, tmp_path):
-    async with open_group(1, machine=Diary) as group:
+    async with open_group(1, machine=SnapshotRecorder) as group:
         await group.start()
         leader = await group.wait_leader()
         await commit_all(leader, texts(5))
@@ -263,7 +263,7 @@ async def test_corrupt_last_entry_of_the_snapshot_is_repaired_on_reopening(open_
             raise Corrupt("a file", 7, "crc does not match")
         return read(log, first_index, max_bytes)
 
-    async with open_group(1, machine=Diary) as group:
+    async with open_group(1, machine=SnapshotRecorder) as group:
         await group.start()
         await commit_all(await group.wait_leader(), texts(5))
         await group.stop("n0")
@@ -276,7 +276,7 @@ async def test_corrupt_last_entry_of_the_snapshot_is_repaired_on_reopening(open_
 
 @pytest.mark.parametrize(("at", "harmless"), [(100, True), (-1, False)])
 async def test_a_damaged_snapshot_is_reported_and_not_skipped(open_group, tmp_path, at, harmless):
-    async with open_group(1, machine=Diary) as group:
+    async with open_group(1, machine=SnapshotRecorder) as group:
         await group.start()
         await commit_all(await group.wait_leader(), texts(5))
         await group.stop("n0")
@@ -297,7 +297,7 @@ async def test_a_damaged_snapshot_is_reported_and_not_skipped(open_group, tmp_pa
 
 async def test_disk_failure_while_writing_a_snapshot_stops_the_member(open_group):
     disk = FaultyFiles(seed=1)
-    async with open_group(1, machine=Diary, files=lambda name: disk) as group:
+    async with open_group(1, machine=SnapshotRecorder, files=lambda name: disk) as group:
         await group.start()
         leader = await group.wait_leader()
         await commit_all(leader, texts(5))
@@ -322,7 +322,7 @@ async def test_shutdown_snapshot_is_written_without_pauses(open_group, monkeypat
     pauses = []
     monkeypatch.setattr(snapshotter, "SLICE_S", 0)
     monkeypatch.setattr(snapshotter, "pause_s", lambda slice_s, **_: pauses.append(slice_s) or 0)
-    async with open_group(1, machine=Diary) as group:
+    async with open_group(1, machine=SnapshotRecorder) as group:
         await group.start()
         leader = await group.wait_leader()
         await commit_all(leader, texts(1))

@@ -4,7 +4,12 @@ import pytest
 
 from dledger_py.ledger.machine import Applied
 from dledger_py.storage.formats import segment_start
-from tests.ledger.test_snapshotter import Diary, commit_all, failed_start, frequent_checks
+from tests.ledger.test_snapshotter import (
+    SnapshotRecorder,
+    commit_all,
+    failed_start,
+    frequent_checks,
+)
 from tests.polling import wait_next_poll
 
 __all__ = ["frequent_checks"]  # This fixture checks the log's growth continuously.
@@ -12,8 +17,8 @@ __all__ = ["frequent_checks"]  # This fixture checks the log's growth continuous
 SMALL = {"segment_size_bytes": 2000, "snapshot_every_bytes": 1 << 30}
 
 
-class TrimmingDiary(Diary):
-    """A `Diary` with a command that specifies which entries can be trimmed."""
+class TrimmingRecorder(SnapshotRecorder):
+    """A `SnapshotRecorder` with a command that specifies which entries can be trimmed."""
 
     def apply(self, committed):
         applied = super().apply(committed)
@@ -59,7 +64,9 @@ async def wait_first_index(group, first, *names):
 
 @pytest.fixture
 def trimming_group(open_group):
-    return lambda size, **settings: open_group(size, machine=TrimmingDiary, **{**SMALL, **settings})
+    return lambda size, **settings: open_group(
+        size, machine=TrimmingRecorder, **{**SMALL, **settings}
+    )
 
 
 async def test_all_members_trim_the_same_entries_and_keep_working(trimming_group, tmp_path):

@@ -25,7 +25,7 @@ class Scraped:
 
 
 async def scrape(*sources) -> Scraped:
-    _status, pieces = await Endpoint(sources).answer("/metrics")
+    _status, pieces = await Endpoint(sources).respond("/metrics")
     return Scraped(b"".join(pieces).decode())
 
 

@@ -11,7 +11,7 @@ from dledger_py.client.transport.connection import open_connection
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.remoting.commands.routing import GetClusterInfo
-from tests.broker.test_bad_input import EXCEPTION, answer_to, random_body, random_fields
+from tests.broker.test_bad_input import EXCEPTION, random_body, random_fields, response_to
 
 CODES = (
     *(100, 101, 102, 103, 104, 105, 106, 205, 206, 216, 217, 219, 224, 304, 311, 318, 319, 322),
@@ -31,7 +31,7 @@ async def test_requests_with_random_field_values_get_a_response(tmp_path: Path) 
                 for _ in range(ROUNDS):
                     for code in CODES:
                         wire, body = random_fields(rng, code), random_body(rng, code)
-                        frame = await answer_to(client, code, wire, body)
+                        frame = await response_to(client, code, wire, body)
                         if frame.code == 1 and EXCEPTION.match(frame.remark or ""):
                             problems.append((code, frame.remark, wire, body[:80]))
                 await client.call(GetClusterInfo())

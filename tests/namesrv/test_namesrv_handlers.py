@@ -110,7 +110,7 @@ class NameServer:
         fields = schema.encode(request) | loose
         (frame,) = Framer().feed(encode_request(request.code, 7, fields, body))
         port = port or self.port
-        assert self.routes.answer(port, frame) is None  # None of these handlers is async.
+        assert self.routes.respond(port, frame) is None  # None of these handlers is async.
         answer = port.sent.pop()
         assert answer.opaque == 7
         return answer
@@ -580,7 +580,7 @@ def test_an_entry_that_cannot_be_saved_is_not_kept(server: NameServer) -> None:
 def test_an_unknown_code_is_not_supported(server: NameServer) -> None:
     (frame,) = Framer().feed(encode_request(10, 7, {}))
 
-    server.routes.answer(server.port, frame)
+    server.routes.respond(server.port, frame)
 
     (answer,) = server.port.sent
     assert (answer.code, answer.remark) == (3, " request type 10 not supported")

@@ -9,7 +9,7 @@ import pytest
 from dledger_py import native
 
 
-class BothWays:
+class ExtensionComparer:
     """A proxy for the extension module that counts the calls that the extension did not decline."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -42,6 +42,8 @@ class BothWays:
 
 
 @pytest.fixture
-def both(monkeypatch: pytest.MonkeyPatch) -> BothWays:
-    """Return a `BothWays`. The test fails, rather than skips, if the extension was not built."""
-    return BothWays(monkeypatch)
+def both(monkeypatch: pytest.MonkeyPatch) -> ExtensionComparer:
+    """Return a `ExtensionComparer`. The test fails, rather than skips, if the extension was not
+    built.
+    """
+    return ExtensionComparer(monkeypatch)

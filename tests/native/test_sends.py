@@ -46,7 +46,7 @@ def receive(harness: BrokerHarness, connection: Connection, data: bytes) -> None
             return
         for frame in frames:
             if frame.code in (10, V2, 320) and not frame.is_response:
-                harness.routes.answer(connection, frame)
+                harness.routes.respond(connection, frame)
         received = received[end:]
 
 

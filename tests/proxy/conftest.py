@@ -1,6 +1,6 @@
 import pytest
 
-from tests.proxy.sites import open_site
+from tests.proxy.harness import open_site
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from tests.proxy.sites import message
+from tests.proxy.harness import message
 
 GROUP, TOPIC = {"name": "shop"}, {"name": "orders"}
 

@@ -13,7 +13,7 @@ from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK
 from dledger_py.remoting.commands.access import GetUserTable, UpdateUser, UserInfo
 from tests.broker.running_brokers import PATIENCE_S, dial
-from tests.proxy.sites import message, open_site, publishing, signed, subscribing
+from tests.proxy.harness import message, open_site, publishing, signed, subscribing
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from dledger_py.admin.dead_letters import dead_letters, resend_dead_letter
 from dledger_py.client import connect
 from dledger_py.proxy.proto import service_pb2 as rpc
 from tests.proxy.consumers import GROUP, TOPIC, ack, change, forward, handles, receive, seen, send
-from tests.proxy.sites import subscribing, wait_registered
+from tests.proxy.harness import subscribing, wait_registered
 
 
 @pytest.mark.parametrize("queues", [1, 4])

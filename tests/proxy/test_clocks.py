@@ -9,7 +9,7 @@ from dledger_py.proxy.clocks import BrokerClocks
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import OK
 from tests.proxy.consumers import ack, change, handles, in_flight, receive, receiving, send
-from tests.proxy.sites import message, open_site, signed, subscribing
+from tests.proxy.harness import message, open_site, signed, subscribing
 
 DAY_S = 86_400
 YEAR_S = 365 * DAY_S

@@ -2,7 +2,7 @@
 
 from dledger_py.proxy.proto import definition_pb2 as pb
 from tests.proxy.consumers import change, forward, handles, receive
-from tests.proxy.sites import message
+from tests.proxy.harness import message
 
 
 async def test_the_largest_message_is_retried_and_forwarded_to_the_dead_letters(site):

@@ -26,7 +26,7 @@ from tests.proxy.consumers import (
     seen,
     wait_held,
 )
-from tests.proxy.sites import open_other_group
+from tests.proxy.harness import open_other_group
 
 POP, NOTIFICATION = RequestCode.POP_MESSAGE, RequestCode.NOTIFICATION
 

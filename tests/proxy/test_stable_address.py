@@ -6,7 +6,7 @@ from dledger_py.cluster.ports import PortReservations
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from tests.proxy.consumers import GROUP, TOPIC, ack, handles, receive, seen, send
-from tests.proxy.sites import open_site, subscribing
+from tests.proxy.harness import open_site, subscribing
 
 
 async def test_the_proxy_bypasses_the_balancer_and_clients_keep_their_endpoints(tmp_path):

@@ -14,7 +14,7 @@ from dledger_py.proxy.service import open_service
 from dledger_py.proxy.statuses import OK
 from dledger_py.remoting.commands.operations import GetConsumerConnections
 from dledger_py.remoting.commands.relays import ConsumeDirectly, GetConsumerRunningInfo
-from tests.proxy.sites import Client, message, publishing, subscribing
+from tests.proxy.harness import Client, message, publishing, subscribing
 
 
 async def settings_for(client, settings):

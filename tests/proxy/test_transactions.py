@@ -5,7 +5,7 @@ import pytest
 from dledger_py.proxy.messages import to_grpc_message
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import OK
-from tests.proxy.sites import message, open_site, publishing, subscribing
+from tests.proxy.harness import message, open_site, publishing, subscribing
 
 
 async def begin(client, body=b"x"):

@@ -12,7 +12,7 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import ProxyError
 from tests.proxy.consumers import GROUP, TOPIC, receive, receiving, seen, send
-from tests.proxy.sites import message, subscribing
+from tests.proxy.harness import message, subscribing
 
 
 async def test_routes_list_only_message_types_that_every_client_knows(site):

@@ -47,7 +47,7 @@ async def test_order_is_preserved_however_the_reads_are_split() -> None:
         client = await served.connect()
         while sent < len(data):
             piece = data[sent : sent + (1 if sent < 10 else random.randrange(1, 9000))]
-            await client.say(piece)
+            await client.send(piece)
             sent += len(piece)
             await until(lambda sent=sent: served.server.statistics().received_bytes == sent)
         await until(lambda: len(collector.seen) == 200)
@@ -62,9 +62,9 @@ async def test_a_connection_is_paused_at_its_limit(limit) -> None:
     collector = Collector()
     async with serving(ServerLimits(**limit), LOOPBACK, collector) as served:
         client = await served.connect()
-        await client.say(requests(1))
+        await client.send(requests(1))
         await until(lambda: collector.seen)
-        await client.say(requests(30)[len(requests(1)) :])
+        await client.send(requests(30)[len(requests(1)) :])
         await until(lambda: served.server.statistics().paused)
 
     assert list(range(1, 11)) == collector.seen
@@ -82,8 +82,8 @@ async def test_failing_handler_closes_only_its_connection() -> None:
     async with serving(None, LOOPBACK, Failing()) as served:
         failing, other = await served.connect(), await served.connect()
         await failing.works()
-        await failing.say(requests(1))
-        await failing.hear_end()
+        await failing.send(requests(1))
+        await failing.wait_closed()
         await other.works()
 
         assert 1 == served.connections()

@@ -59,8 +59,8 @@ def identify(mode):
     async def identify(served, client):
         """Return the connection as handlers see it."""
         client = client if mode == "disabled" else encrypted(client)
-        await client.say(IDENTIFY)
-        await client.hear()
+        await client.send(IDENTIFY)
+        await client.receive_frames()
         return served.handler.connections[-1]
 
     return identify
@@ -71,7 +71,7 @@ async def starting_with(served, *packets, source="127.0.0.1"):
     client = await plain(served, source)
     connection = max(served.server._connections.values(), key=lambda connection: connection.id)
     for packet in packets:
-        await client.say(packet)
+        await client.send(packet)
         await until(lambda: connection.closed or not has_unread(connection.socket))
     return client
 
@@ -106,8 +106,8 @@ async def test_data_in_the_same_packet_as_the_header_is_served(serve, mode):
     async with serve() as served:
         for header in (v1(), v2()):
             client = await plain(served)
-            await client.say(header, ask(1))
-            (response,) = await client.hear()
+            await client.send(header, ask(1))
+            (response,) = await client.receive_frames()
 
             assert (16 if mode == "enforcing" else 0) == response.code
 
@@ -116,8 +116,8 @@ async def test_an_ipv4_balancer_is_trusted_on_a_port_that_listens_on_ipv6():
     listen = (("::ffff:127.0.0.1", 0),)
     async with serving(None, listen, proxy_protocol_from=["127.0.0.1"]) as served:
         client = await served.connect()
-        await client.say(v2(), IDENTIFY)
-        await client.hear()
+        await client.send(v2(), IDENTIFY)
+        await client.receive_frames()
 
         assert CLIENT == served.handler.connections[-1].remote
 
@@ -128,7 +128,7 @@ async def test_header_from_an_untrusted_address_is_rejected_with_limited_logging
         with capture_logs() as logs:
             for header in 3 * [v1(), v2()]:
                 client = await starting_with(served, header + IDENTIFY, source=OTHER_ADDRESS)
-                await client.hear_end()
+                await client.wait_closed()
 
         assert LINES_PER_ADDRESS_MAX * [UNEXPECTED_HEADER] == reasons(logs)
         assert "proxy_protocol_from" in UNEXPECTED_HEADER
@@ -139,7 +139,7 @@ async def test_second_header_is_rejected_even_if_the_first_names_a_trusted_addre
     async with serve() as served:
         with capture_logs() as logs:
             for headers in (v2() + v1(), v1(("127.0.0.1", 1)) + v2(), LOCAL + v2()):
-                await (await starting_with(served, headers + IDENTIFY)).hear_end()
+                await (await starting_with(served, headers + IDENTIFY)).wait_closed()
 
         assert 3 * [UNEXPECTED_HEADER] == reasons(logs)
         assert "192.0.2.7:4711" == next(line["peer"] for line in logs if "reason" in line)
@@ -155,7 +155,7 @@ async def test_a_bad_header_closes_the_connection_immediately(serve):
             ([b"PR", IDENTIFY], "neither a PROXY protocol header nor a frame"),
         ):
             with capture_logs() as logs:
-                await (await starting_with(served, *packets)).hear_end()
+                await (await starting_with(served, *packets)).wait_closed()
 
             (logged,) = reasons(logs)
             assert reason in logged
@@ -169,7 +169,7 @@ async def test_slow_header_times_out_but_a_silent_client_only_if_tls_is_enforced
         host.now_s += ServerLimits().handshake_timeout_s
         with capture_logs() as logs:
             served.server._close_overdue()
-        await slow.hear_end()
+        await slow.wait_closed()
 
         silent = 2 * ["timed out waiting for the TLS handshake"] if mode == "enforcing" else []
         assert [*silent, "timed out waiting for a complete PROXY protocol header"] == reasons(logs)
@@ -178,7 +178,7 @@ async def test_slow_header_times_out_but_a_silent_client_only_if_tls_is_enforced
 async def test_incomplete_headers_are_limited_in_number(serve):
     async with serve(ServerLimits(handshakes_max=2)) as served:
         oldest, *_ = [await starting_with(served, b"PROXY ") for _ in range(3)]
-        await oldest.hear_end()
+        await oldest.wait_closed()
 
         assert 2 == served.connections()
 

@@ -15,10 +15,10 @@ from dledger_py.remoting.commands.send import (
     send_reply_template,
 )
 from dledger_py.remoting.router import (
-    Answer,
     DeferredResponse,
     Refused,
     RequestContext,
+    Response,
     Routes,
     handles,
     refusal,
@@ -71,14 +71,14 @@ class Handlers:
         self.waiting: list[DeferredResponse[SendReply]] = []
 
     @handles(GetMaxOffset)
-    def max_offset(self, request: GetMaxOffset, context: RequestContext) -> Answer[OffsetReply]:
+    def max_offset(self, request: GetMaxOffset, context: RequestContext) -> Response[OffsetReply]:
         if request.topic == "gone":
             raise TopicGone("topic gone does not exist")
         if request.topic == "bug":
             raise KeyError("bug")
         if request.topic == "bad":
             raise MalformedBody("body is not JSON")
-        return Answer(OffsetReply(offset=request.queue_id), b"body")
+        return Response(OffsetReply(offset=request.queue_id), b"body")
 
     @handles(SendMessage)
     def send(self, request: SendMessage, context: RequestContext) -> DeferredResponse[SendReply]:
@@ -95,7 +95,7 @@ def request(topic: str = "T", **members: Any) -> Frame:
 
 def answered(frame: Frame, table: Routes | None = None) -> Frame:
     writer = FakeWriter()
-    assert (table or routes([Handlers()])).answer(writer, frame) is None
+    assert (table or routes([Handlers()])).respond(writer, frame) is None
     (response,) = writer.responses
     assert response.opaque == frame.opaque
     assert writer.completed_bytes == [frame.size]
@@ -112,7 +112,7 @@ def test_every_response_field_is_a_json_string() -> None:
     """Otherwise the Go client drops the whole frame."""
     writer = FakeWriter()
     reply = SendReply(msg_id="m", queue_id=1, queue_offset=2, trace_on=True)
-    respond(writer, request(), Answer(reply))
+    respond(writer, request(), Response(reply))
     (header_size,) = struct.unpack_from(">I", writer.data, 4)
 
     assert json.loads(writer.data[8 : 8 + header_size])["extFields"] == {
@@ -158,7 +158,7 @@ def test_an_unknown_code_is_not_supported() -> None:
 def test_handler_bug_gets_an_error_response_and_is_reported_to_the_server() -> None:
     writer = FakeWriter()
     with pytest.raises(KeyError):
-        routes([Handlers()]).answer(writer, request("bug"))
+        routes([Handlers()]).respond(writer, request("bug"))
 
     (response,) = writer.responses
     assert (response.code, response.remark) == (1, "KeyError: 'bug'")
@@ -167,7 +167,7 @@ def test_handler_bug_gets_an_error_response_and_is_reported_to_the_server() -> N
 @pytest.mark.parametrize("topic, code", [("T", 30), ("gone", 30), ("bad", 30), ("T", 31415)])
 def test_one_way_request_never_gets_a_response(topic: str, code: int) -> None:
     writer = FakeWriter()
-    routes([Handlers()]).answer(writer, request(topic, code=code, flag=2))
+    routes([Handlers()]).respond(writer, request(topic, code=code, flag=2))
 
     assert writer.data == b""
     assert writer.completed_bytes == [100]
@@ -180,10 +180,10 @@ SEND_FIELDS = {"a": "pg", "b": "T", "e": "0"}
 def test_deferred_response_is_sent_when_it_is_completed(code: int) -> None:
     handler, writer = Handlers(), FakeWriter()
     frame = request(code=code, fields=SEND_FIELDS)
-    routes([handler]).answer(writer, frame)
+    routes([handler]).respond(writer, frame)
     assert writer.data == b""
 
-    handler.waiting[0].answer(Answer(SendReply(msg_id="m", queue_id=0, queue_offset=9)))
+    handler.waiting[0].respond(Response(SendReply(msg_id="m", queue_id=0, queue_offset=9)))
 
     (response,) = writer.responses
     assert (response.opaque, response.fields["queueOffset"]) == (5, "9")
@@ -194,7 +194,7 @@ def test_deferred_response_is_sent_when_it_is_completed(code: int) -> None:
 
 def test_deferred_error_sets_the_response_code() -> None:
     handler, writer = Handlers(), FakeWriter()
-    routes([handler]).answer(writer, request(code=310, fields=SEND_FIELDS))
+    routes([handler]).respond(writer, request(code=310, fields=SEND_FIELDS))
     handler.waiting[0].refuse(Refused("not now", code=14))
 
     assert [(found.code, found.remark) for found in writer.responses] == [(14, "not now")]
@@ -202,8 +202,8 @@ def test_deferred_error_sets_the_response_code() -> None:
 
 def test_deferred_response_to_a_one_way_request_is_dropped() -> None:
     handler, writer = Handlers(), FakeWriter()
-    routes([handler]).answer(writer, request(code=310, fields=SEND_FIELDS, flag=2))
-    handler.waiting[0].answer(Answer(SendReply(msg_id="m", queue_id=0, queue_offset=9)))
+    routes([handler]).respond(writer, request(code=310, fields=SEND_FIELDS, flag=2))
+    handler.waiting[0].respond(Response(SendReply(msg_id="m", queue_id=0, queue_offset=9)))
 
     assert writer.data == b""
     assert writer.completed_bytes == [100]
@@ -212,8 +212,8 @@ def test_deferred_response_to_a_one_way_request_is_dropped() -> None:
 def test_deferred_response_uses_the_serialisation_of_the_request() -> None:
     handler, writer = Handlers(), FakeWriter()
     frame = request(code=310, fields=SEND_FIELDS, serialization=BINARY)
-    routes([handler]).answer(writer, frame)
-    handler.waiting[0].answer(Answer(SendReply(msg_id="m", queue_id=0, queue_offset=9)))
+    routes([handler]).respond(writer, frame)
+    handler.waiting[0].respond(Response(SendReply(msg_id="m", queue_id=0, queue_offset=9)))
 
     assert writer.data[4] == 1
     assert writer.responses[0].fields == {"msgId": "m", "queueId": "0", "queueOffset": "9"}
@@ -235,7 +235,7 @@ def test_prerendered_response_equals_a_normally_encoded_header(region: str) -> N
     assert json.loads(rendered) == encode(header)
     for serialization in (0, BINARY):
         writer = FakeWriter()
-        respond(writer, request(serialization=serialization), Answer(rendered=rendered))
+        respond(writer, request(serialization=serialization), Response(rendered=rendered))
         assert decode(SendReply, writer.responses[0].fields) == header
 
 
@@ -255,7 +255,9 @@ def test_handler_must_accept_the_request_type_it_handles() -> None:
     ):
 
         @handles(GetMinOffset)
-        def wrong(self: Any, request: GetMaxOffset, context: RequestContext) -> Answer[OffsetReply]:
+        def wrong(
+            self: Any, request: GetMaxOffset, context: RequestContext
+        ) -> Response[OffsetReply]:
             raise NotImplementedError
 
 

@@ -23,11 +23,11 @@ from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.inbound import REPLIES_AWAITED_MAX
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.remoting.router import (
-    Answer,
     Connection,
     DeferredResponse,
     Refused,
     RequestContext,
+    Response,
     ResponseWriter,
     fast_path,
     handles,
@@ -61,18 +61,18 @@ class Echo:
     slow: trio.Event = field(factory=trio.Event)
 
     @handles(GetMaxOffset)
-    def max_offset(self, request: GetMaxOffset, context: RequestContext) -> Answer[OffsetReply]:
+    def max_offset(self, request: GetMaxOffset, context: RequestContext) -> Response[OffsetReply]:
         self.requests += 1
         self.on_request()
         if request.topic == "bug":
             raise KeyError("bug")
         if request.topic == "stop":
             raise FailStop("the disk is gone")
-        return Answer(OffsetReply(offset=request.queue_id))
+        return Response(OffsetReply(offset=request.queue_id))
 
     @handles(ViewMessage)
-    def view(self, request: ViewMessage, context: RequestContext) -> Answer[None]:
-        return Answer(body=bytes(request.offset))
+    def view(self, request: ViewMessage, context: RequestContext) -> Response[None]:
+        return Response(body=bytes(request.offset))
 
     @handles(SendMessage)
     def send(self, request: SendMessage, context: RequestContext) -> DeferredResponse[SendReply]:
@@ -82,17 +82,17 @@ class Echo:
     @handles(GetMinOffset)
     async def min_offset(
         self, request: GetMinOffset, context: RequestContext
-    ) -> Answer[OffsetReply]:
+    ) -> Response[OffsetReply]:
         await self.slow.wait()
         if request.topic == "gone":
             raise Refused("gone", code=17)
-        return Answer(OffsetReply(offset=-1))
+        return Response(OffsetReply(offset=-1))
 
     @handles(DeleteTopic)
-    def remember(self, request: DeleteTopic, context: RequestContext) -> Answer[None]:
+    def remember(self, request: DeleteTopic, context: RequestContext) -> Response[None]:
         self.connections.append(context.connection)
         context.connection.on_close(lambda: self.lost.append(request.topic))
-        return Answer()
+        return Response()
 
     def end_iteration(self) -> None:
         self.iterations += 1
@@ -113,7 +113,7 @@ class SlowHost(RealHost):
 
 
 def complete(deferred: DeferredResponse[SendReply]) -> None:
-    deferred.answer(Answer(SendReply(msg_id="m", queue_id=0, queue_offset=0)))
+    deferred.respond(Response(SendReply(msg_id="m", queue_id=0, queue_offset=0)))
 
 
 @define(eq=False)
@@ -150,10 +150,10 @@ class Client:
     stream: trio.SocketStream
     framer: Framer = field(factory=Framer)
 
-    async def say(self, *frames: bytes) -> None:
+    async def send(self, *frames: bytes) -> None:
         await self.stream.send_all(b"".join(frames))
 
-    async def hear(self, count: int = 1) -> list[Frame]:
+    async def receive_frames(self, count: int = 1) -> list[Frame]:
         found: list[Frame] = []
         with trio.fail_after(20):
             while len(found) < count:
@@ -162,7 +162,7 @@ class Client:
                 found += self.framer.feed(data)
         return found
 
-    async def hear_end(self) -> None:
+    async def wait_closed(self) -> None:
         """Wait for the server to close the connection.
 
         A reset also counts, because the server may not have read everything that was sent.
@@ -175,8 +175,8 @@ class Client:
                 pass
 
     async def works(self) -> None:
-        await self.say(ask(7))
-        (response,) = await self.hear()
+        await self.send(ask(7))
+        (response,) = await self.receive_frames()
         assert (response.opaque, response.fields) == (7, {"offset": "7"})
 
 
@@ -245,9 +245,9 @@ async def test_requests_get_responses_in_order() -> None:
 async def test_a_thousand_pipelined_requests_take_few_event_loop_iterations() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(*(ask(opaque) for opaque in range(1000)))
+        await client.send(*(ask(opaque) for opaque in range(1000)))
 
-        assert [frame.opaque for frame in await client.hear(1000)] == list(range(1000))
+        assert [frame.opaque for frame in await client.receive_frames(1000)] == list(range(1000))
         assert served.handler.iterations < 100
 
 
@@ -267,8 +267,8 @@ async def test_invalid_frame_closes_only_its_connection(data: bytes) -> None:
         other, bad = await served.connect(), await served.connect()
         await other.works()
         with structlog.testing.capture_logs() as logs:
-            await bad.say(data)
-            await bad.hear_end()
+            await bad.send(data)
+            await bad.wait_closed()
 
         closed = [line for line in logs if line["event"] == "remoting.connection_closed"]
         assert len(closed) == 1
@@ -282,8 +282,8 @@ async def test_invalid_frame_closes_only_its_connection(data: bytes) -> None:
 async def test_requests_before_the_bad_bytes_are_still_served() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(encode_request(310, 1, SEND_FIELDS), NOT_FRAMES["two_gigabytes"])
-        await client.hear_end()
+        await client.send(encode_request(310, 1, SEND_FIELDS), NOT_FRAMES["two_gigabytes"])
+        await client.wait_closed()
 
         assert len(served.handler.waiting) == 1
         assert served.handler.waiting[0].abandoned
@@ -300,11 +300,11 @@ async def test_random_bytes_do_not_affect_other_connections() -> None:
                 # Start with a plausible length, so that the bytes reach every layer.
                 head = struct.pack(">II", rng.randrange(300), rng.randrange(300))
                 try:
-                    await bad.say(head, rng.randbytes(rng.randrange(2000)))
+                    await bad.send(head, rng.randbytes(rng.randrange(2000)))
                     await bad.stream.send_eof()
                 except trio.BrokenResourceError:
                     pass
-                await bad.hear_end()
+                await bad.wait_closed()
         await other.works()
         assert served.connections() == 1
 
@@ -312,9 +312,9 @@ async def test_random_bytes_do_not_affect_other_connections() -> None:
 async def test_unknown_code_and_missing_field_get_error_responses() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(encode_request(9999, 1), encode_request(MAX_OFFSET, 2, {"topic": "T"}))
+        await client.send(encode_request(9999, 1), encode_request(MAX_OFFSET, 2, {"topic": "T"}))
 
-        first, second = await client.hear(2)
+        first, second = await client.receive_frames(2)
         assert (first.code, first.remark) == (3, " request type 9999 not supported")
         assert (second.code, second.remark) == (1, "GetMaxOffset.queueId: missing")
         await client.works()
@@ -323,14 +323,14 @@ async def test_unknown_code_and_missing_field_get_error_responses() -> None:
 async def test_one_way_requests_get_no_response_even_on_error() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(
+        await client.send(
             ask(1, one_way=True),
             encode_request(9999, 2, one_way=True),
             encode_request(MAX_OFFSET, 3, {}, one_way=True),
             encode_request(310, 4, SEND_FIELDS, one_way=True),
             ask(5),
         )
-        (response,) = await client.hear()
+        (response,) = await client.receive_frames()
         complete(served.handler.waiting[0])
 
         assert response.opaque == 5
@@ -341,8 +341,8 @@ async def test_handler_bug_is_logged_and_gets_an_error_response() -> None:
     async with serving() as served:
         client = await served.connect()
         with structlog.testing.capture_logs() as logs:
-            await client.say(ask(1, "bug"))
-            (response,) = await client.hear()
+            await client.send(ask(1, "bug"))
+            (response,) = await client.receive_frames()
 
         assert (response.code, response.remark) == (1, "KeyError: 'bug'")
         assert [line["event"] for line in logs] == ["remoting.handler_failed"]
@@ -353,7 +353,7 @@ async def test_a_fail_stop_passes_through_the_server() -> None:
     with pytest.RaisesGroup(pytest.RaisesGroup(FailStop)):
         async with serving() as served:
             client = await served.connect()
-            await client.say(ask(1, "stop"))
+            await client.send(ask(1, "stop"))
             await trio.sleep_forever()
 
 
@@ -363,11 +363,11 @@ async def test_a_fail_stop_passes_through_the_server() -> None:
 async def test_deferred_response_is_sent_without_an_explicit_flush() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(encode_request(310, 1, SEND_FIELDS), ask(2))
-        assert [frame.opaque for frame in await client.hear()] == [2]
+        await client.send(encode_request(310, 1, SEND_FIELDS), ask(2))
+        assert [frame.opaque for frame in await client.receive_frames()] == [2]
 
         complete(served.handler.waiting[0])
-        assert [frame.opaque for frame in await client.hear()] == [1]
+        assert [frame.opaque for frame in await client.receive_frames()] == [1]
 
 
 async def test_an_async_handler_does_not_delay_other_requests() -> None:
@@ -377,11 +377,11 @@ async def test_an_async_handler_does_not_delay_other_requests() -> None:
             encode_request(31, opaque, {"topic": topic, "queueId": "0"})
             for opaque, topic in enumerate(["T", "gone"])
         ]
-        await client.say(*slow)
+        await client.send(*slow)
         await client.works()
 
         served.handler.slow.set()
-        answers = sorted(await client.hear(2), key=lambda frame: frame.opaque)
+        answers = sorted(await client.receive_frames(2), key=lambda frame: frame.opaque)
         assert [(frame.code, frame.fields) for frame in answers] == [
             (0, {"offset": "-1"}),
             (17, {}),
@@ -399,7 +399,7 @@ async def test_a_slow_reader_is_paused_and_others_are_served() -> None:
         view = {"offset": str(answer_size)}
         requests = [encode_request(33, opaque, view) for opaque in range(count)]
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(slow.say, *requests)
+            nursery.start_soon(slow.send, *requests)
             await until(lambda: served.server.statistics().paused == 1)
             for _ in range(20):
                 await other.works()
@@ -411,7 +411,7 @@ async def test_a_slow_reader_is_paused_and_others_are_served() -> None:
             ]
             assert stuck.out_bytes < limits.out_bytes_max + 2 * answer_size
 
-            answers = await slow.hear(count)
+            answers = await slow.receive_frames(count)
         assert [frame.opaque for frame in answers] == list(range(count))
         await slow.works()
         assert served.server.statistics().paused == 0
@@ -420,7 +420,7 @@ async def test_a_slow_reader_is_paused_and_others_are_served() -> None:
 async def test_pending_requests_are_bounded() -> None:
     async with serving(ServerLimits(unanswered_max=10)) as served:
         client, other = await served.connect(), await served.connect()
-        await client.say(*(encode_request(310, opaque, SEND_FIELDS) for opaque in range(100)))
+        await client.send(*(encode_request(310, opaque, SEND_FIELDS) for opaque in range(100)))
         await until(lambda: served.server.statistics().paused == 1)
         await other.works()
         assert len(served.handler.waiting) == 10
@@ -432,7 +432,7 @@ async def test_pending_requests_are_bounded() -> None:
             for deferred in served.handler.waiting[completed:]:
                 complete(deferred)
                 completed += 1
-            heard += [frame.opaque for frame in await client.hear(completed - len(heard))]
+            heard += [frame.opaque for frame in await client.receive_frames(completed - len(heard))]
         assert sorted(heard) == list(range(100))
         await client.works()
 
@@ -443,7 +443,7 @@ async def test_fast_path_requests_are_bounded_and_their_responses_are_batched() 
     limits = ServerLimits(unanswered_max=10, unanswered_bytes_max=10 * len(sends[0]))
     async with serving(limits, (("127.0.0.1", 0),), fast_handlers) as served:
         client, other = await served.connect(), await served.connect()
-        await client.say(*sends)
+        await client.send(*sends)
         heard: list[Frame] = []
         completed = 0
         while len(heard) < 100:
@@ -454,7 +454,7 @@ async def test_fast_path_requests_are_bounded_and_their_responses_are_batched() 
                 complete(deferred)
                 completed += 1
             fast_handlers.answer()
-            heard += await client.hear(10)
+            heard += await client.receive_frames(10)
         assert sorted(frame.opaque for frame in heard) == list(range(100))
         assert {frame.fields["msgId"] for frame in heard} == {"m"}
         await client.works()
@@ -463,8 +463,8 @@ async def test_fast_path_requests_are_bounded_and_their_responses_are_batched() 
 async def test_fast_path_bug_gets_an_error_response() -> None:
     async with serving(None, (("127.0.0.1", 0),), FastHandlers()) as served:
         client = await served.connect()
-        await client.say(encode_request(310, 2, {}))
-        (answer,) = await client.hear()
+        await client.send(encode_request(310, 2, {}))
+        (answer,) = await client.receive_frames()
         assert (answer.opaque, answer.code, answer.remark) == (2, 1, "KeyError: 'b'")
         await client.works()
 
@@ -473,7 +473,7 @@ async def test_pending_one_way_requests_are_bounded_too() -> None:
     async with serving(ServerLimits(unanswered_max=10)) as served:
         client = await served.connect()
         send = [encode_request(310, 1, SEND_FIELDS, one_way=True) for _ in range(30)]
-        await client.say(*send, ask(2))
+        await client.send(*send, ask(2))
         for expected in (10, 20, 30):
             await until(lambda expected=expected: len(served.handler.waiting) >= expected - 5)
             for deferred in served.handler.waiting:
@@ -484,7 +484,7 @@ async def test_pending_one_way_requests_are_bounded_too() -> None:
         for deferred in served.handler.waiting:
             if not deferred.completed:
                 complete(deferred)
-        assert [frame.opaque for frame in await client.hear()] == [2]
+        assert [frame.opaque for frame in await client.receive_frames()] == [2]
 
 
 async def test_request_bodies_in_flight_are_bounded() -> None:
@@ -492,7 +492,7 @@ async def test_request_bodies_in_flight_are_bounded() -> None:
         client = await served.connect()
         send = encode_request(310, 1, SEND_FIELDS, bytes(200_000))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(client.say, *[send] * 20)
+            nursery.start_soon(client.send, *[send] * 20)
             await until(lambda: served.server.statistics().paused == 1)
 
             assert len(served.handler.waiting) == 6
@@ -501,18 +501,18 @@ async def test_request_bodies_in_flight_are_bounded() -> None:
                     if not deferred.completed:
                         complete(deferred)
                 await trio.lowlevel.checkpoint()
-        assert len(await client.hear(20)) == 20
+        assert len(await client.receive_frames(20)) == 20
 
 
 async def test_extremely_slow_reader_is_disconnected() -> None:
     """Long polls that complete together may exceed the pause limit, but not the hard limit."""
     async with serving(ServerLimits(out_bytes_fatal=1 << 20)) as served:
         client, other = await served.connect(), await served.connect()
-        await client.say(*(encode_request(310, opaque, SEND_FIELDS) for opaque in range(100)))
+        await client.send(*(encode_request(310, opaque, SEND_FIELDS) for opaque in range(100)))
         await until(lambda: len(served.handler.waiting) == 100)
         with structlog.testing.capture_logs() as logs:
             for deferred in served.handler.waiting:
-                deferred.answer(Answer(body=bytes(256 * 1024)))
+                deferred.respond(Response(body=bytes(256 * 1024)))
             await until(lambda: served.connections() == 1)
 
         assert [line["reason"] for line in logs] == ["the client reads too slowly"]
@@ -527,7 +527,7 @@ async def test_incomplete_frames_of_all_connections_are_bounded() -> None:
         large_prefix = struct.pack(">II", 10_000_000, 100)
         with structlog.testing.capture_logs() as logs:
             for client in greedy:
-                await client.say(large_prefix, bytes(100_000))
+                await client.send(large_prefix, bytes(100_000))
             await until(lambda: served.connections() < 5)
 
         assert {line["reason"] for line in logs} == {"the client used too much memory for too long"}
@@ -542,13 +542,13 @@ async def test_clients_that_read_nothing_leave_memory_for_the_others() -> None:
         other = await served.connect()
         deaf = [await served.connect() for _ in range(40)]
         for client in deaf:
-            await client.say(*(encode_request(33, n, {"offset": str(100_000)}) for n in range(60)))
+            await client.send(*(encode_request(33, n, {"offset": str(100_000)}) for n in range(60)))
         await until(lambda: served.server.statistics().paused == served.connections() - 1)
         for _ in range(20):
             await other.works()
-        await other.say(encode_request(33, 1, {"offset": "1000000"}))
+        await other.send(encode_request(33, 1, {"offset": "1000000"}))
 
-        assert len((await other.hear())[0].body) == 1_000_000
+        assert len((await other.receive_frames())[0].body) == 1_000_000
         assert budget.used_bytes <= budget.limit_bytes
         await other.works()
 
@@ -559,13 +559,13 @@ async def test_new_large_response_evicts_smaller_stalled_frames() -> None:
         reader = await served.connect()
         for _ in range(3):
             stalled = await served.connect()
-            await stalled.say(struct.pack(">II", 10_000_000, 100), bytes(300_000))
+            await stalled.send(struct.pack(">II", 10_000_000, 100), bytes(300_000))
         await until(lambda: budget.used_bytes >= 900_000)
         for _ in range(50):
             await reader.works()
-        await reader.say(encode_request(33, 1, {"offset": "310000"}))
+        await reader.send(encode_request(33, 1, {"offset": "310000"}))
 
-        assert len((await reader.hear())[0].body) == 310_000
+        assert len((await reader.receive_frames())[0].body) == 310_000
         assert served.connections() < 4
 
 
@@ -574,11 +574,11 @@ async def test_requests_are_rejected_while_requests_in_progress_use_all_memory()
     async with serving(budget=budget) as served:
         for _ in range(10):
             client = await served.connect()
-            await client.say(encode_request(310, 1, SEND_FIELDS, bytes(20_000)))
+            await client.send(encode_request(310, 1, SEND_FIELDS, bytes(20_000)))
         await until(lambda: budget.exceeded)
         other = await served.connect()
-        await other.say(encode_request(310, 1, SEND_FIELDS, bytes(10_000)))
-        (refused,) = await other.hear()
+        await other.send(encode_request(310, 1, SEND_FIELDS, bytes(10_000)))
+        (refused,) = await other.receive_frames()
         await other.works()
 
         assert refused.code == 2
@@ -586,7 +586,7 @@ async def test_requests_are_rejected_while_requests_in_progress_use_all_memory()
         for deferred in served.handler.waiting:
             complete(deferred)
         await until(lambda: not budget.exceeded)
-        await other.say(encode_request(310, 2, SEND_FIELDS, bytes(10_000)))
+        await other.send(encode_request(310, 2, SEND_FIELDS, bytes(10_000)))
         await until(lambda: len(served.handler.waiting) == 11)
 
 
@@ -595,10 +595,10 @@ async def test_memory_is_returned_to_the_budget() -> None:
     async with serving(budget=budget) as served:
         reads, leaves = await served.connect(), await served.connect()
         for client in (reads, leaves):
-            await client.say(*(encode_request(33, n, {"offset": "1000000"}) for n in range(12)))
+            await client.send(*(encode_request(33, n, {"offset": "1000000"}) for n in range(12)))
         await until(lambda: served.server.statistics().paused == 2)
         assert budget.used_bytes > 1_000_000
-        await reads.hear(12)
+        await reads.receive_frames(12)
         await leaves.stream.aclose()
         await until(lambda: served.connections() == 1)
 
@@ -612,13 +612,13 @@ async def test_heavy_client_does_not_delay_the_others() -> None:
         greedy, other = await served.connect(), await served.connect()
         await other.works()
         served.handler.on_request = lambda: host.pass_ms(1)
-        await greedy.say(*(ask(opaque) for opaque in range(1000)))
+        await greedy.send(*(ask(opaque) for opaque in range(1000)))
         await until(lambda: served.handler.requests > 1)
         await other.works()
         answered = served.handler.requests
 
         assert answered < 100
-        assert [frame.opaque for frame in await greedy.hear(1000)] == list(range(1000))
+        assert [frame.opaque for frame in await greedy.receive_frames(1000)] == list(range(1000))
 
 
 async def test_connection_over_the_limit_is_rejected() -> None:
@@ -627,7 +627,7 @@ async def test_connection_over_the_limit_is_rejected() -> None:
         await first.works()
         await second.works()
         third = await served.connect()
-        await third.hear_end()
+        await third.wait_closed()
 
         await first.stream.aclose()
         await until(lambda: served.connections() == 1)
@@ -650,8 +650,8 @@ async def test_thousand_idle_connections_do_not_slow_down_an_active_connection()
         async with serving() as served:
             idle = [await served.connect() for _ in range(1000)]
             client = await served.connect()
-            await client.say(*(ask(opaque) for opaque in range(100)))
-            assert len(await client.hear(100)) == 100
+            await client.send(*(ask(opaque) for opaque in range(100)))
+            assert len(await client.receive_frames(100)) == 100
             assert served.connections() == 1001
             for idle_connection in idle:
                 await idle_connection.stream.aclose()
@@ -682,10 +682,10 @@ async def test_running_out_of_descriptors_pauses_accepting() -> None:
 async def test_closing_a_connection_calls_its_callbacks() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(
+        await client.send(
             encode_request(215, 1, {"topic": "A"}), encode_request(310, 2, SEND_FIELDS)
         )
-        await client.hear()
+        await client.receive_frames()
         (connection,) = served.handler.connections
         assert connection.remote == client.stream.socket.getsockname()
         await client.stream.aclose()
@@ -706,7 +706,7 @@ async def test_log_level_of_a_closed_connection_depends_on_pending_responses(
         client = await served.connect()
         await client.works()
         if asks:
-            await client.say(encode_request(310, 1, SEND_FIELDS))
+            await client.send(encode_request(310, 1, SEND_FIELDS))
             await until(lambda: served.handler.waiting)
         with structlog.testing.capture_logs() as logs:
             await client.stream.aclose()
@@ -718,8 +718,8 @@ async def test_log_level_of_a_closed_connection_depends_on_pending_responses(
 async def test_a_failing_close_callback_does_not_stop_the_others() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(encode_request(215, 1, {"topic": "A"}))
-        await client.hear()
+        await client.send(encode_request(215, 1, {"topic": "A"}))
+        await client.receive_frames()
         (connection,) = served.handler.connections
         connection.on_close(lambda: served.handler.lost.remove("nobody"))
         connection.on_close(lambda: served.handler.lost.append("B"))
@@ -737,12 +737,12 @@ async def test_half_closed_connection_still_gets_its_responses() -> None:
     async with serving() as served:
         client = await served.connect()
         view = encode_request(33, 1, {"offset": str(6 << 20)})
-        await client.say(view)
+        await client.send(view)
         await client.stream.send_eof()
 
-        (answer,) = await client.hear()
+        (answer,) = await client.receive_frames()
         assert len(answer.body) == 6 << 20
-        await client.hear_end()
+        await client.wait_closed()
         await until(lambda: served.connections() == 0)
 
 
@@ -759,7 +759,7 @@ async def test_reset_connection_is_removed() -> None:
 async def test_an_idle_connection_is_closed() -> None:
     async with serving(ServerLimits(idle_timeout_s=0.1)) as served:
         with structlog.testing.capture_logs() as logs:
-            await (await served.connect()).hear_end()
+            await (await served.connect()).wait_closed()
 
         assert [line["reason"] for line in logs if "reason" in line] == ["idle"]
 
@@ -796,7 +796,7 @@ async def test_a_stopped_server_closes_its_connections() -> None:
     async with serving() as served:
         stream = await trio.open_tcp_stream(*served.server.addresses[0])
         await Client(stream).works()
-    await Client(stream).hear_end()
+    await Client(stream).wait_closed()
     await stream.aclose()
 
 
@@ -806,14 +806,14 @@ async def test_a_stopped_server_closes_its_connections() -> None:
 async def test_server_can_send_requests_to_a_client_and_match_the_responses() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(encode_request(215, 1, {"topic": "A"}))
-        await client.hear()
+        await client.send(encode_request(215, 1, {"topic": "A"}))
+        await client.receive_frames()
         (connection,) = served.handler.connections
         replies: list[Frame | None] = []
         connection.request(NotifyConsumersChanged(consumer_group="g"))
         connection.request(ViewMessage(offset=5), b"body", on_reply=replies.append)
 
-        notice, question = await client.hear(2)
+        notice, question = await client.receive_frames(2)
         assert (notice.code, notice.fields, notice.opaque) == (40, {"consumerGroup": "g"}, 1)
         assert notice.is_one_way
         assert (question.code, question.body, question.opaque) == (33, b"body", 2)
@@ -822,7 +822,7 @@ async def test_server_can_send_requests_to_a_client_and_match_the_responses() ->
         # Send an unsolicited response, then a response to the one-way notification, and then the
         # expected response.
         for opaque in (77, 1, 2):
-            await client.say(encode_frame(Frame(code=0, flag=1, opaque=opaque)))
+            await client.send(encode_frame(Frame(code=0, flag=1, opaque=opaque)))
         await client.works()
         assert [reply and reply.opaque for reply in replies] == [2]
 
@@ -830,8 +830,8 @@ async def test_server_can_send_requests_to_a_client_and_match_the_responses() ->
 async def test_request_to_a_client_ends_when_its_connection_closes() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(encode_request(215, 1, {"topic": "A"}))
-        await client.hear()
+        await client.send(encode_request(215, 1, {"topic": "A"}))
+        await client.receive_frames()
         (connection,) = served.handler.connections
         replies: list[Frame | None] = []
         connection.request(ViewMessage(offset=5), on_reply=replies.append)
@@ -847,31 +847,31 @@ async def test_request_to_a_client_ends_when_its_connection_closes() -> None:
 async def test_pending_requests_to_a_client_are_bounded() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(encode_request(215, 1, {"topic": "A"}))
-        await client.hear()
+        await client.send(encode_request(215, 1, {"topic": "A"}))
+        await client.receive_frames()
         (connection,) = served.handler.connections
         replies: list[Frame | None] = []
         for _ in range(REPLIES_AWAITED_MAX + 1):
             connection.request(ViewMessage(offset=5), on_reply=replies.append)
 
         assert replies == [None]
-        assert len(await client.hear(REPLIES_AWAITED_MAX)) == REPLIES_AWAITED_MAX
+        assert len(await client.receive_frames(REPLIES_AWAITED_MAX)) == REPLIES_AWAITED_MAX
 
 
 async def test_response_to_a_forgotten_request_is_ignored() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(encode_request(215, 1, {"topic": "A"}))
-        await client.hear()
+        await client.send(encode_request(215, 1, {"topic": "A"}))
+        await client.receive_frames()
         (connection,) = served.handler.connections
         replies: list[Frame | None] = []
         for _ in range(REPLIES_AWAITED_MAX):
             number = connection.request(ViewMessage(offset=5), on_reply=replies.append)
         connection.forget(number)
         connection.request(ViewMessage(offset=6), on_reply=replies.append)
-        asked = await client.hear(REPLIES_AWAITED_MAX + 1)
+        asked = await client.receive_frames(REPLIES_AWAITED_MAX + 1)
         for question in asked[-2:]:
-            await client.say(encode_frame(Frame(code=0, flag=1, opaque=question.opaque)))
+            await client.send(encode_frame(Frame(code=0, flag=1, opaque=question.opaque)))
         await client.works()
 
         assert [asked[-1].opaque] == [reply and reply.opaque for reply in replies]
@@ -880,29 +880,29 @@ async def test_response_to_a_forgotten_request_is_ignored() -> None:
 async def test_no_requests_are_sent_to_a_client_that_does_not_read() -> None:
     async with serving(limits=ServerLimits(out_bytes_max=1000)) as served:
         client = await served.connect()
-        await client.say(encode_request(215, 1, {"topic": "A"}))
-        await client.hear()
+        await client.send(encode_request(215, 1, {"topic": "A"}))
+        await client.receive_frames()
         (connection,) = served.handler.connections
         replies: list[Frame | None] = []
         for _ in range(2):  # Nothing is sent until this task yields.
             connection.request(ViewMessage(offset=5), bytes(1000), on_reply=replies.append)
 
         assert [None] == replies
-        (question,) = await client.hear()
+        (question,) = await client.receive_frames()
         assert 1000 == len(question.body)
 
 
 async def test_bug_in_a_response_callback_is_logged() -> None:
     async with serving() as served:
         client = await served.connect()
-        await client.say(encode_request(215, 1, {"topic": "A"}))
-        await client.hear()
+        await client.send(encode_request(215, 1, {"topic": "A"}))
+        await client.receive_frames()
         (connection,) = served.handler.connections
         lost = served.handler.lost
         connection.request(ViewMessage(offset=5), on_reply=lambda reply: lost.remove("nobody"))
-        await client.hear()
+        await client.receive_frames()
         with structlog.testing.capture_logs() as logs:
-            await client.say(encode_frame(Frame(code=0, flag=1, opaque=1)))
+            await client.send(encode_frame(Frame(code=0, flag=1, opaque=1)))
             await client.works()
 
         assert [line["event"] for line in logs] == ["remoting.handler_failed"]
@@ -912,10 +912,10 @@ async def test_binary_client_receives_binary_requests() -> None:
     async with serving() as served:
         client = await served.connect()
         request = Frame(code=215, opaque=1, fields={"topic": "A"}, serialization=1)
-        await client.say(encode_frame(request))
-        (answer,) = await client.hear()
+        await client.send(encode_frame(request))
+        (answer,) = await client.receive_frames()
         assert answer.serialization == 1
         served.handler.connections[0].request(NotifyConsumersChanged(consumer_group="g"))
 
-        (notice,) = await client.hear()
+        (notice,) = await client.receive_frames()
         assert (notice.serialization, notice.fields) == (1, {"consumerGroup": "g"})

@@ -88,8 +88,8 @@ def encrypted(client, context=None):
 
 
 async def authenticate(served, client):
-    await client.say(encode_request(DeleteTopic.code, 1, {"topic": "T"}))
-    await client.hear()
+    await client.send(encode_request(DeleteTopic.code, 1, {"topic": "T"}))
+    await client.receive_frames()
     served.handler.connections[-1].mark_authenticated()
 
 
@@ -104,7 +104,7 @@ async def start_handshake(client):
         with suppress(ssl.SSLWantReadError):
             tls.do_handshake()
             return tls, incoming, outgoing
-        await client.say(outgoing.read())
+        await client.send(outgoing.read())
         incoming.write(await client.stream.receive_some())
 
 
@@ -147,9 +147,9 @@ async def test_enforcing_mode_tells_a_plain_text_client_why_it_is_rejected(
 ):
     async with serve() as served:
         client = await plain(served)
-        await client.say(ask(5, body=bytes(size), serialization=serialization), ask(6))
-        (answer,) = await client.hear()
-        await client.hear_end()
+        await client.send(ask(5, body=bytes(size), serialization=serialization), ask(6))
+        (answer,) = await client.receive_frames()
+        await client.wait_closed()
 
     assert (16, 5, 0) == (answer.code, answer.opaque, served.handler.requests)
     assert "only TLS" in answer.remark
@@ -168,8 +168,8 @@ async def test_enforcing_mode_tells_a_plain_text_client_why_it_is_rejected(
 async def test_other_first_bytes_close_only_their_connection(serve, content):
     async with serve() as served:
         client = await plain(served)
-        await client.say(content)
-        await client.hear_end()
+        await client.send(content)
+        await client.wait_closed()
         await encrypted(await plain(served)).works()
 
 
@@ -190,7 +190,7 @@ async def test_client_certificates_are_verified_if_configured(serve, asked, sign
             await client.works()
         else:
             with pytest.raises(trio.BrokenResourceError) as raised:
-                await client.hear()
+                await client.receive_frames()
             assert alert in str(raised.value.__cause__)
 
 
@@ -219,7 +219,7 @@ async def test_request_in_the_same_packet_as_handshake_and_close_is_served(serve
                 tls.unwrap()
         elif end == "forged_record":
             outgoing.write(b"\x17\x03\x03\x00\x20" + bytes(32))
-        await client.say(outgoing.read())
+        await client.send(outgoing.read())
         if end == "shutdown":
             await client.stream.send_eof()
         with trio.fail_after(20):
@@ -237,13 +237,13 @@ async def test_a_paused_connection_loses_no_request(serve):
     async with serve(ServerLimits(unanswered_max=2)) as served, trio.open_nursery() as nursery:
         client = encrypted(await plain(served))
         sends = [encode_request(310, n, SEND_FIELDS, bytes(30_000)) for n in range(40)]
-        nursery.start_soon(client.say, *sends)
+        nursery.start_soon(client.send, *sends)
         await until(lambda: served.server.statistics().paused)
         for _ in sends:
             await until(lambda: served.handler.waiting)
             complete(served.handler.waiting.pop(0))
 
-        assert list(range(40)) == [frame.opaque for frame in await client.hear(40)]
+        assert list(range(40)) == [frame.opaque for frame in await client.receive_frames(40)]
 
 
 async def test_responses_to_a_slow_reader_are_counted_with_their_encrypted_copy(serve):
@@ -253,11 +253,11 @@ async def test_responses_to_a_slow_reader_are_counted_with_their_encrypted_copy(
         (connection,) = served.handler.connections
         connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 100_000)
         fields = {"offset": "1000000"}
-        await client.say(*(encode_request(ViewMessage.code, n, fields) for n in range(8)))
+        await client.send(*(encode_request(ViewMessage.code, n, fields) for n in range(8)))
         await until(lambda: connection.blocked)
 
         assert served.server.budget.used_bytes > connection.out_bytes
-        assert [bytes(1_000_000)] * 8 == [frame.body for frame in await client.hear(8)]
+        assert [bytes(1_000_000)] * 8 == [frame.body for frame in await client.receive_frames(8)]
         assert 0 == served.server.budget.used_bytes
 
 
@@ -282,7 +282,7 @@ async def test_handshake_flood_evicts_its_own_connections_even_from_the_worker_t
         early = await plain(served, OTHER_ADDRESS)
         async with host.thread:
             for _ in range(6):
-                await (await plain(served)).say(b"\x16")
+                await (await plain(served)).send(b"\x16")
                 await until(lambda: host.steps)
 
         assert 3 == served.connections()
@@ -297,7 +297,7 @@ async def test_a_handshake_has_a_deadline_and_a_silent_plain_client_has_none(ser
         done = encrypted(done)
         await done.works()
         host.now_s += ServerLimits().handshake_timeout_s
-        await late.hear_end()
+        await late.wait_closed()
         await silent.works()
         await done.works()
 
@@ -305,8 +305,8 @@ async def test_a_handshake_has_a_deadline_and_a_silent_plain_client_has_none(ser
 async def test_rejections_are_logged_only_a_few_times_per_minute(serve, host):
     async def refused(source):
         client = await plain(served, source)
-        await client.say(bytes(8))
-        await client.hear_end()
+        await client.send(bytes(8))
+        await client.wait_closed()
 
     async with serve() as served:
         with capture_logs() as logs:
@@ -339,11 +339,11 @@ async def test_unsigned_requests_do_not_extend_the_deadline(host):
         known, unknown = await plain(served), await plain(served)
         await authenticate(served, known)
         host.now_s += ServerLimits().unauthenticated_timeout_s - 1
-        await unknown.say(ask(1, body=bytes(1 << 20)))
-        await unknown.hear()
+        await unknown.send(ask(1, body=bytes(1 << 20)))
+        await unknown.receive_frames()
         host.now_s += 1
         served.server._close_overdue()
-        await unknown.hear_end()
+        await unknown.wait_closed()
         await known.works()
 
 
@@ -353,21 +353,21 @@ async def test_large_first_frame_evicts_stalled_frames():
     async with serving(limits, authenticates=True) as served:
         silent, known, new, stalled = [await plain(served) for _ in range(4)]
         await authenticate(served, known)
-        await known.say(frame[:-1])
-        await stalled.say(frame[:-1])
+        await known.send(frame[:-1])
+        await stalled.send(frame[:-1])
         await until(lambda: served.server.budget.used_bytes == 2 * (len(frame) - 1))
-        await new.say(frame)
-        await new.hear()
-        await stalled.hear_end()
-        await known.say(frame[-1:])
-        await known.hear()
+        await new.send(frame)
+        await new.receive_frames()
+        await stalled.wait_closed()
+        await known.send(frame[-1:])
+        await known.receive_frames()
         await silent.works()
 
 
 async def test_connection_closed_in_the_middle_of_a_frame_releases_its_budget():
     async with serving() as served:
         client = await plain(served)
-        await client.say(ask(1, body=bytes(100_000))[:-1])
+        await client.send(ask(1, body=bytes(100_000))[:-1])
         await client.stream.aclose()
         await until(lambda: not served.connections())
 

@@ -61,12 +61,12 @@ def test_key_that_others_can_read_is_not_used_until_its_mode_is_fixed(tmp_path):
     with pytest.raises(SettingsError, match=r"mode 644.*chmod 600"):
         ClientTls(settings)
     with capture_logs() as logs:
-        tls.files.look()
-        tls.files.look()
+        tls.files.reload_and_log()
+        tls.files.reload_and_log()
         assert tls.listening is old
         os.chmod(settings.key, 0o600)
-        tls.files.look()
-        tls.files.look()
+        tls.files.reload_and_log()
+        tls.files.reload_and_log()
 
     assert ["tls.not_loaded", "tls.loaded"] == [event["event"] for event in logs]
     assert tls.listening is not old

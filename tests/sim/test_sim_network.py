@@ -7,7 +7,7 @@ from random import Random
 import pytest
 import trio
 
-from chaos.sim.nodes.network import Network, SimSocket, Weather
+from chaos.sim.nodes.network import Network, NetworkConditions, SimSocket
 from chaos.sim.nodes.scheduling import Agenda, clock_of
 
 HERE, THERE = "10.0.0.1", "10.0.0.2"
@@ -35,7 +35,7 @@ def fill_send_buffer(sock: SimSocket) -> None:
 def test_sending_to_a_closed_connection_fails_once_the_network_can_report_it(healed: bool) -> None:
     """The sender's buffer is full by then, so it sends nothing that would trigger another reset."""
     agenda = Agenda()
-    network = Network(agenda, Random(1), Weather(buffer_bytes=BUFFER_BYTES))
+    network = Network(agenda, Random(1), NetworkConditions(buffer_bytes=BUFFER_BYTES))
 
     async def check() -> int:
         sock, other = await connected(network, agenda)

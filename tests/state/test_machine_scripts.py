@@ -58,11 +58,11 @@ from dledger_py.broker.state.effects import (
     BeginQueues,
     DropEntries,
     DropQueues,
+    DueTimeAdvanced,
     Effect,
     GroupsChanged,
     IndexMessages,
     OffsetsReset,
-    PopsBegan,
     QueueFreed,
     TopicsChanged,
     TrimQueues,
@@ -536,7 +536,7 @@ def effect_line(effect: Effect) -> str:
             return f"> {name} {' '.join(effect.groups)}"
         case OffsetsReset():
             return f"> {name} {effect.group} {effect.topic}"
-        case PopsBegan() | QueueFreed():
+        case DueTimeAdvanced() | QueueFreed():
             return f"> {name} {effect.group} {effect.topic}/{effect.queue_id}"
 
 

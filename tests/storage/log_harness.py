@@ -57,7 +57,7 @@ def open_log(
 
 
 @define
-class Life:
+class LogModel:
     """A log together with a model of what may survive a crash.
 
     A crash at this moment may leave a prefix of any log in `states`. The first state is what was
@@ -143,7 +143,7 @@ class Life:
         self.open()
 
 
-Step = Callable[[Life], None]
+Step = Callable[[LogModel], None]
 
 
 def script() -> Iterator[Step]:
@@ -152,40 +152,40 @@ def script() -> Iterator[Step]:
     Segments also roll within a write group, sometimes more than once. The truncations cover part of
     a segment, several segments, exactly one segment, unsynced entries, and the whole log.
     """
-    yield lambda life: life.open()
-    yield lambda life: life.save(1, "n0")
-    yield lambda life: life.append(1, 0)
-    yield lambda life: life.append(1, 800, 10)
-    yield lambda life: life.truncate(1, 1, 20)  # This empties the log.
-    yield lambda life: life.append(1, 10, 20, 600)
+    yield lambda model: model.open()
+    yield lambda model: model.save(1, "n0")
+    yield lambda model: model.append(1, 0)
+    yield lambda model: model.append(1, 800, 10)
+    yield lambda model: model.truncate(1, 1, 20)  # This empties the log.
+    yield lambda model: model.append(1, 10, 20, 600)
     # The segment rolls in the middle of the group.
-    yield lambda life: life.append(1, 300, 300, 300, 5)
-    yield lambda life: life.idle()
-    yield lambda life: life.append(2, 100, groups=3)
-    yield lambda life: life.save(3, None)
+    yield lambda model: model.append(1, 300, 300, 300, 5)
+    yield lambda model: model.idle()
+    yield lambda model: model.append(2, 100, groups=3)
+    yield lambda model: model.save(3, None)
     # This truncates after the start of the last segment.
-    yield lambda life: life.truncate(9, 3, 40)
-    yield lambda life: life.append(3, 900, 900, 900)  # Each entry fills a segment.
-    yield lambda life: life.truncate(7, 4, 50, 60)  # This truncates several segments.
-    yield lambda life: life.append(4, 30, sync=False)
+    yield lambda model: model.truncate(9, 3, 40)
+    yield lambda model: model.append(3, 900, 900, 900)  # Each entry fills a segment.
+    yield lambda model: model.truncate(7, 4, 50, 60)  # This truncates several segments.
+    yield lambda model: model.append(4, 30, sync=False)
     # The segment rolls without an explicit sync.
-    yield lambda life: life.append(4, 700, 31, sync=False)
-    yield lambda life: life.truncate(10, 5)  # This truncates entries that were never synced.
-    yield lambda life: life.append(5, 7)
-    yield lambda life: life.reopen()
-    yield lambda life: life.append(5, 8, 9)
-    yield lambda life: life.append(5, 11)
-    yield lambda life: life.idle()
-    yield lambda life: life.truncate(-2, 6, 30)  # This is below the watermark in this segment.
-    yield lambda life: life.append(6, 12)
-    yield lambda life: life.append(6, 13)
-    yield lambda life: life.truncate(-2, 6)
-    yield lambda life: life.save(6, "n2")
-    yield lambda life: life.append(6, 1500)
-    yield lambda life: life.append(6, 10)
-    yield lambda life: life.truncate(3, 7, 200, 200)
-    yield lambda life: life.append(8, 20, 20)
-    yield lambda life: life.reopen()
+    yield lambda model: model.append(4, 700, 31, sync=False)
+    yield lambda model: model.truncate(10, 5)  # This truncates entries that were never synced.
+    yield lambda model: model.append(5, 7)
+    yield lambda model: model.reopen()
+    yield lambda model: model.append(5, 8, 9)
+    yield lambda model: model.append(5, 11)
+    yield lambda model: model.idle()
+    yield lambda model: model.truncate(-2, 6, 30)  # This is below the watermark in this segment.
+    yield lambda model: model.append(6, 12)
+    yield lambda model: model.append(6, 13)
+    yield lambda model: model.truncate(-2, 6)
+    yield lambda model: model.save(6, "n2")
+    yield lambda model: model.append(6, 1500)
+    yield lambda model: model.append(6, 10)
+    yield lambda model: model.truncate(3, 7, 200, 200)
+    yield lambda model: model.append(8, 20, 20)
+    yield lambda model: model.reopen()
 
 
 def retention_script() -> Iterator[Step]:
@@ -194,31 +194,31 @@ def retention_script() -> Iterator[Step]:
     The trims remove nothing, one segment, several segments, or everything except an active segment
     that is empty or was never synced.
     """
-    yield lambda life: life.open()
-    yield lambda life: life.drop(1)
-    yield lambda life: life.append(1, 300, 300, 300, 5)
-    yield lambda life: life.save(2, "n0")
-    yield lambda life: life.drop(2)  # This index is in the middle of the first segment.
-    yield lambda life: life.append(2, 900, 900)  # Each entry fills a segment.
-    yield lambda life: life.drop(5)  # This trims one segment.
-    yield lambda life: life.truncate(-1, 3, 50)
-    yield lambda life: life.append(3, 800, 10, sync=False)
+    yield lambda model: model.open()
+    yield lambda model: model.drop(1)
+    yield lambda model: model.append(1, 300, 300, 300, 5)
+    yield lambda model: model.save(2, "n0")
+    yield lambda model: model.drop(2)  # This index is in the middle of the first segment.
+    yield lambda model: model.append(2, 900, 900)  # Each entry fills a segment.
+    yield lambda model: model.drop(5)  # This trims one segment.
+    yield lambda model: model.truncate(-1, 3, 50)
+    yield lambda model: model.append(3, 800, 10, sync=False)
     # This trims several segments. The active segment was never synced.
-    yield lambda life: life.drop(-1)
-    yield lambda life: life.append(4, 700, 20)
-    yield lambda life: life.truncate(-2, 5, 700, 700, 30)
-    yield lambda life: life.reopen()
-    yield lambda life: life.drop(-1)
-    yield lambda life: life.truncate(-1, 6)  # This empties the log.
-    yield lambda life: life.append(6, 40)
-    yield lambda life: life.truncate(-1, 7, 41)
-    yield lambda life: life.save(7, "n2")
-    yield lambda life: life.append(7, 30, 20)
-    yield lambda life: life.append(8, 700, 701, 702, 8)
-    yield lambda life: life.drop(-3)
-    yield lambda life: life.drop(-1)  # Trim again before any other operation.
-    yield lambda life: life.idle()
-    yield lambda life: life.reopen()
+    yield lambda model: model.drop(-1)
+    yield lambda model: model.append(4, 700, 20)
+    yield lambda model: model.truncate(-2, 5, 700, 700, 30)
+    yield lambda model: model.reopen()
+    yield lambda model: model.drop(-1)
+    yield lambda model: model.truncate(-1, 6)  # This empties the log.
+    yield lambda model: model.append(6, 40)
+    yield lambda model: model.truncate(-1, 7, 41)
+    yield lambda model: model.save(7, "n2")
+    yield lambda model: model.append(7, 30, 20)
+    yield lambda model: model.append(8, 700, 701, 702, 8)
+    yield lambda model: model.drop(-3)
+    yield lambda model: model.drop(-1)  # Trim again before any other operation.
+    yield lambda model: model.idle()
+    yield lambda model: model.reopen()
 
 
 def common_prefix(states: Sequence[Entries]) -> Entries:

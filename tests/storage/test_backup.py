@@ -22,7 +22,7 @@ from tests.storage.log_harness import (
     DIRECTORY,
     ME,
     Entry,
-    Life,
+    LogModel,
     all_entries,
     open_log,
 )
@@ -31,48 +31,48 @@ TO = "backup"
 TAKEN = "2031-05-06T07:08:09+00:00"
 
 
-def life_of(*, commit: int, snapshot: int = 0, stop: bool = False) -> Life:
+def create_model(*, commit: int, snapshot: int = 0, stop: bool = False) -> LogModel:
     """Create eleven entries in four segments, of which `commit` are known to be committed."""
-    life = Life(FaultyFiles())
-    life.open()
+    model = LogModel(FaultyFiles())
+    model.open()
     # A real directory has this file once it has been locked.
-    life.files.put(f"{DIRECTORY}/LOCK", b"")
-    life.append(1, 100, 0, 700)
-    life.append(2, 30, 750)
-    life.append(2, 60)
-    life.append(3, 50, 12, 600, 20, 5)
-    save(life, commit)
+    model.files.put(f"{DIRECTORY}/LOCK", b"")
+    model.append(1, 100, 0, 700)
+    model.append(2, 30, 750)
+    model.append(2, 60)
+    model.append(3, 50, 12, 600, 20, 5)
+    save(model, commit)
     if snapshot:
-        take_snapshot(life, snapshot)
+        take_snapshot(model, snapshot)
     if stop:
-        life.opened.close()
-    return life
+        model.opened.close()
+    return model
 
 
-def save(life: Life, commit: int) -> None:
-    life.opened.hard_state_file.save(4, "n1", commit)
+def save(model: LogModel, commit: int) -> None:
+    model.opened.hard_state_file.save(4, "n1", commit)
 
 
-def take_snapshot(life: Life, index: int) -> None:
-    (entry,) = life.opened.log.read(index, 1)
+def take_snapshot(model: LogModel, index: int) -> None:
+    (entry,) = model.opened.log.read(index, 1)
     place = SnapshotPoint(
         index=index,
         term=entry.term,
         position=entry.position + len(entry.raw),
-        crc=end_at(life, index).crc,
+        crc=end_at(model, index).crc,
     )
-    open_snapshots(life.files, f"{DIRECTORY}/snapshots", ME).write(place, (b"state" * 300,))
+    open_snapshots(model.files, f"{DIRECTORY}/snapshots", ME).write(place, (b"state" * 300,))
 
 
-def end_at(life: Life, index: int) -> End:
-    (entry,) = life.opened.log.read(index, 1)
+def end_at(model: LogModel, index: int) -> End:
+    (entry,) = model.opened.log.read(index, 1)
     crc = int.from_bytes(bytes(entry.raw[36:40]), "big")
     return End(index, entry.term, entry.position + len(entry.raw), crc)
 
 
-def take_backup(life: Life, **more) -> BackupResult:
+def take_backup(model: LogModel, **more) -> BackupResult:
     options = {"taken": TAKEN, "members_of": lambda payload: ("n0", "n1")} | more
-    return back_up(life.files, DIRECTORY, TO, **options)
+    return back_up(model.files, DIRECTORY, TO, **options)
 
 
 def indices(files: FaultyFiles) -> list[int]:
@@ -87,10 +87,10 @@ def segments_of(files: FaultyFiles, directory: str) -> list[str]:
 @pytest.mark.parametrize("commit", range(1, 12))
 @pytest.mark.parametrize("stop", [False, True])
 def test_backup_contains_only_committed_entries(commit: int, stop: bool) -> None:
-    life = life_of(commit=commit, stop=stop)
-    end = End(0, 0, 0, 0) if stop else end_at(life, commit)
-    life.files.trace.clear()
-    made = take_backup(life)
+    model = create_model(commit=commit, stop=stop)
+    end = End(0, 0, 0, 0) if stop else end_at(model, commit)
+    model.files.trace.clear()
+    made = take_backup(model)
     manifest = made.manifest
 
     assert (commit, 11 - commit) == (manifest.end.index, made.left_out)
@@ -102,119 +102,119 @@ def test_backup_contains_only_committed_entries(commit: int, stop: bool) -> None
         manifest.snapshot,
         manifest.taken,
     )
-    assert [] == [line for line in life.files.trace if f" {DIRECTORY}" in line]
-    assert list(range(1, commit + 1)) == indices(life.files)
-    for path in segments_of(life.files, TO):
+    assert [] == [line for line in model.files.trace if f" {DIRECTORY}" in line]
+    assert list(range(1, commit + 1)) == indices(model.files)
+    for path in segments_of(model.files, TO):
         copy, whole = (
-            life.files.content(file_path) for file_path in (path, path.replace(TO, DIRECTORY))
+            model.files.content(file_path) for file_path in (path, path.replace(TO, DIRECTORY))
         )
         assert whole[4096:].startswith(copy[4096:])
-    found = check_backup(life.files, TO)
+    found = check_backup(model.files, TO)
     assert ((), manifest) == (found.damage, found.manifest)
 
 
 def test_member_cannot_start_on_a_backup_directory() -> None:
-    life = life_of(commit=9)
-    take_backup(life)
+    model = create_model(commit=9)
+    take_backup(model)
 
     with pytest.raises(Corrupt, match="the file with the term and vote is missing"):
-        recover(life.files, TO, ME, 700)
+        recover(model.files, TO, ME, 700)
 
 
 def test_snapshot_proves_the_commit_index_and_is_included_in_the_backup() -> None:
-    life = life_of(commit=3, snapshot=8)
-    manifest = take_backup(life).manifest
+    model = create_model(commit=3, snapshot=8)
+    manifest = take_backup(model).manifest
 
     assert (8, 8, 8) == (manifest.end.index, manifest.committed, manifest.snapshot)
-    copy = open_snapshots(life.files, f"{TO}/snapshots", ME).read(8)
+    copy = open_snapshots(model.files, f"{TO}/snapshots", ME).read(8)
     assert (b"state" * 300, 8) == (copy.body, copy.place.index)
 
 
 def test_backup_waits_until_a_running_members_entries_are_known_to_be_committed() -> None:
-    life = life_of(commit=3)
+    model = create_model(commit=3)
     waits = []
 
     def keep_waiting() -> bool:
         waits.append(len(waits))
         if len(waits) == 3:
-            save(life, 11)
+            save(model, 11)
         return True
 
-    assert 11 == take_backup(life, keep_waiting=keep_waiting).manifest.end.index
+    assert 11 == take_backup(model, keep_waiting=keep_waiting).manifest.end.index
     assert 3 == len(waits)
 
 
 def test_a_stopped_member_is_not_waited_for() -> None:
-    life = life_of(commit=3, stop=True)
+    model = create_model(commit=3, stop=True)
 
     def keep_waiting() -> bool:
         raise AssertionError("a stopped member must not be waited for")
 
-    assert 3 == take_backup(life, keep_waiting=keep_waiting).manifest.end.index
+    assert 3 == take_backup(model, keep_waiting=keep_waiting).manifest.end.index
 
 
 def test_the_whole_log_of_a_stopped_member_can_be_copied() -> None:
-    life = life_of(commit=3, stop=True)
-    made = take_backup(life, whole=True)
+    model = create_model(commit=3, stop=True)
+    made = take_backup(model, whole=True)
 
     assert (11, 3, 0) == (made.manifest.end.index, made.manifest.committed, made.left_out)
-    assert list(range(1, 12)) == indices(life.files)
+    assert list(range(1, 12)) == indices(model.files)
 
 
 def test_copying_the_whole_log_of_a_running_member_is_rejected() -> None:
-    life = life_of(commit=3)
+    model = create_model(commit=3)
 
     with pytest.raises(NotBackedUp, match="a running member has the directory open"):
-        take_backup(life, whole=True)
-    assert TO not in life.files._directories
+        take_backup(model, whole=True)
+    assert TO not in model.files._directories
 
 
 def test_truncations_and_writes_during_a_backup_do_not_matter() -> None:
-    life = life_of(commit=7)
-    wanted = [bytes(e.raw) for e in life.opened.log.read(1, 10_000)][:7]
+    model = create_model(commit=7)
+    wanted = [bytes(e.raw) for e in model.opened.log.read(1, 10_000)][:7]
     files = []
 
     def on_file(file) -> None:
         files.append(file.name)
         if len(files) == 1:
-            life.truncate(8, 5, 900, 901, 902)
+            model.truncate(8, 5, 900, 901, 902)
 
-    assert 7 == take_backup(life, on_file=on_file).manifest.end.index
-    joined = b"".join(life.files.content(path)[4096:] for path in segments_of(life.files, TO))
+    assert 7 == take_backup(model, on_file=on_file).manifest.end.index
+    joined = b"".join(model.files.content(path)[4096:] for path in segments_of(model.files, TO))
     assert b"".join(wanted) == joined
 
 
 def test_backup_restarts_if_the_log_is_trimmed_meanwhile() -> None:
-    life = life_of(commit=9, snapshot=9)
+    model = create_model(commit=9, snapshot=9)
     dropped = []
 
     def on_file(file) -> None:
         if not dropped and file.name.endswith(".log"):
-            life.drop(6)
-            dropped.append(life.opened.log.first_index)
+            model.drop(6)
+            dropped.append(model.opened.log.first_index)
 
-    manifest = take_backup(life, on_file=on_file).manifest
+    manifest = take_backup(model, on_file=on_file).manifest
 
     assert 1 < dropped[0] == manifest.start.index + 1
-    assert list(range(dropped[0], 10)) == indices(life.files)
-    assert () == check_backup(life.files, TO).damage
+    assert list(range(dropped[0], 10)) == indices(model.files)
+    assert () == check_backup(model.files, TO).damage
     # The members come from the file that replaces the trimmed entries.
     assert ("n0", "n1") == manifest.members
     assert f"configuration-{CONFIGURATION[0]:020d}" in [file.name for file in manifest.files]
 
 
 def test_manifest_lists_the_members_as_of_the_last_backed_up_entry() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    log = life.opened.log
+    model = LogModel(FaultyFiles())
+    model.open()
+    log = model.opened.log
     for index in range(1, 9):
         kind = KIND_CONFIG if index in (3, 6) else 1
         log.write([log.encode([Entry(index, 1, kind, b"of %d" % index)])])
     memberships = []
     for commit in (2, 5, 6, 8):
-        save(life, commit)
+        save(model, commit)
         made = back_up(
-            life.files,
+            model.files,
             DIRECTORY,
             f"to {commit}",
             taken=TAKEN,
@@ -226,48 +226,48 @@ def test_manifest_lists_the_members_as_of_the_last_backed_up_entry() -> None:
 
 
 def test_a_backup_of_a_trimmed_log_needs_a_snapshot() -> None:
-    life = life_of(commit=9)
-    life.drop(6)
+    model = create_model(commit=9)
+    model.drop(6)
 
     with pytest.raises(NotBackedUp, match="no snapshot that covers the earlier entries"):
-        take_backup(life)
+        take_backup(model)
 
 
 @pytest.mark.parametrize("path", [f"{DIRECTORY}/{0:020d}.log", f"{DIRECTORY}/hard-state"])
 def test_a_damaged_log_is_not_backed_up(path: str) -> None:
-    life = life_of(commit=9, stop=True)
+    model = create_model(commit=9, stop=True)
     for offset in (100, 2148, 4096 + 50):
-        life.files.flip_bit(path, offset)
+        model.files.flip_bit(path, offset)
 
     with pytest.raises(Corrupt):
-        take_backup(life)
+        take_backup(model)
     with pytest.raises((NoLog, BadBackup)):
-        read_manifest(life.files, TO)
+        read_manifest(model.files, TO)
 
 
 def test_log_with_missing_committed_entries_is_corrupt() -> None:
-    life = life_of(commit=11, stop=True)
-    last = segments_of(life.files, DIRECTORY)[-1]
-    life.files.put(last, life.files.content(last)[:-3])
+    model = create_model(commit=11, stop=True)
+    last = segments_of(model.files, DIRECTORY)[-1]
+    model.files.put(last, model.files.content(last)[:-3])
 
     with pytest.raises(Corrupt, match="the log ends with entry 10, but 11 is committed"):
-        take_backup(life)
+        take_backup(model)
 
 
 def test_a_damaged_snapshot_is_not_copied() -> None:
-    life = life_of(commit=9, snapshot=9, stop=True)
-    life.files.flip_bit(f"{DIRECTORY}/snapshots/{9:020d}.snapshot", 4096 + 700)
+    model = create_model(commit=9, snapshot=9, stop=True)
+    model.files.flip_bit(f"{DIRECTORY}/snapshots/{9:020d}.snapshot", 4096 + 700)
 
     with pytest.raises(Corrupt, match="CRC of the snapshot body"):
-        take_backup(life)
+        take_backup(model)
 
 
 def test_any_flipped_bit_of_a_backup_is_found() -> None:
-    life = life_of(commit=9, snapshot=8)
-    manifest = take_backup(life).manifest
+    model = create_model(commit=9, snapshot=8)
+    manifest = take_backup(model).manifest
     for listed in manifest.files:
         for offset in range(0, listed.size_bytes, 97):
-            files = life.files.copy(offset)
+            files = model.files.copy(offset)
             files.flip_bit(f"{TO}/{listed.name}", offset)
             (line,) = check_backup(files, TO).damage
             assert (
@@ -277,23 +277,23 @@ def test_any_flipped_bit_of_a_backup_is_found() -> None:
 
 
 def test_missing_and_short_files_of_a_backup_are_reported() -> None:
-    life = life_of(commit=9)
-    first, second, *_more = [file.name for file in take_backup(life).manifest.files]
-    life.files.forget(f"{TO}/{first}")
-    content = life.files.content(f"{TO}/{second}")
-    life.files.put(f"{TO}/{second}", content[:-1])
+    model = create_model(commit=9)
+    first, second, *_more = [file.name for file in take_backup(model).manifest.files]
+    model.files.forget(f"{TO}/{first}")
+    content = model.files.content(f"{TO}/{second}")
+    model.files.put(f"{TO}/{second}", content[:-1])
 
     assert (
         f"{TO}/{first}: it is missing",
         f"{TO}/{second}: it has {len(content) - 1} bytes, but {len(content)} were written",
-    ) == check_backup(life.files, TO).damage
+    ) == check_backup(model.files, TO).damage
 
 
 def test_modified_manifest_is_rejected() -> None:
-    life = life_of(commit=9)
-    take_backup(life)
+    model = create_model(commit=9)
+    take_backup(model)
     path = f"{TO}/{MANIFEST_NAME}"
-    content = life.files.content(path)
+    content = model.files.content(path)
     for old, new, reason in [
         (b'"committed": 9', b'"committed": 8', "was changed after the backup was taken"),
         (b'"version": 1', b'"version": 2', "unsupported backup version 2"),
@@ -301,23 +301,23 @@ def test_modified_manifest_is_rejected() -> None:
         (b"{", b"[", "not a backup manifest"),
     ]:
         assert old in content
-        life.files.put(path, content.replace(old, new))
+        model.files.put(path, content.replace(old, new))
         with pytest.raises(BadBackup, match=reason):
-            read_manifest(life.files, TO)
+            read_manifest(model.files, TO)
 
 
 def test_an_unfinished_backup_is_not_a_backup() -> None:
-    whole = life_of(commit=9, snapshot=8, stop=True)
+    whole = create_model(commit=9, snapshot=8, stop=True)
     ends = {False: 0, True: 0}
     for seed in range(6):
         changes = 0
         while True:
             files = whole.files.copy(f"{seed}/{changes}")
             before = {path: files.content(path) for path in segments_of(files, DIRECTORY)}
-            life = Life(files)
+            model = LogModel(files)
             files.stop_after(changes)
             try:
-                take_backup(life)
+                take_backup(model)
             except PowerCut:
                 files.crash()
                 done = False
@@ -347,37 +347,37 @@ def check_stopped(files: FaultyFiles) -> bool:
 
 
 def test_a_backup_needs_a_new_or_empty_directory() -> None:
-    life = life_of(commit=9)
-    take_backup(life)
+    model = create_model(commit=9)
+    take_backup(model)
     with pytest.raises(NotEmpty, match="backup: it is not empty"):
-        take_backup(life)
+        take_backup(model)
 
-    life.files.rename(f"{TO}/{MANIFEST_NAME}", f"{TO}/{UNFINISHED_NAME}")
+    model.files.rename(f"{TO}/{MANIFEST_NAME}", f"{TO}/{UNFINISHED_NAME}")
     with pytest.raises(NotEmpty, match="an unfinished backup; remove it"):
-        take_backup(life)
+        take_backup(model)
     with pytest.raises(BadBackup, match="the backup was not finished"):
-        read_manifest(life.files, TO)
-    assert is_backup(life.files, TO)
-    assert not is_backup(life.files, DIRECTORY)
+        read_manifest(model.files, TO)
+    assert is_backup(model.files, TO)
+    assert not is_backup(model.files, DIRECTORY)
 
 
 def test_a_log_without_committed_entries_is_not_backed_up() -> None:
-    life = life_of(commit=0)
+    model = create_model(commit=0)
 
     with pytest.raises(NotBackedUp, match="no entry is known to be committed"):
-        take_backup(life)
+        take_backup(model)
     with pytest.raises(NoLog, match="no such directory"):
-        back_up(life.files, "nowhere", TO, taken=TAKEN, members_of=lambda payload: ())
-    life.files.make_directory("empty")
+        back_up(model.files, "nowhere", TO, taken=TAKEN, members_of=lambda payload: ())
+    model.files.make_directory("empty")
     with pytest.raises(NoLog, match="the directory contains no log"):
-        back_up(life.files, "empty", TO, taken=TAKEN, members_of=lambda payload: ())
+        back_up(model.files, "empty", TO, taken=TAKEN, members_of=lambda payload: ())
 
 
 def test_a_backup_does_not_change_the_member() -> None:
-    life = life_of(commit=9)
-    take_backup(life)
-    life.append(5, 300)
-    life.opened.close()
-    again = open_log(life.files)
+    model = create_model(commit=9)
+    take_backup(model)
+    model.append(5, 300)
+    model.opened.close()
+    again = open_log(model.files)
 
     assert 12 == len(all_entries(again.log))

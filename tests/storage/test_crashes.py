@@ -12,7 +12,14 @@ import pytest
 
 from dledger_py.storage import Corrupt, LogFailed
 from dledger_py.storage.fault_injection import FaultyFiles, PowerCut
-from tests.storage.log_harness import Life, Step, all_entries, open_log, retention_script, script
+from tests.storage.log_harness import (
+    LogModel,
+    Step,
+    all_entries,
+    open_log,
+    retention_script,
+    script,
+)
 
 SEEDS = 6
 POINTS = 18
@@ -23,41 +30,41 @@ Sample = Callable[[Iterable[int], int], list[int]]
 SCRIPTS: dict[str, Script] = {"ends": script, "starts": retention_script}
 
 
-def run_until_stopped(life: Life, changes: int, script: Script) -> bool:
+def run_until_stopped(model: LogModel, changes: int, script: Script) -> bool:
     """Run the script, and return True if it finished before the scheduled power cut."""
-    life.files.stop_after(changes)
+    model.files.stop_after(changes)
     try:
         for step in script():
-            step(life)
+            step(model)
     except PowerCut:
         return False
     return True
 
 
-def run_until_failed(life: Life, script: Script) -> bool:
+def run_until_failed(model: LogModel, script: Script) -> bool:
     try:
         for step in script():
-            step(life)
+            step(model)
     except OSError:
         return True
     return False
 
 
 def changes_of(script: Script) -> int:
-    life = Life(FaultyFiles())
+    model = LogModel(FaultyFiles())
     for step in script():
-        step(life)
-    return life.files.changes
+        step(model)
+    return model.files.changes
 
 
 CHANGES = {name: changes_of(script) for name, script in SCRIPTS.items()}
 
 
 def test_the_script_reaches_every_kind_of_change() -> None:
-    life = Life(FaultyFiles())
+    model = LogModel(FaultyFiles())
     for step in script():
-        step(life)
-    kinds = {line.split()[0] for line in life.files.trace}
+        step(model)
+    kinds = {line.split()[0] for line in model.files.trace}
 
     assert {"create", "remove", "pwrite", "truncate", "fdatasync", "fsync", "fsync_directory"} == (
         kinds
@@ -73,23 +80,23 @@ def test_a_power_cut_anywhere_loses_nothing_that_was_synced(
     the log remains writable.
     """
     for changes in sample(range(CHANGES[name]), POINTS):
-        life = Life(FaultyFiles(seed=f"{seed}/{changes}"))
-        assert not run_until_stopped(life, changes, SCRIPTS[name])
-        life.files.crash()
-        life.open()
-        once = all_entries(life.opened.log)
+        model = LogModel(FaultyFiles(seed=f"{seed}/{changes}"))
+        assert not run_until_stopped(model, changes, SCRIPTS[name])
+        model.files.crash()
+        model.open()
+        once = all_entries(model.opened.log)
         # Crash right after recovery, to show that the recovered state was durable.
-        life.files.crash()
-        life.open()
+        model.files.crash()
+        model.open()
 
-        assert once == all_entries(life.opened.log)
+        assert once == all_entries(model.opened.log)
 
-        life.append(9, 33)
-        life.append(9, 800, 1)
-        life.drop(-1)
-        life.files.crash()
-        life.open()
-        life.reopen()
+        model.append(9, 33)
+        model.append(9, 800, 1)
+        model.drop(-1)
+        model.files.crash()
+        model.open()
+        model.reopen()
 
 
 @pytest.mark.parametrize("killed", [False, True])
@@ -102,18 +109,18 @@ def test_a_power_cut_during_recovery_changes_nothing(
     """
     for changes in sample(range(1, CHANGES[name], 2), POINTS // 6):
         for nested in itertools.count():
-            life = Life(FaultyFiles(seed=f"{killed}/{changes}/{nested}"))
-            run_until_stopped(life, changes, SCRIPTS[name])
+            model = LogModel(FaultyFiles(seed=f"{killed}/{changes}/{nested}"))
+            run_until_stopped(model, changes, SCRIPTS[name])
             if killed:
-                life.files.kill()
+                model.files.kill()
             else:
-                life.files.crash()
-            life.files.stop_after(nested)
+                model.files.crash()
+            model.files.stop_after(nested)
             try:
-                life.open()
+                model.open()
             except PowerCut:
-                life.files.crash()
-                life.open()
+                model.files.crash()
+                model.open()
             else:
                 break
         assert nested > 3
@@ -126,15 +133,15 @@ def test_entries_recovered_after_a_kill_survive_a_later_power_cut(
 ) -> None:
     """Recovery must sync data that is only in the page cache before the ledger relies on it."""
     for changes in sample(range(CHANGES[name]), POINTS):
-        life = Life(FaultyFiles(seed=f"{seed}/{changes}"))
-        run_until_stopped(life, changes, SCRIPTS[name])
-        life.files.kill()
-        life.open()
-        found = all_entries(life.opened.log)
-        life.files.crash()
-        life.open()
+        model = LogModel(FaultyFiles(seed=f"{seed}/{changes}"))
+        run_until_stopped(model, changes, SCRIPTS[name])
+        model.files.kill()
+        model.open()
+        found = all_entries(model.opened.log)
+        model.files.crash()
+        model.open()
 
-        assert found == all_entries(life.opened.log)
+        assert found == all_entries(model.opened.log)
 
 
 @pytest.mark.sampled(5)
@@ -145,83 +152,83 @@ def test_failed_write_or_sync_stops_the_log_and_recovery_distrusts_the_page_cach
 ) -> None:
     """The nth call fails with EIO. The dropped pages stay readable, but must not be trusted."""
     for count in itertools.count():
-        life = Life(FaultyFiles(seed=f"{operation}/{count}"))
-        life.files.fail(operation, errno.EIO, after=count)
-        if not run_until_failed(life, SCRIPTS[name]):
+        model = LogModel(FaultyFiles(seed=f"{operation}/{count}"))
+        model.files.fail(operation, errno.EIO, after=count)
+        if not run_until_failed(model, SCRIPTS[name]):
             break
-        life.files.kill()
-        life.open()
-        found = all_entries(life.opened.log)
-        life.files.crash()
-        life.open()
+        model.files.kill()
+        model.open()
+        found = all_entries(model.opened.log)
+        model.files.crash()
+        model.open()
 
-        assert found == all_entries(life.opened.log)
+        assert found == all_entries(model.opened.log)
     assert count >= 5
 
 
 def test_after_a_failed_sync_nothing_more_is_written() -> None:
     files = FaultyFiles()
-    life = Life(files)
-    life.open()
-    life.append(1, 10)
+    model = LogModel(files)
+    model.open()
+    model.append(1, 10)
     files.fail("fdatasync", errno.EIO)
     with pytest.raises(OSError, match="Input/output"):
-        life.append(1, 10)
+        model.append(1, 10)
     before = files.changes
-    for act in (life.opened.log.persist_watermark, lambda: life.opened.log.write([])):
+    for act in (model.opened.log.persist_watermark, lambda: model.opened.log.write([])):
         with pytest.raises(LogFailed):
             act()
-    life.opened.log.close()
+    model.opened.log.close()
 
     assert before == files.changes
 
 
 def test_after_a_failed_save_no_further_vote_is_written() -> None:
     files = FaultyFiles()
-    life = Life(files)
-    life.open()
+    model = LogModel(files)
+    model.open()
     files.fail("fdatasync", errno.EIO)
     with pytest.raises(OSError, match="Input/output"):
-        life.save(1, "n0")
+        model.save(1, "n0")
     before = files.changes
     with pytest.raises(LogFailed):
-        life.save(2, "n1")
+        model.save(2, "n1")
 
     assert before == files.changes
 
 
-def append_for_ever(life: Life) -> None:
+def append_for_ever(model: LogModel) -> None:
     while True:
-        life.append(1, 30, 40)
+        model.append(1, 30, 40)
 
 
 @pytest.mark.parametrize("spare_bytes", range(0, 400, 7))
 def test_a_full_disk_stops_the_log_and_keeps_what_was_synced(spare_bytes: int) -> None:
     files = FaultyFiles(seed=spare_bytes)
-    life = Life(files)
-    life.open()
-    life.append(1, 10)
+    model = LogModel(files)
+    model.open()
+    model.append(1, 10)
     files.capacity_bytes = 8192 + 4096 + 50 + spare_bytes
     with pytest.raises(OSError, match="No space"):
-        append_for_ever(life)
+        append_for_ever(model)
     with pytest.raises(LogFailed):
-        life.append(1, 1)
+        model.append(1, 1)
     files.kill()
     files.capacity_bytes = None
-    life.open()
-    life.append(2, 5)
+    model.open()
+    model.append(2, 5)
     files.crash()
-    life.open()
+    model.open()
 
 
 def test_read_error_while_opening_prevents_startup() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 10)
-    life.opened.close()
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 10)
+    model.opened.close()
     # The reads are for the hard state, the header, the end check, the entries and the rewrite.
     for count in range(5):
-        life.files.fail("pread", errno.EIO, after=count)
+        model.files.fail("pread", errno.EIO, after=count)
         with pytest.raises(Corrupt, match="reading from the disk failed"):
-            open_log(life.files)
-        life.files.kill()
+            open_log(model.files)
+        model.files.kill()

@@ -20,26 +20,26 @@ from dledger_py.storage.formats import (
     segment_name,
 )
 from dledger_py.storage.inspection import Inspection, NoLog, Severity, dump, inspect
-from tests.storage.log_harness import DIRECTORY, ME, Life, all_entries, open_log
+from tests.storage.log_harness import DIRECTORY, ME, LogModel, all_entries, open_log
 
 HARD_STATE = f"{DIRECTORY}/hard-state"
 
 
-def life_of(*, persisted: bool, dropped: bool = False) -> Life:
+def create_model(*, persisted: bool, dropped: bool = False) -> LogModel:
     """Create multi-entry segments. If `persisted`, a watermark covers the last group."""
-    life = Life(FaultyFiles())
-    life.open()
-    life.save(4, "n1")
-    life.append(1, 100, 0, 700)
-    life.append(2, 30, 750)
-    life.append(2, 60)
-    life.append(3, 50, 12)
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.save(4, "n1")
+    model.append(1, 100, 0, 700)
+    model.append(2, 30, 750)
+    model.append(2, 60)
+    model.append(3, 50, 12)
     if dropped:
-        life.drop(5)
+        model.drop(5)
     if persisted:
-        life.idle()
-    life.files.kill()
-    return life
+        model.idle()
+    model.files.kill()
+    return model
 
 
 def segments_of(files: FaultyFiles) -> list[str]:
@@ -87,11 +87,11 @@ def check_verdict(files: FaultyFiles, what: object) -> Severity | None:
 def test_inspect_agrees_with_startup_on_a_flipped_bit_anywhere(
     persisted: bool, dropped: bool
 ) -> None:
-    life = life_of(persisted=persisted, dropped=dropped)
+    model = create_model(persisted=persisted, dropped=dropped)
     seen = set()
-    for path in [*segments_of(life.files), HARD_STATE]:
-        for offset in interesting_offsets(path, len(life.files.content(path))):
-            files = life.files.copy(offset)
+    for path in [*segments_of(model.files), HARD_STATE]:
+        for offset in interesting_offsets(path, len(model.files.content(path))):
+            files = model.files.copy(offset)
             files.flip_bit(path, offset, offset % 8)
             seen.add(check_verdict(files, (path, offset)))
 
@@ -109,20 +109,20 @@ def interesting_offsets(path: str, size: int) -> list[int]:
 
 @pytest.mark.parametrize("persisted", [False, True])
 def test_inspect_agrees_with_startup_on_a_file_truncated_anywhere(persisted: bool, sample) -> None:
-    life = life_of(persisted=persisted)
-    for path in [*segments_of(life.files), HARD_STATE]:
-        content = life.files.content(path)
+    model = create_model(persisted=persisted)
+    for path in [*segments_of(model.files), HARD_STATE]:
+        content = model.files.content(path)
         for size in {*sample(range(0, len(content), 7), 60), 0, 4096, 4095, len(content) - 1}:
-            files = life.files.copy(size)
+            files = model.files.copy(size)
             files.put(path, content[:size])
             check_verdict(files, (path, size))
 
 
 def test_inspect_agrees_with_startup_on_missing_files() -> None:
     for dropped in (False, True):
-        names = [*segments_of(life_of(persisted=True, dropped=dropped).files), HARD_STATE]
+        names = [*segments_of(create_model(persisted=True, dropped=dropped).files), HARD_STATE]
         for bits in range(1, 2 ** len(names) - 1):
-            files = life_of(persisted=True, dropped=dropped).files
+            files = create_model(persisted=True, dropped=dropped).files
             for at, name in enumerate(names):
                 if bits >> at & 1:
                     files.forget(name)
@@ -136,71 +136,71 @@ def test_crash_while_creating_a_directory_is_never_reported_as_damage() -> None:
         files.put(f"{DIRECTORY}/{name}", content)
         assert Severity.NOTE is check_verdict(files, name)
     for content in (b"", bytes(300), bytes(5000)):
-        life = Life(FaultyFiles())
-        life.open()
-        life.files.kill()
-        life.files.put(f"{DIRECTORY}/{segment_name(0)}", content)
-        assert Severity.NOTE is check_verdict(life.files, content)
-        life = life_of(persisted=True)
-        end = life.opened.log.end_position
-        life.files.put(f"{DIRECTORY}/{segment_name(end)}", content)
-        assert Severity.NOTE is check_verdict(life.files, content)
-        life.files.put(f"{DIRECTORY}/{segment_name(end + 1)}", content)
-        life.files.kill()
-        assert Severity.DAMAGE is check_verdict(life.files, content)
+        model = LogModel(FaultyFiles())
+        model.open()
+        model.files.kill()
+        model.files.put(f"{DIRECTORY}/{segment_name(0)}", content)
+        assert Severity.NOTE is check_verdict(model.files, content)
+        model = create_model(persisted=True)
+        end = model.opened.log.end_position
+        model.files.put(f"{DIRECTORY}/{segment_name(end)}", content)
+        assert Severity.NOTE is check_verdict(model.files, content)
+        model.files.put(f"{DIRECTORY}/{segment_name(end + 1)}", content)
+        model.files.kill()
+        assert Severity.DAMAGE is check_verdict(model.files, content)
 
 
 def test_problems_that_startup_repairs_without_loss_are_at_most_notes() -> None:
-    life = life_of(persisted=True)
-    first, last = segments_of(life.files)[0], segments_of(life.files)[-1]
-    zeros = life.files.copy("zeros")
+    model = create_model(persisted=True)
+    first, last = segments_of(model.files)[0], segments_of(model.files)[-1]
+    zeros = model.files.copy("zeros")
     zeros.put(last, zeros.content(last) + bytes(3000))
     assert check_verdict(zeros, "zeros behind the last entry") is None
 
-    unmarked = life.files.copy("unmarked")
+    unmarked = model.files.copy("unmarked")
     content = unmarked.content(first)
     blank = bytes(WATERMARK_BYTES)
     end = SUCCESSOR_OFFSET + WATERMARK_BYTES
     unmarked.put(first, content[:SUCCESSOR_OFFSET] + blank + content[end:])
     assert Severity.NOTE is check_verdict(unmarked, "a truncation that a crash interrupted")
 
-    dropped = life_of(persisted=True, dropped=True).files
+    dropped = create_model(persisted=True, dropped=True).files
     dropped.put(first, b"corrupt")
     assert Severity.NOTE is check_verdict(dropped, "a drop that a crash interrupted")
     assert first not in segments_of(dropped)
 
 
 def test_file_that_does_not_continue_the_log_is_damage_even_if_it_is_empty() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.files.kill()
-    life.files.forget(f"{DIRECTORY}/{segment_name(0)}")
-    life.files.put(f"{DIRECTORY}/{segment_name(90)}", b"")
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.files.kill()
+    model.files.forget(f"{DIRECTORY}/{segment_name(0)}")
+    model.files.put(f"{DIRECTORY}/{segment_name(90)}", b"")
 
-    assert Severity.DAMAGE is check_verdict(life.files, "a file alone")
+    assert Severity.DAMAGE is check_verdict(model.files, "a file alone")
 
 
 def test_a_file_of_another_member_is_damage() -> None:
-    life = life_of(persisted=True)
-    path = segments_of(life.files)[1]
-    content = life.files.content(path)
+    model = create_model(persisted=True)
+    path = segments_of(model.files)[1]
+    content = model.files.content(path)
     header = decode_segment_header(content, path)
     other = evolve(header, identity=evolve(ME, member="n7"))
-    life.files.put(path, encode_segment_header(other) + content[SEGMENT_HEADER_BYTES:])
-    damage = inspect(life.files, DIRECTORY).first_damage
+    model.files.put(path, encode_segment_header(other) + content[SEGMENT_HEADER_BYTES:])
+    damage = inspect(model.files, DIRECTORY).first_damage
     assert damage is not None
     assert "member 'n7'" in damage.reason
 
     with pytest.raises(WrongIdentity):
-        open_log(life.files)
+        open_log(model.files)
 
 
 def test_damage_in_the_middle_names_the_entry_and_does_not_hide_what_follows() -> None:
-    life = life_of(persisted=True)
-    paths = segments_of(life.files)
+    model = create_model(persisted=True)
+    paths = segments_of(model.files)
     for path in paths[:2]:
-        life.files.flip_bit(path, HEADER_BLOCK_BYTES + 45)
-    found = inspect(life.files, DIRECTORY)
+        model.files.flip_bit(path, HEADER_BLOCK_BYTES + 45)
+    found = inspect(model.files, DIRECTORY)
     first = found.first_damage
 
     assert first is not None
@@ -212,8 +212,8 @@ def test_damage_in_the_middle_names_the_entry_and_does_not_hide_what_follows() -
 
 
 def test_intact_directory_is_summarised() -> None:
-    life = life_of(persisted=True, dropped=True)
-    found = inspect(life.files, DIRECTORY)
+    model = create_model(persisted=True, dropped=True)
+    found = inspect(model.files, DIRECTORY)
 
     assert (ME, 4, "n1") == (found.identity, *_state(found))
     assert () == found.findings
@@ -221,7 +221,7 @@ def test_intact_directory_is_summarised() -> None:
         (s.first_index, s.last_index, s.first_term, s.last_term, s.starts_log)
         for s in found.segments
     ]
-    log = life.opened.log
+    log = model.opened.log
     assert log.first_position == found.segments[0].start_position
     assert log.end_position == found.segments[-1].watermark_position
 
@@ -247,11 +247,11 @@ def test_a_directory_in_use_or_without_a_log_is_not_inspected(tmp_path: Path) ->
 
 def test_dump_shows_every_entry_from_any_start_index() -> None:
     for dropped in (False, True):
-        life = life_of(persisted=False, dropped=dropped)
-        log = open_log(life.files.copy(1)).log
+        model = create_model(persisted=False, dropped=dropped)
+        log = open_log(model.files.copy(1)).log
         expected = [(e.index, e.term, e.kind, len(e.payload)) for e in all_entries(log)]
         for first in range(1, 10):
-            found = list(dump(life.files, DIRECTORY, first, preview_bytes=5))
+            found = list(dump(model.files, DIRECTORY, first, preview_bytes=5))
 
             assert [row for row in expected if row[0] >= first] == [
                 (e.index, e.term, e.kind, e.size_bytes) for e in found
@@ -266,15 +266,15 @@ def test_dump_shows_every_entry_from_any_start_index() -> None:
 
 
 def test_a_dump_reads_no_more_than_it_shows_and_stops_at_damage() -> None:
-    life = life_of(persisted=True)
-    path = segments_of(life.files)[1]
-    life.files.flip_bit(path, HEADER_BLOCK_BYTES + 40 + 30 + 45)
-    assert [1, 2, 3] == [e.index for e in islice(dump(life.files, DIRECTORY), 3)]
+    model = create_model(persisted=True)
+    path = segments_of(model.files)[1]
+    model.files.flip_bit(path, HEADER_BLOCK_BYTES + 40 + 30 + 45)
+    assert [1, 2, 3] == [e.index for e in islice(dump(model.files, DIRECTORY), 3)]
     shown = []
     with pytest.raises(Corrupt, match="crc of entry 5"):
-        shown.extend(entry.index for entry in dump(life.files, DIRECTORY))
-    assert [6, 7, 8] == [entry.index for entry in dump(life.files, DIRECTORY, 6)]
-    life.files.forget(path)
+        shown.extend(entry.index for entry in dump(model.files, DIRECTORY))
+    assert [6, 7, 8] == [entry.index for entry in dump(model.files, DIRECTORY, 6)]
+    model.files.forget(path)
     with pytest.raises(Corrupt, match="a file is missing"):
-        shown.extend(entry.index for entry in dump(life.files, DIRECTORY))
+        shown.extend(entry.index for entry in dump(model.files, DIRECTORY))
     assert [1, 2, 3, 4, 1, 2, 3] == shown

@@ -19,11 +19,11 @@ from dledger_py.storage.install_format import (
 from dledger_py.storage.log_replacement import (
     INSTALL_NAME,
     drop_installation,
-    installation_wanted,
+    is_marked_for_replacement,
     want_installation,
 )
 from dledger_py.storage.snapshots import SnapshotPoint, SnapshotSummary
-from tests.storage.log_harness import DIRECTORY, ME, Life, all_entries, open_log
+from tests.storage.log_harness import DIRECTORY, ME, LogModel, all_entries, open_log
 
 BEFORE = (3, b"others")
 BODY = b"state of the machine|" * 200
@@ -33,12 +33,12 @@ class Source:
     """A source member with a trimmed log and a snapshot in the middle of that log."""
 
     def __init__(self) -> None:
-        life = Life(FaultyFiles())
-        life.open()
+        model = LogModel(FaultyFiles())
+        model.open()
         for number in range(30):
-            life.append(1 + number // 10, 90 + number)
-        log = life.opened.log
-        life.drop(12)
+            model.append(1 + number // 10, 90 + number)
+        log = model.opened.log
+        model.drop(12)
         self.log = log
         self.start = log.start
         self.entries = all_entries(log)
@@ -63,17 +63,17 @@ SOURCE = Source()
 
 def behind(seed: int | str = 0) -> FaultyFiles:
     """Create a member that has a vote and five entries, two of which no other member has."""
-    life = Life(FaultyFiles(seed=seed))
-    life.open()
-    life.save(2, "n2")
-    life.append(1, 90, 91, 92)
-    life.append(2, 10, 11)
-    life.idle()
-    snapshots = open_snapshots(life.files, f"{DIRECTORY}/snapshots", ME)
+    model = LogModel(FaultyFiles(seed=seed))
+    model.open()
+    model.save(2, "n2")
+    model.append(1, 90, 91, 92)
+    model.append(2, 10, 11)
+    model.idle()
+    snapshots = open_snapshots(model.files, f"{DIRECTORY}/snapshots", ME)
     snapshots.write(SnapshotPoint(index=2, term=1, position=261, crc=7), [b"old"])
-    want_installation(life.files, DIRECTORY)
-    life.opened.close()
-    return life.files
+    want_installation(model.files, DIRECTORY)
+    model.opened.close()
+    return model.files
 
 
 def install(files: FaultyFiles, source: Source = SOURCE, piece_bytes: int = 333) -> int:
@@ -108,7 +108,7 @@ def check_installed(files: FaultyFiles) -> None:
     snapshots = open_snapshots(files, f"{DIRECTORY}/snapshots", ME)
     assert (25,) == snapshots.indices
     assert BODY == snapshots.read(25).body
-    assert not installation_wanted(files, DIRECTORY)
+    assert not is_marked_for_replacement(files, DIRECTORY)
     log = opened.log
     log.write([log.encode([evolve(SOURCE.entries[-1], index=31, term=4)])])
     opened.close()
@@ -134,7 +134,7 @@ def test_old_log_is_kept_until_the_copy_is_complete() -> None:
 
     assert 5 == opened.log.last_index
     assert (2, "n2") == (opened.hard_state.term, opened.hard_state.vote)
-    assert installation_wanted(files, DIRECTORY)
+    assert is_marked_for_replacement(files, DIRECTORY)
 
 
 def test_a_vote_in_the_term_of_the_copy_or_a_later_one_is_kept() -> None:
@@ -168,7 +168,7 @@ def test_a_power_cut_anywhere_leaves_the_old_log_or_the_copy(
             changes += 1
         opened = open_log(files)
         assert opened.log.last_index in (5, 30)
-        wanted = installation_wanted(files, DIRECTORY)
+        wanted = is_marked_for_replacement(files, DIRECTORY)
         assert wanted == (opened.log.last_index == 5)
         opened.close()
         if wanted:
@@ -232,16 +232,16 @@ def test_corrupt_copy_is_restarted() -> None:
 
 
 def test_a_whole_log_can_be_copied_without_a_snapshot() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 100, 200)
-    raw = bytes(life.opened.log.read_bytes(0, life.opened.log.end_position))
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 100, 200)
+    raw = bytes(model.opened.log.read_bytes(0, model.opened.log.end_position))
     files = behind()
     incoming = begin_incoming(files, DIRECTORY, ME, End(0, 0, 0, 0), (0, b"us"), 700)
     incoming.take(raw)
     incoming.finish(0)
 
-    assert all_entries(life.opened.log) == all_entries(open_log(files).log)
+    assert all_entries(model.opened.log) == all_entries(open_log(files).log)
     assert () == open_snapshots(files, f"{DIRECTORY}/snapshots", ME).indices
 
 
@@ -250,7 +250,7 @@ def test_a_cancelled_installation_is_forgotten() -> None:
     drop_installation(files, DIRECTORY)
     files.crash()
 
-    assert not installation_wanted(files, DIRECTORY)
+    assert not is_marked_for_replacement(files, DIRECTORY)
     assert 5 == open_log(files).log.last_index
 
 

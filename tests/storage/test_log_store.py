@@ -10,7 +10,7 @@ from dledger_py.storage import Corrupt, RealFiles, segment
 from dledger_py.storage.fault_injection import FaultyFiles
 from dledger_py.storage.files import FileSystem
 from tests.storage.check_log_store import check_log_store
-from tests.storage.log_harness import DIRECTORY, Life, entries_after, open_log
+from tests.storage.log_harness import DIRECTORY, LogModel, entries_after, open_log
 
 
 def test_real_files_conform(tmp_path: Path) -> None:
@@ -27,48 +27,48 @@ def test_the_fault_injecting_disk_conforms() -> None:
 
 
 def test_a_nowait_read_of_a_cold_page_cache_would_block() -> None:
-    life = Life(FaultyFiles(cold=True))
-    life.open()
-    life.append(1, 100)
+    model = LogModel(FaultyFiles(cold=True))
+    model.open()
+    model.append(1, 100)
     with pytest.raises(BlockingIOError):
-        life.opened.log.read_bytes(0, 10, nowait=True)
+        model.opened.log.read_bytes(0, 10, nowait=True)
 
-    assert 10 == len(life.opened.log.read_bytes(0, 10))
+    assert 10 == len(model.opened.log.read_bytes(0, 10))
 
 
 def test_a_group_costs_two_writes_and_one_sync() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 100)
-    life.files.trace.clear()
-    life.append(1, 50, 20, groups=3)
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 100)
+    model.files.trace.clear()
+    model.append(1, 50, 20, groups=3)
 
-    assert ["pwrite", "pwrite", "fdatasync"] == [line.split()[0] for line in life.files.trace]
+    assert ["pwrite", "pwrite", "fdatasync"] == [line.split()[0] for line in model.files.trace]
 
 
 def test_an_idle_log_writes_its_watermark_once() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 100)
-    life.idle()
-    statistics = life.opened.log.statistics()
-    changes = life.files.changes
-    life.idle()
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 100)
+    model.idle()
+    statistics = model.opened.log.statistics()
+    changes = model.files.changes
+    model.idle()
 
     assert statistics.watermark_position == statistics.end_position
-    assert changes == life.files.changes
+    assert changes == model.files.changes
 
 
 def test_read_during_a_truncation_is_retried_and_not_mistaken_for_corruption() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 50, 50, 50)
-    log = life.opened.log
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 50, 50, 50)
+    log = model.opened.log
     whole = log._segments.read_into
 
     def overtaken(buffer: memoryview, position: int, *, nowait: bool = False) -> int:
         log._segments.read_into = whole
-        life.truncate(2, 2, 90)
+        model.truncate(2, 2, 90)
         return whole(buffer, position, nowait=nowait)
 
     log._segments = _Shadow(log._segments, overtaken)
@@ -87,20 +87,20 @@ class _Shadow:
 
 
 def test_corruption_found_by_a_read_is_reported_with_its_position() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 50, 50)
-    life.files.flip_bit(f"{DIRECTORY}/{0:020d}.log", 4096 + 90 + 60)
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 50, 50)
+    model.files.flip_bit(f"{DIRECTORY}/{0:020d}.log", 4096 + 90 + 60)
     with pytest.raises(Corrupt, match="crc of entry 2") as raised:
-        life.opened.log.read(1, 10**6)
+        model.opened.log.read(1, 10**6)
 
     assert (f"{DIRECTORY}/{0:020d}.log", 4096 + 90) == (raised.value.file, raised.value.offset)
 
 
 def test_the_sparse_index_stays_sparse() -> None:
-    life = Life(FaultyFiles())
-    life.opened = open_log(life.files, segment_size_bytes=10**7)
-    log = life.opened.log
+    model = LogModel(FaultyFiles())
+    model.opened = open_log(model.files, segment_size_bytes=10**7)
+    log = model.opened.log
     for _group in range(100):
         log.write([log.encode(entries_after(log, 1, [60] * 100))])
 
@@ -109,9 +109,9 @@ def test_the_sparse_index_stays_sparse() -> None:
 
 
 def test_the_sparse_index_forgets_truncated_entries() -> None:
-    life = Life(FaultyFiles())
-    life.opened = open_log(life.files, segment_size_bytes=10**7)
-    log = life.opened.log
+    model = LogModel(FaultyFiles())
+    model.opened = open_log(model.files, segment_size_bytes=10**7)
+    log = model.opened.log
     log.write([log.encode(entries_after(log, 1, [50_000] * 10))])
     truncation = log.truncate(3)
     log.write([log.encode(entries_after(log, 2, [70_000] * 10))], truncation)
@@ -120,14 +120,14 @@ def test_the_sparse_index_forgets_truncated_entries() -> None:
 
 
 def test_descriptor_is_not_closed_while_readers_use_it() -> None:
-    life = Life(FaultyFiles())
-    life.open()
+    model = LogModel(FaultyFiles())
+    model.open()
     for _segment in range(3):
-        life.append(1, 700)
-    segments = life.opened.log._segments
+        model.append(1, 700)
+    segments = model.opened.log._segments
     first, second = segments._acquire(1480), segments._acquire(1480)
     assert first is second
-    life.truncate(2, 2)
+    model.truncate(2, 2)
     assert first.file.pread(8, 0)
     segments._release(first)
     assert first.file.pread(8, 0)

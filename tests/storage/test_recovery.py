@@ -22,7 +22,7 @@ from dledger_py.storage.formats import (
     encode_segment_header,
     segment_name,
 )
-from tests.storage.log_harness import DIRECTORY, ME, Entries, Life, all_entries, open_log
+from tests.storage.log_harness import DIRECTORY, ME, Entries, LogModel, all_entries, open_log
 
 HARD_STATE = f"{DIRECTORY}/hard-state"
 
@@ -31,23 +31,23 @@ def path_of(start: int) -> str:
     return f"{DIRECTORY}/{segment_name(start)}"
 
 
-def small_life(*, persisted: bool) -> Life:
+def small_model(*, persisted: bool) -> LogModel:
     """Create a log with three segments. If `persisted`, a watermark covers the last group."""
-    life = Life(FaultyFiles())
-    life.open()
-    life.save(4, "n1")
-    life.append(1, 100, 0, 700)
-    life.append(2, 30, 750)
-    life.append(2, 60)
-    life.append(3, 50, 12)
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.save(4, "n1")
+    model.append(1, 100, 0, 700)
+    model.append(2, 30, 750)
+    model.append(2, 60)
+    model.append(3, 50, 12)
     if persisted:
-        life.idle()
-    life.files.kill()
-    return life
+        model.idle()
+    model.files.kill()
+    return model
 
 
-def segments_of(life: Life) -> list[str]:
-    return [f"{DIRECTORY}/{n}" for n in life.files.list(DIRECTORY) if n.endswith(".log")]
+def segments_of(model: LogModel) -> list[str]:
+    return [f"{DIRECTORY}/{n}" for n in model.files.list(DIRECTORY) if n.endswith(".log")]
 
 
 def recovered_entries(files: FaultyFiles) -> Entries | Corrupt:
@@ -60,10 +60,10 @@ def recovered_entries(files: FaultyFiles) -> Entries | Corrupt:
 
 
 def test_small_life_has_three_segments_and_a_group_above_the_watermark() -> None:
-    life = small_life(persisted=False)
+    model = small_model(persisted=False)
 
-    assert 3 == len(segments_of(life))
-    statistics = life.opened.log.statistics()
+    assert 3 == len(segments_of(model))
+    statistics = model.opened.log.statistics()
     assert statistics.watermark_position < statistics.durable_position
 
 
@@ -72,14 +72,14 @@ def test_a_flipped_bit_never_silently_loses_entries_below_the_watermark(
     persisted: bool, sample, exhaustive: bool
 ) -> None:
     """Flip bits in every kind of data: headers, payloads, watermarks and the hard state."""
-    life = small_life(persisted=persisted)
-    whole = life.states[-1]
+    model = small_model(persisted=persisted)
+    whole = model.states[-1]
     watermark = whole if persisted else whole[:-2]
     refused = 0
-    for path in [*segments_of(life), HARD_STATE]:
-        content = life.files.content(path)
+    for path in [*segments_of(model), HARD_STATE]:
+        content = model.files.content(path)
         for offset in sample(interesting_offsets(path, len(content)), 100):
-            files = life.files.copy(offset)
+            files = model.files.copy(offset)
             files.flip_bit(path, offset, offset % 8)
             damaged = files.content(path)
             found = recovered_entries(files)
@@ -107,14 +107,14 @@ def interesting_offsets(path: str, size: int) -> list[int]:
 def test_a_truncated_file_never_silently_loses_entries_below_the_watermark(
     persisted: bool, sample
 ) -> None:
-    life = small_life(persisted=persisted)
-    whole = life.states[-1]
+    model = small_model(persisted=persisted)
+    whole = model.states[-1]
     watermark = whole if persisted else whole[:-2]
     outcomes = set()
-    for path in [*segments_of(life), HARD_STATE]:
-        content = life.files.content(path)
+    for path in [*segments_of(model), HARD_STATE]:
+        content = model.files.content(path)
         for size in (*sample(range(len(content) - 1), 300), len(content) - 1):
-            files = life.files.copy(size)
+            files = model.files.copy(size)
             files.put(path, content[:size])
             found = recovered_entries(files)
             outcomes.add(isinstance(found, Corrupt))
@@ -134,25 +134,25 @@ def test_a_truncated_file_never_silently_loses_entries_below_the_watermark(
 def test_garbage_anywhere_is_rejected_or_removed_if_above_the_watermark(
     groups: list[list[int]], place: int, garbage: bytes, persisted: bool
 ) -> None:
-    life = Life(FaultyFiles())
-    life.open()
+    model = LogModel(FaultyFiles())
+    model.open()
     for term, sizes in enumerate(groups, 1):
-        life.append(term, *sizes)
+        model.append(term, *sizes)
     if persisted:
-        life.idle()
-    watermark = life.opened.log.statistics().watermark_position
-    ends = [entry.position for entry in life.opened.log.read(1, 10**6)]
+        model.idle()
+    watermark = model.opened.log.statistics().watermark_position
+    ends = [entry.position for entry in model.opened.log.read(1, 10**6)]
     kept = sum(1 for position in ends if position < watermark)
-    whole = life.states[-1]
-    life.files.kill()
-    paths = segments_of(life)
+    whole = model.states[-1]
+    model.files.kill()
+    paths = segments_of(model)
     path = paths[place % len(paths)]
-    content = bytearray(life.files.content(path))
+    content = bytearray(model.files.content(path))
     at = HEADER_BLOCK_BYTES + place % (len(content) - HEADER_BLOCK_BYTES + 1)
     content[at : at + len(garbage)] = garbage
-    life.files.put(path, bytes(content))
+    model.files.put(path, bytes(content))
     try:
-        opened = open_log(life.files)
+        opened = open_log(model.files)
     except Corrupt:
         return
     found = all_entries(opened.log)
@@ -162,13 +162,13 @@ def test_garbage_anywhere_is_rejected_or_removed_if_above_the_watermark(
 
 
 def test_a_torn_tail_is_removed_and_reported() -> None:
-    life = small_life(persisted=False)
-    path = segments_of(life)[-1]
-    content = life.files.content(path)
-    life.files.put(path, content[:-1])
-    opened = open_log(life.files)
+    model = small_model(persisted=False)
+    path = segments_of(model)[-1]
+    content = model.files.content(path)
+    model.files.put(path, content[:-1])
+    opened = open_log(model.files)
 
-    assert life.states[-1][:-1] == all_entries(opened.log)
+    assert model.states[-1][:-1] == all_entries(opened.log)
     assert opened.torn_tail is not None
     assert (path, 51) == (opened.torn_tail.file, opened.torn_tail.size_bytes)
     assert len(content) - 52 == opened.torn_tail.offset
@@ -177,27 +177,27 @@ def test_a_torn_tail_is_removed_and_reported() -> None:
 
 
 def test_zeros_after_the_last_entry_are_not_a_torn_tail() -> None:
-    life = small_life(persisted=True)
-    path = segments_of(life)[-1]
-    content = life.files.content(path)
-    life.files.put(path, content + bytes(5000))
-    opened = open_log(life.files)
+    model = small_model(persisted=True)
+    path = segments_of(model)[-1]
+    content = model.files.content(path)
+    model.files.put(path, content + bytes(5000))
+    opened = open_log(model.files)
 
     assert opened.torn_tail is None
-    assert life.states[-1] == all_entries(opened.log)
-    assert len(content) == len(life.files.content(path))
+    assert model.states[-1] == all_entries(opened.log)
+    assert len(content) == len(model.files.content(path))
 
 
 def test_a_committed_entry_above_the_watermark_is_never_removed() -> None:
-    life = small_life(persisted=False)
-    opened = open_log(life.files.copy(0))
-    life.files = opened_files = life.files.copy(1)
+    model = small_model(persisted=False)
+    opened = open_log(model.files.copy(0))
+    model.files = opened_files = model.files.copy(1)
     opened = open_log(opened_files)
     opened.hard_state_file.save(4, "n1", opened.log.last_index)
     opened_files.kill()
     # Roll the slots back so that no watermark covers the last group, and then tear that group.
-    path = segments_of(life)[-1]
-    old = small_life(persisted=False).files.content(path)
+    path = segments_of(model)[-1]
+    old = small_model(persisted=False).files.content(path)
     opened_files.put(path, old[:-1])
 
     with pytest.raises(Corrupt, match="entries up to 8 were committed"):
@@ -205,113 +205,113 @@ def test_a_committed_entry_above_the_watermark_is_never_removed() -> None:
 
 
 def test_missing_file_is_reported_by_name() -> None:
-    names = segments_of(small_life(persisted=True))
+    names = segments_of(small_model(persisted=True))
     for missing, reason in [
         (names[0], "starts at position 9"),
         (names[1], "a file is missing or too short"),
         (names[2], "marked as having a successor"),
         (HARD_STATE, "the file with the term and vote is missing"),
     ]:
-        life = small_life(persisted=True)
-        life.files.forget(missing)
+        model = small_model(persisted=True)
+        model.files.forget(missing)
         with pytest.raises(Corrupt, match=reason):
-            open_log(life.files)
+            open_log(model.files)
 
 
 def test_a_damaged_header_of_a_last_file_with_entries_is_corrupt() -> None:
-    life = small_life(persisted=True)
-    path = segments_of(life)[-1]
-    life.files.flip_bit(path, 50)
+    model = small_model(persisted=True)
+    path = segments_of(model)[-1]
+    model.files.flip_bit(path, 50)
     with pytest.raises(Corrupt, match="crc of the segment header") as raised:
-        open_log(life.files)
+        open_log(model.files)
 
     assert path == raised.value.file
 
 
 def test_file_that_does_not_start_at_the_end_of_the_log_is_a_gap() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 10)
-    life.files.kill()
-    life.files.put(path_of(50), b"")
-    open_log(life.files.copy(0))
-    life.files.put(path_of(70), b"")
-    life.files.forget(path_of(50))
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 10)
+    model.files.kill()
+    model.files.put(path_of(50), b"")
+    open_log(model.files.copy(0))
+    model.files.put(path_of(70), b"")
+    model.files.forget(path_of(50))
 
     with pytest.raises(Corrupt, match="next file starts at position 70"):
-        open_log(life.files)
+        open_log(model.files)
 
 
 def test_file_must_continue_exactly_the_preceding_log() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 700)
-    life.append(1, 700)
-    life.truncate(-1, 2)
-    life.files.kill()
-    last = segments_of(life)[-1]
-    block = life.files.content(last)
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 700)
+    model.append(1, 700)
+    model.truncate(-1, 2)
+    model.files.kill()
+    last = segments_of(model)[-1]
+    block = model.files.content(last)
     header = decode_segment_header(block, last)
     other = encode_segment_header(evolve(header, before=replace(header.before, term=2)))
-    life.files.put(last, other + block[len(other) :])
+    model.files.put(last, other + block[len(other) :])
 
     with pytest.raises(
         Corrupt, match=r"continues End\(.*term=2.*but the log before it ends at End"
     ):
-        open_log(life.files)
+        open_log(model.files)
 
 
 def test_a_successor_mark_erased_by_an_interrupted_truncation_is_set_again() -> None:
-    life = small_life(persisted=True)
-    _first, second, _last = segments_of(life)
-    content = life.files.content(second)
+    model = small_model(persisted=True)
+    _first, second, _last = segments_of(model)
+    content = model.files.content(second)
     blank = bytes(SECTOR_BYTES)
     end = SUCCESSOR_OFFSET + SECTOR_BYTES
-    life.files.put(second, content[:SUCCESSOR_OFFSET] + blank + content[end:])
-    open_log(life.files).close()
+    model.files.put(second, content[:SUCCESSOR_OFFSET] + blank + content[end:])
+    open_log(model.files).close()
 
-    assert content[SUCCESSOR_OFFSET:end] == life.files.content(second)[SUCCESSOR_OFFSET:end]
+    assert content[SUCCESSOR_OFFSET:end] == model.files.content(second)[SUCCESSOR_OFFSET:end]
 
 
 def test_directory_with_votes_but_a_deleted_log_is_rejected() -> None:
-    life = small_life(persisted=True)
-    for path in segments_of(life):
-        life.files.forget(path)
+    model = small_model(persisted=True)
+    for path in segments_of(model):
+        model.files.forget(path)
 
     with pytest.raises(Corrupt, match="has term 4, but the log has no readable segment"):
-        open_log(life.files)
+        open_log(model.files)
 
 
 def test_older_file_version_of_the_same_length_is_rejected() -> None:
     """The disk brings back entries that a truncation replaced, with the same positions but an older
     term.
     """
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 10)
-    life.append(1, 20)
-    life.idle()
-    before = life.files.content(path_of(0))[HEADER_BLOCK_BYTES:]
-    life.truncate(2, 2, 20)
-    life.idle()
-    life.files.kill()
-    now = life.files.content(path_of(0))
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 10)
+    model.append(1, 20)
+    model.idle()
+    before = model.files.content(path_of(0))[HEADER_BLOCK_BYTES:]
+    model.truncate(2, 2, 20)
+    model.idle()
+    model.files.kill()
+    now = model.files.content(path_of(0))
     assert len(now) == HEADER_BLOCK_BYTES + len(before)
-    life.files.put(path_of(0), now[:HEADER_BLOCK_BYTES] + before)
+    model.files.put(path_of(0), now[:HEADER_BLOCK_BYTES] + before)
 
     with pytest.raises(Corrupt, match="an old version of these bytes has reappeared"):
-        open_log(life.files)
+        open_log(model.files)
 
 
 def test_entries_from_a_newer_version_are_rejected_and_never_removed() -> None:
-    life = small_life(persisted=False)
-    path = segments_of(life)[-1]
+    model = small_model(persisted=False)
+    path = segments_of(model)[-1]
     from dledger_py.storage import formats
 
     saved = formats.ENTRY_VERSION
     try:
         formats.ENTRY_VERSION = 1
-        newer = Life(FaultyFiles())
+        newer = LogModel(FaultyFiles())
         newer.open()
         newer.append(1, 10)
         newer.files.kill()
@@ -320,60 +320,60 @@ def test_entries_from_a_newer_version_are_rejected_and_never_removed() -> None:
     with pytest.raises(Corrupt, match=r"unknown version 1.*Start the version that wrote"):
         open_log(newer.files)
 
-    content = bytearray(life.files.content(path))
+    content = bytearray(model.files.content(path))
     content[8:10] = b"\0\2"
     from crc32c import crc32c
 
     checked = bytes(content[: SEGMENT_HEADER_BYTES - 4])
     content[SEGMENT_HEADER_BYTES - 4 : SEGMENT_HEADER_BYTES] = crc32c(checked).to_bytes(4, "big")
-    life.files.put(path, bytes(content))
+    model.files.put(path, bytes(content))
     with pytest.raises(Corrupt, match=r"segment version 2.*Start the version that wrote"):
-        open_log(life.files)
+        open_log(model.files)
 
 
 @pytest.mark.parametrize("field", ["cluster", "group", "member"])
 def test_another_members_directory_is_rejected(field: str) -> None:
-    life = small_life(persisted=True)
-    life.files.trace.clear()
+    model = small_model(persisted=True)
+    model.files.trace.clear()
     names = {"cluster": ME.cluster, "group": ME.group, "member": ME.member}
     other = Identity(**{**names, field: "other"})
     with pytest.raises(WrongIdentity, match=r"belongs to cluster 'cluster-a'.*this process is"):
-        recover(life.files, DIRECTORY, other)
+        recover(model.files, DIRECTORY, other)
 
-    assert [] == life.files.trace
-    open_log(life.files)
+    assert [] == model.files.trace
+    open_log(model.files)
 
 
 def test_a_directory_belongs_to_one_process() -> None:
-    life = Life(FaultyFiles())
-    life.open()
+    model = LogModel(FaultyFiles())
+    model.open()
     with pytest.raises(DirectoryInUse, match="another process"):
-        open_log(life.files)
-    life.opened.close()
-    open_log(life.files)
+        open_log(model.files)
+    model.opened.close()
+    open_log(model.files)
 
 
 def test_rejected_directory_is_left_unchanged_and_unlocked() -> None:
-    life = small_life(persisted=True)
-    path = segments_of(life)[0]
-    life.files.flip_bit(path, HEADER_BLOCK_BYTES + 50)
-    before = {name: life.files.content(name) for name in [*segments_of(life), HARD_STATE]}
+    model = small_model(persisted=True)
+    path = segments_of(model)[0]
+    model.files.flip_bit(path, HEADER_BLOCK_BYTES + 50)
+    before = {name: model.files.content(name) for name in [*segments_of(model), HARD_STATE]}
     for _again in range(2):
         with pytest.raises(Corrupt, match=re.escape(path)):
-            open_log(life.files)
+            open_log(model.files)
 
-    assert before == {name: life.files.content(name) for name in before}
+    assert before == {name: model.files.content(name) for name in before}
 
 
 def test_one_corrupt_hard_state_copy_is_repaired_but_two_in_a_slot_are_rejected() -> None:
-    life = small_life(persisted=True)
-    assert HARD_FILE_BYTES == len(life.files.content(HARD_STATE))
+    model = small_model(persisted=True)
+    assert HARD_FILE_BYTES == len(model.files.content(HARD_STATE))
     for slot in (0, 4096):
-        files = life.files.copy(slot)
+        files = model.files.copy(slot)
         files.flip_bit(HARD_STATE, slot + 20)
         assert not isinstance(recovered_entries(files), Corrupt)
         files.kill()
-        files = life.files.copy(slot)
+        files = model.files.copy(slot)
         files.flip_bit(HARD_STATE, slot + 20)
         files.flip_bit(HARD_STATE, slot + 2048 + 30)
         with pytest.raises(Corrupt, match="no copy of the term and vote"):

@@ -10,8 +10,8 @@ from dledger_py.storage.formats import (
     segment_name,
 )
 from dledger_py.storage.repair import REPAIR_NAME, ConflictingEntries, open_repair
-from tests.storage.log_harness import DIRECTORY, ME, Life, all_entries, open_log
-from tests.storage.test_recovery import segments_of, small_life
+from tests.storage.log_harness import DIRECTORY, ME, LogModel, all_entries, open_log
+from tests.storage.test_recovery import segments_of, small_model
 
 HARD_STATE = f"{DIRECTORY}/hard-state"
 
@@ -56,13 +56,13 @@ def refuses(files: FaultyFiles) -> Corrupt | None:
 
 @pytest.mark.parametrize("persisted", [False, True])
 def test_flipped_bit_in_any_entry_is_repaired_exactly(persisted: bool) -> None:
-    life = small_life(persisted=persisted)
-    raw, whole = log_bytes(life.files), contents(life.files)
+    model = small_model(persisted=persisted)
+    raw, whole = log_bytes(model.files), contents(model.files)
     repaired = 0
-    for path in segments_of(life):
+    for path in segments_of(model):
         # 7 and 40 are coprime, so every byte of the entry header is covered.
-        for offset in range(HEADER_BLOCK_BYTES, len(life.files.content(path)), 7):
-            files = life.files.copy(offset)
+        for offset in range(HEADER_BLOCK_BYTES, len(model.files.content(path)), 7):
+            files = model.files.copy(offset)
             files.flip_bit(path, offset, offset % 8)
             if refuses(files.copy("look")) is None:
                 continue
@@ -77,14 +77,14 @@ def test_flipped_bit_in_any_entry_is_repaired_exactly(persisted: bool) -> None:
 
 
 def test_damage_in_several_places_is_repaired_and_good_entries_are_not_fetched() -> None:
-    life = Life(FaultyFiles())
-    life.open()
+    model = LogModel(FaultyFiles())
+    model.open()
     for size in range(100, 130):
-        life.append(1, size)
-    life.idle()
-    life.files.kill()
-    files, raw, whole = life.files, log_bytes(life.files), contents(life.files)
-    first, second, *_others, last = segments_of(life)
+        model.append(1, size)
+    model.idle()
+    model.files.kill()
+    files, raw, whole = model.files, log_bytes(model.files), contents(model.files)
+    first, second, *_others, last = segments_of(model)
     for path, offset in ((first, 60), (second, 10), (second, 500), (last, 44)):
         files.flip_bit(path, HEADER_BLOCK_BYTES + offset)
     asked = repair_all(files, raw)
@@ -92,14 +92,14 @@ def test_damage_in_several_places_is_repaired_and_good_entries_are_not_fetched()
     assert refuses(files) is None
     assert whole == contents(files)
     assert asked < 4 * (170 + 97)
-    assert life.states[-1] == all_entries(open_log(files).log)
+    assert model.states[-1] == all_entries(open_log(files).log)
 
 
 @pytest.mark.parametrize("what", ["header", "gone", "short", "empty"])
 def test_lost_middle_file_is_repaired_by_extending_the_previous_file(what: str) -> None:
-    life = small_life(persisted=True)
-    files, raw = life.files, log_bytes(life.files)
-    first, middle, last = segments_of(life)
+    model = small_model(persisted=True)
+    files, raw = model.files, log_bytes(model.files)
+    first, middle, last = segments_of(model)
     if what == "header":
         files.flip_bit(middle, 20)
     elif what == "gone":
@@ -112,23 +112,23 @@ def test_lost_middle_file_is_repaired_by_extending_the_previous_file(what: str) 
     repair_all(files, raw)
 
     assert refuses(files) is None
-    assert life.states[-1] == all_entries(open_log(files).log)
+    assert model.states[-1] == all_entries(open_log(files).log)
     kept = [first, middle, last] if what == "short" else [first, last]
-    assert kept == segments_of(life)
+    assert kept == segments_of(model)
 
 
 @pytest.mark.parametrize("damage", ["entry", "header"])
 def test_repair_can_be_repeated_after_a_power_cut_at_any_point(damage: str) -> None:
-    life = small_life(persisted=True)
-    raw = log_bytes(life.files)
-    first, middle, last = segments_of(life)
+    model = small_model(persisted=True)
+    raw = log_bytes(model.files)
+    first, middle, last = segments_of(model)
     for path, offset in ((first, 4200), (middle, 20 if damage == "header" else 4300), (last, 4140)):
-        life.files.flip_bit(path, offset)
+        model.files.flip_bit(path, offset)
     cuts = 0
     for seed in range(4):
         changes = 0
         while True:
-            files = life.files.copy(f"{seed}/{changes}")
+            files = model.files.copy(f"{seed}/{changes}")
             files.stop_after(changes)
             try:
                 repair_all(files, raw)
@@ -141,15 +141,15 @@ def test_repair_can_be_repeated_after_a_power_cut_at_any_point(damage: str) -> N
             finally:
                 changes += 1
             assert refuses(files) is None
-            assert life.states[-1] == all_entries(open_log(files).log)
+            assert model.states[-1] == all_entries(open_log(files).log)
 
     assert cuts > 40
 
 
 def test_wrong_bytes_are_rejected_and_correct_bytes_are_accepted_afterwards() -> None:
-    life = small_life(persisted=True)
-    files, raw, whole = life.files, log_bytes(life.files), contents(life.files)
-    files.flip_bit(segments_of(life)[1], HEADER_BLOCK_BYTES + 70)
+    model = small_model(persisted=True)
+    files, raw, whole = model.files, log_bytes(model.files), contents(model.files)
+    files.flip_bit(segments_of(model)[1], HEADER_BLOCK_BYTES + 70)
     repair = open_repair(files, DIRECTORY, ME)
     (segment_repair,) = repair.segment_repairs
     segment_repair.begin()
@@ -177,9 +177,9 @@ def _flipped(raw: bytes) -> bytes:
 
 
 def test_the_last_file_must_reach_the_durable_watermark() -> None:
-    life = small_life(persisted=True)
-    files, raw = life.files, log_bytes(life.files)
-    last = segments_of(life)[-1]
+    model = small_model(persisted=True)
+    files, raw = model.files, log_bytes(model.files)
+    last = segments_of(model)[-1]
     for offset in range(HEADER_BLOCK_BYTES, len(files.content(last)), 20):
         files.flip_bit(last, offset)
     repair = open_repair(files, DIRECTORY, ME)
@@ -196,23 +196,23 @@ def test_the_last_file_must_reach_the_durable_watermark() -> None:
 
 
 def of_another_term(term: int, *sizes: int) -> bytes:
-    """Return the first two entries of `small_life`, followed by entries from another term."""
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 100, 0)
-    life.append(term, *sizes)
-    return log_bytes(life.files)
+    """Return the first two entries of `small_model`, followed by entries from another term."""
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 100, 0)
+    model.append(term, *sizes)
+    return log_bytes(model.files)
 
 
 def test_committed_entry_from_a_later_term_replaces_an_uncommitted_tail() -> None:
     """The entries below the watermark conflict with it, so they were not committed."""
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 100, 0, 200, 90, 80)
-    life.idle()
-    life.files.kill()
-    files = life.files
-    (path,) = segments_of(life)
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 100, 0, 200, 90, 80)
+    model.idle()
+    model.files.kill()
+    files = model.files
+    (path,) = segments_of(model)
     files.flip_bit(path, HEADER_BLOCK_BYTES + 140 + 40 + 60)
     repair_all(files, of_another_term(7, 30))
     opened = open_log(files)
@@ -223,14 +223,14 @@ def test_committed_entry_from_a_later_term_replaces_an_uncommitted_tail() -> Non
 
 def test_entries_of_a_later_term_raise_the_term() -> None:
     """A member whose log is ahead of its term would never be able to start again."""
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 100, 0, 200, 90, 80)
-    life.opened.hard_state_file.save(6, "n2", 2)
-    life.idle()
-    life.files.kill()
-    files = life.files
-    (path,) = segments_of(life)
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 100, 0, 200, 90, 80)
+    model.opened.hard_state_file.save(6, "n2", 2)
+    model.idle()
+    model.files.kill()
+    files = model.files
+    (path,) = segments_of(model)
     files.flip_bit(path, HEADER_BLOCK_BYTES + 140 + 40 + 60)
     repair_all(files, of_another_term(7, 30))
     files.crash()
@@ -239,19 +239,19 @@ def test_entries_of_a_later_term_raise_the_term() -> None:
 
 
 def test_vote_is_kept_if_the_term_is_not_raised() -> None:
-    life = small_life(persisted=True)
-    raw, files = log_bytes(life.files), life.files
+    model = small_model(persisted=True)
+    raw, files = log_bytes(model.files), model.files
     before = open_log(files.copy("look")).hard_state
-    files.flip_bit(segments_of(life)[-1], HEADER_BLOCK_BYTES + 50)
+    files.flip_bit(segments_of(model)[-1], HEADER_BLOCK_BYTES + 50)
     repair_all(files, raw)
 
     assert before == open_log(files).hard_state
 
 
 def test_committed_entries_that_do_not_lead_to_the_next_file_are_a_contradiction() -> None:
-    life = small_life(persisted=True)
-    files = life.files
-    first = segments_of(life)[0]
+    model = small_model(persisted=True)
+    files = model.files
+    first = segments_of(model)[0]
     files.flip_bit(first, HEADER_BLOCK_BYTES + 140 + 40 + 60)
     before = files.content(first)
     repair = open_repair(files, DIRECTORY, ME)
@@ -266,9 +266,9 @@ def test_committed_entries_that_do_not_lead_to_the_next_file_are_a_contradiction
 
 @pytest.mark.parametrize("what", ["hard state", "first header", "last header", "last file"])
 def test_damage_that_other_members_cannot_repair_is_rejected(what: str) -> None:
-    life = small_life(persisted=True)
-    files = life.files
-    first, _middle, last = segments_of(life)
+    model = small_model(persisted=True)
+    files = model.files
+    first, _middle, last = segments_of(model)
     match what:
         case "hard state":
             for offset in range(0, 8192, 2048):
@@ -279,26 +279,26 @@ def test_damage_that_other_members_cannot_repair_is_rejected(what: str) -> None:
             files.flip_bit(last, 20)
         case _:
             files.forget(last)
-    before = {path: files.content(path) for path in segments_of(life)}
+    before = {path: files.content(path) for path in segments_of(model)}
     with pytest.raises(Corrupt) as refused:
         open_repair(files, DIRECTORY, ME)
 
     assert "Nothing was changed" in str(refused.value)
-    assert before == {path: files.content(path) for path in segments_of(life)}
+    assert before == {path: files.content(path) for path in segments_of(model)}
     files.lock(f"{DIRECTORY}/LOCK").release()  # The lock was released.
 
 
 def test_a_trimmed_log_is_repaired_too() -> None:
-    life = Life(FaultyFiles())
-    life.open()
+    model = LogModel(FaultyFiles())
+    model.open()
     for size in range(100, 130):
-        life.append(1, size)
-    raw = log_bytes(life.files.copy("whole"))
-    life.drop(20)
-    life.idle()
-    life.files.kill()
-    files, whole = life.files, contents(life.files)
-    path = segments_of(life)[0]
+        model.append(1, size)
+    raw = log_bytes(model.files.copy("whole"))
+    model.drop(20)
+    model.idle()
+    model.files.kill()
+    files, whole = model.files, contents(model.files)
+    path = segments_of(model)[0]
     assert path != f"{DIRECTORY}/{segment_name(0)}"
     files.flip_bit(path, HEADER_BLOCK_BYTES + 60)
     repair_all(files, raw)
@@ -308,22 +308,22 @@ def test_a_trimmed_log_is_repaired_too() -> None:
 
 
 def test_intact_foreign_and_locked_logs_are_left_unchanged() -> None:
-    life = small_life(persisted=True)
-    repair = open_repair(life.files, DIRECTORY, ME)
+    model = small_model(persisted=True)
+    repair = open_repair(model.files, DIRECTORY, ME)
     with pytest.raises(DirectoryInUse):
-        open_repair(life.files, DIRECTORY, ME)
+        open_repair(model.files, DIRECTORY, ME)
     repair.close()
     with pytest.raises(WrongIdentity):
-        open_repair(life.files, DIRECTORY, Identity(cluster="c", group="g", member="n1"))
+        open_repair(model.files, DIRECTORY, Identity(cluster="c", group="g", member="n1"))
 
     assert () == repair.segment_repairs
-    assert REPAIR_NAME not in life.files.list(DIRECTORY)
+    assert REPAIR_NAME not in model.files.list(DIRECTORY)
 
 
 def test_an_unreadable_sector_is_repaired_like_a_corrupt_one() -> None:
-    life = small_life(persisted=True)
-    files, raw, whole = life.files, log_bytes(life.files), contents(life.files)
-    middle = segments_of(life)[1]
+    model = small_model(persisted=True)
+    files, raw, whole = model.files, log_bytes(model.files), contents(model.files)
+    middle = segments_of(model)[1]
 
     class Failing:
         """A file system on which reading the middle file's entries fails until it is replaced."""

@@ -11,7 +11,7 @@ from dledger_py.storage.manifest import BadBackup, Manifest
 from dledger_py.storage.restore import restore
 from dledger_py.storage.snapshots import open_snapshots
 from tests.storage.log_harness import CONFIGURATION, ME, Entries, Entry, all_entries
-from tests.storage.test_backup import TO, life_of, segments_of, take_backup
+from tests.storage.test_backup import TO, create_model, segments_of, take_backup
 
 FOLDER = "new"
 NEW = Identity(cluster="another", group="group-9", member="n7")
@@ -21,13 +21,13 @@ PAYLOAD = b"who they are now"
 def backed_up(
     *, commit: int = 9, snapshot: int = 0, drop: int = 0
 ) -> tuple[FaultyFiles, Manifest, Entries]:
-    life = life_of(commit=commit, snapshot=snapshot)
+    model = create_model(commit=commit, snapshot=snapshot)
     if drop:
-        life.drop(drop)
-    entries = all_entries(life.opened.log)[: commit + 1 - life.opened.log.first_index]
-    manifest = take_backup(life).manifest
-    life.opened.close()
-    return life.files, manifest, entries
+        model.drop(drop)
+    entries = all_entries(model.opened.log)[: commit + 1 - model.opened.log.first_index]
+    manifest = take_backup(model).manifest
+    model.opened.close()
+    return model.files, manifest, entries
 
 
 def opened(files: FaultyFiles, folder: str = FOLDER, identity: Identity = NEW) -> RecoveryResult:

@@ -17,7 +17,7 @@ from dledger_py.storage.segment import Segments
 from tests.storage.log_harness import (
     CONFIGURATION,
     DIRECTORY,
-    Life,
+    LogModel,
     all_entries,
     entries_after,
     open_log,
@@ -28,25 +28,25 @@ def path_of(start: int) -> str:
     return f"{DIRECTORY}/{segment_name(start)}"
 
 
-def shortened_life() -> Life:
+def trimmed_model() -> LogModel:
     """Create entries 1 to 4, each in a segment of 740 bytes, and trim entries 1 and 2."""
-    life = Life(FaultyFiles())
-    life.open()
-    life.save(1, "n0")
-    life.append(1, 700, 700, 700, 700)
-    life.idle()
-    life.drop(3)
-    return life
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.save(1, "n0")
+    model.append(1, 700, 700, 700, 700)
+    model.idle()
+    model.drop(3)
+    return model
 
 
 def test_trim_costs_three_writes_and_four_syncs_however_many_files_are_deleted() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, *[700] * 10)
-    life.files.trace.clear()
-    life.drop(9)
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, *[700] * 10)
+    model.files.trace.clear()
+    model.drop(9)
 
-    kinds = [line.split()[0] for line in life.files.trace]
+    kinds = [line.split()[0] for line in model.files.trace]
     members = ["create", "pwrite", "fsync", "fsync_directory"]
     start = ["pwrite", "pwrite", "fdatasync"]
     # Both segments and summaries are removed.
@@ -56,73 +56,73 @@ def test_trim_costs_three_writes_and_four_syncs_however_many_files_are_deleted()
 def test_a_corrupt_copy_of_the_start_mark_is_repaired() -> None:
     for copy in START_OFFSETS:
         for other in START_OFFSETS:
-            life = shortened_life()
-            life.files.kill()
-            life.files.flip_bit(path_of(1480), copy + 15)
-            life.open()
-            life.files.kill()
+            model = trimmed_model()
+            model.files.kill()
+            model.files.flip_bit(path_of(1480), copy + 15)
+            model.open()
+            model.files.kill()
             if other != copy:  # This succeeds only if the first startup repaired the other copy.
-                life.files.flip_bit(path_of(1480), other + 15)
-                life.open()
+                model.files.flip_bit(path_of(1480), other + 15)
+                model.open()
 
-            assert 3 == life.opened.log.first_index
+            assert 3 == model.opened.log.first_index
 
 
 def test_first_file_without_a_start_mark_means_that_an_earlier_file_was_lost() -> None:
-    life = shortened_life()
-    life.files.kill()
+    model = trimmed_model()
+    model.files.kill()
     for copy in START_OFFSETS:
-        life.files.flip_bit(path_of(1480), copy + 15)
+        model.files.flip_bit(path_of(1480), copy + 15)
     with pytest.raises(Corrupt, match="starts at position 1480, but the log before it ends at 0"):
-        open_log(life.files)
+        open_log(model.files)
 
 
 def test_a_lost_first_file_is_noticed_although_its_start_mark_is_lost_too() -> None:
-    life = shortened_life()
-    life.files.kill()
-    life.files.forget(path_of(1480))
+    model = trimmed_model()
+    model.files.kill()
+    model.files.forget(path_of(1480))
     with pytest.raises(Corrupt, match="a file is missing"):
-        open_log(life.files)
+        open_log(model.files)
 
 
 def test_start_mark_that_belongs_to_another_file_is_ignored() -> None:
     """This simulates a block that was written to the wrong place."""
-    life = shortened_life()
-    life.files.kill()
-    mark = life.files.content(path_of(1480))[START_OFFSETS[0] : START_OFFSETS[1] + 512]
-    last = life.files.content(path_of(2220))
-    life.files.put(path_of(2220), last[: START_OFFSETS[0]] + mark + last[START_OFFSETS[1] + 512 :])
-    life.open()
+    model = trimmed_model()
+    model.files.kill()
+    mark = model.files.content(path_of(1480))[START_OFFSETS[0] : START_OFFSETS[1] + 512]
+    last = model.files.content(path_of(2220))
+    model.files.put(path_of(2220), last[: START_OFFSETS[0]] + mark + last[START_OFFSETS[1] + 512 :])
+    model.open()
 
-    assert 3 == life.opened.log.first_index
+    assert 3 == model.opened.log.first_index
 
 
 def test_corrupt_header_of_an_empty_first_file_is_not_mistaken_for_a_crash() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 700, 20)
-    life.drop(2)
-    life.truncate(2, 2)
-    life.files.kill()
-    before = life.files.content(path_of(740))
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 700, 20)
+    model.drop(2)
+    model.truncate(2, 2)
+    model.files.kill()
+    before = model.files.content(path_of(740))
     assert 4096 == len(before)
     for damage in (before[:50] + b"?" + before[51:], before[:600], b""):
-        life.files.put(path_of(740), damage)
+        model.files.put(path_of(740), damage)
         with pytest.raises(Corrupt):
-            open_log(life.files)
+            open_log(model.files)
 
-        assert damage == life.files.content(path_of(740))
+        assert damage == model.files.content(path_of(740))
 
 
 def test_trimmed_files_that_reappear_before_the_start_mark_are_not_read() -> None:
-    life = shortened_life()
-    life.files.kill()
-    life.files.put(path_of(740), b"corrupt")
-    life.files.put(path_of(0), b"")
-    life.open()
+    model = trimmed_model()
+    model.files.kill()
+    model.files.put(path_of(740), b"corrupt")
+    model.files.put(path_of(0), b"")
+    model.open()
 
     assert [path_of(1480), path_of(2220)] == [
-        f"{DIRECTORY}/{name}" for name in life.files.list(DIRECTORY) if name.endswith(".log")
+        f"{DIRECTORY}/{name}" for name in model.files.list(DIRECTORY) if name.endswith(".log")
     ]
 
 
@@ -130,16 +130,16 @@ def test_trimmed_files_that_reappear_before_the_start_mark_are_not_read() -> Non
 def test_reading_trimmed_entries_reports_where_the_log_starts(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 700, 700, 700, 700)
-    log = life.opened.log
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 700, 700, 700, 700)
+    log = model.opened.log
     whole = Segments.read_into
 
     def overtaken(
         segments: Segments, buffer: memoryview, position: int, *, nowait: bool = False
     ) -> int:
-        life.drop(3)
+        model.drop(3)
         return whole(segments, buffer, position, nowait=nowait)
 
     monkeypatch.setattr(Segments, "read_into", overtaken)
@@ -151,12 +151,12 @@ def test_reading_trimmed_entries_reports_where_the_log_starts(
 
 
 def test_a_reader_in_the_middle_of_a_trimmed_file_finishes() -> None:
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 700, 700, 700)
-    segments = life.opened.log._segments
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 700, 700, 700)
+    segments = model.opened.log._segments
     opened = segments._acquire(0)
-    life.drop(3)
+    model.drop(3)
     assert b"DLEDGPY" == opened.file.pread(7, 0)
     segments._release(opened)
     with pytest.raises(AssertionError, match="closed"):
@@ -167,10 +167,10 @@ def test_late_reader_does_not_open_a_trimmed_file() -> None:
     """The file still exists briefly. If kept open, it would hold disk space or be mistaken for
     another file.
     """
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, 700, 700, 700)
-    log = life.opened.log
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, 700, 700, 700)
+    log = model.opened.log
     assert path_of(0) == log._segments.remove_first()
     with pytest.raises(FileNotFoundError):
         log._segments._acquire(0)
@@ -179,9 +179,9 @@ def test_late_reader_does_not_open_a_trimmed_file() -> None:
 
 
 def test_the_sparse_index_forgets_trimmed_entries_and_keeps_the_first() -> None:
-    life = Life(FaultyFiles())
-    life.opened = open_log(life.files, segment_size_bytes=100_000)
-    log = life.opened.log
+    model = LogModel(FaultyFiles())
+    model.opened = open_log(model.files, segment_size_bytes=100_000)
+    log = model.opened.log
     log.write([log.encode(entries_after(log, 1, [900] * 500))])
     before = log.statistics().index_entries
     first = log.trim_before(400, CONFIGURATION)
@@ -196,18 +196,18 @@ def test_trim_is_atomic_across_a_power_cut() -> None:
     outcomes = set()
     for seed in range(40):
         for changes in range(8):
-            life = Life(FaultyFiles(seed=f"{seed}/{changes}"))
-            life.open()
-            life.append(1, 700, 700, 700, 700)
-            life.files.stop_after(changes)
+            model = LogModel(FaultyFiles(seed=f"{seed}/{changes}"))
+            model.open()
+            model.append(1, 700, 700, 700, 700)
+            model.files.stop_after(changes)
             with suppress(PowerCut):
-                life.drop(4)
-            life.files.crash()
-            life.starts = (1, 4)
-            life.open()
-            outcomes.add(life.opened.log.first_index)
-            count = len([n for n in life.files.list(DIRECTORY) if n.endswith(".log")])
-            assert {1: 4, 4: 1}[life.opened.log.first_index] == count
+                model.drop(4)
+            model.files.crash()
+            model.starts = (1, 4)
+            model.open()
+            outcomes.add(model.opened.log.first_index)
+            count = len([n for n in model.files.list(DIRECTORY) if n.endswith(".log")])
+            assert {1: 4, 4: 1}[model.opened.log.first_index] == count
 
     assert {1, 4} == outcomes
 

@@ -11,7 +11,7 @@ from dledger_py.storage.start_configuration import (
     remove_start_configurations,
     write_start_configuration,
 )
-from tests.storage.log_harness import DIRECTORY, ME, Life, entries_after, open_log
+from tests.storage.log_harness import DIRECTORY, ME, LogModel, entries_after, open_log
 
 FOLDER = "disk"
 
@@ -82,11 +82,11 @@ def test_a_trimmed_log_knows_its_members() -> None:
 
 def test_later_configuration_applies_from_the_start_of_the_log() -> None:
     """The configuration is committed, so earlier configurations can never apply again."""
-    life = Life(FaultyFiles())
-    life.open()
-    life.append(1, *[100] * 20)
-    log = life.opened.log
+    model = LogModel(FaultyFiles())
+    model.open()
+    model.append(1, *[100] * 20)
+    log = model.opened.log
     first = log.trim_before(12, (15, b"later"))
-    life.opened.close()
+    model.opened.close()
 
-    assert ((first - 1, b"later"),) == open_log(life.files).configurations
+    assert ((first - 1, b"later"),) == open_log(model.files).configurations

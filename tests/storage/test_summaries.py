@@ -31,7 +31,7 @@ from tests.storage.log_harness import (
     ME,
     Entries,
     Entry,
-    Life,
+    LogModel,
     all_entries,
     entries_after,
     retention_script,
@@ -58,7 +58,7 @@ def opened(files: FaultyFiles, *, check_all: bool = False) -> RecoveryResult:
     return recover(files, DIRECTORY, ME, SEGMENT_BYTES, check_all=check_all)
 
 
-def large_life() -> FaultyFiles:
+def large_log() -> FaultyFiles:
     """Create segments that each have several sparse index entries and term or member changes."""
     files = FaultyFiles()
     log = opened(files).log
@@ -93,7 +93,7 @@ def test_a_torn_or_corrupt_summary_is_ignored(summary: Summary, place: int, bit:
 
 
 def test_opening_reads_only_the_last_segment_and_gets_the_same_result() -> None:
-    files = large_life()
+    files = large_log()
     whole = opened(files.copy(1), check_all=True)
     fast_path = opened(files)
     last = fast_path.log.boundaries[-1]
@@ -107,10 +107,10 @@ def test_opening_reads_only_the_last_segment_and_gets_the_same_result() -> None:
 
 @pytest.mark.parametrize("steps", [script, retention_script])
 def test_summaries_agree_with_reading_the_log_after_each_step(steps) -> None:
-    life = Life(FaultyFiles())
+    model = LogModel(FaultyFiles())
     for step in steps():
-        step(life)
-        left = life.files.copy(1)
+        step(model)
+        left = model.files.copy(1)
         left.kill()
         left_too = left.copy(1)
         fast_path = recover(left, DIRECTORY, ME, 700)
@@ -120,7 +120,7 @@ def test_summaries_agree_with_reading_the_log_after_each_step(steps) -> None:
 
 
 def test_segments_without_a_summary_are_read_and_get_one() -> None:
-    files = large_life()
+    files = large_log()
     forget_summaries(files, DIRECTORY)
     assert [] == summary_starts(files, DIRECTORY)
     first = opened(files)
@@ -139,7 +139,7 @@ def opened_copy(files: FaultyFiles) -> RecoveryResult:
 
 
 def test_corruption_in_a_full_segment_is_found_by_a_read_and_then_at_startup() -> None:
-    files = large_life()
+    files = large_log()
     files.flip_bit(FIRST, HEADER_BLOCK_BYTES + 70_000, 3)
     log = opened(files).log
     with pytest.raises(Corrupt, match="crc"):
@@ -153,7 +153,7 @@ def test_corruption_in_a_full_segment_is_found_by_a_read_and_then_at_startup() -
 
 
 def test_corruption_in_the_last_entries_of_a_full_segment_is_found_at_startup() -> None:
-    files = large_life()
+    files = large_log()
     size = len(files.content(FIRST))
     files.flip_bit(FIRST, size - 5, 0)
     with pytest.raises(Corrupt, match="crc"):
@@ -184,7 +184,7 @@ def test_a_watermark_at_the_end_of_a_full_segment_is_checked() -> None:
 
 @pytest.mark.parametrize("change", [-1, 1])
 def test_full_segment_with_the_wrong_length_is_rejected(change: int) -> None:
-    files = large_life()
+    files = large_log()
     content = files.content(FIRST)
     files.put(FIRST, content[:change] if change < 0 else content + b"x")
     with pytest.raises(Corrupt):
@@ -192,7 +192,7 @@ def test_full_segment_with_the_wrong_length_is_rejected(change: int) -> None:
 
 
 def test_a_summary_of_another_segment_is_ignored() -> None:
-    files = large_life()
+    files = large_log()
     log = opened(files).log
     log.close()
     second = log.boundaries[0].position
@@ -241,7 +241,7 @@ def test_entries_encoded_after_a_full_segment_are_not_in_its_summary() -> None:
 
 
 def test_a_summary_without_a_full_segment_is_removed() -> None:
-    files = large_life()
+    files = large_log()
     summary = read_summary(files, DIRECTORY, 0)
     assert summary is not None
     last = End(9, 1, opened_copy(files).log.boundaries[-1].position, 0)
@@ -255,7 +255,7 @@ def test_a_summary_without_a_full_segment_is_removed() -> None:
 
 
 def test_an_unreadable_summary_is_ignored() -> None:
-    files = large_life()
+    files = large_log()
     path = f"{DIRECTORY}/{summary_name(0)}"
     files.put(path, files.content(path)[:-1])
     again = opened(files)
@@ -266,7 +266,7 @@ def test_an_unreadable_summary_is_ignored() -> None:
 
 
 def test_summaries_of_trimmed_segments_are_removed() -> None:
-    files = large_life()
+    files = large_log()
     log = opened(files).log
     log.trim_before(log.boundaries[0].index + 1, (0, b"the founders"))
     left = {log.first_position, *(boundary.position for boundary in log.boundaries[:-1])}

@@ -14,7 +14,7 @@ from attrs import frozen
 
 from dledger_py.broker.state.cbor import converter
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
-from dledger_py.broker.state.effects import Effect, PopsBegan, QueueFreed
+from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
 from dledger_py.broker.state.pops import MESSAGES_MAX, Claim, PopKey, Run, count_of, offsets_of
@@ -350,7 +350,7 @@ def _complete(tables: Tables, key: PopKey, before: _StateBefore) -> list[Effect]
     due_before_ms, was_ordered = before
     due_ms = queue.due_ms
     if due_ms is not None and (due_before_ms is None or due_ms < due_before_ms):
-        effects.append(PopsBegan(*key))
+        effects.append(DueTimeAdvanced(*key))
     if was_ordered:
         effects.append(QueueFreed(*key))
     return effects

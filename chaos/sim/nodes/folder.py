@@ -27,7 +27,7 @@ leave files that could mislead recovery.
 
 
 @define(eq=False)
-class Folders:
+class DataDirectories:
     """All members' directories below one root."""
 
     root: Path

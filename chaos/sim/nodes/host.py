@@ -20,7 +20,7 @@ from attrs import define, field
 
 from chaos.sim.nodes.disk import ProcessFiles
 from chaos.sim.nodes.network import Address, Network, SimPoller, SimSocket
-from chaos.sim.nodes.parking import Parked, Parking
+from chaos.sim.nodes.parking import WaitingTasks, WaitQueue
 from chaos.sim.nodes.scheduling import TASKS, Agenda, Tasks, random_source
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.runtime.host import Socket, Work
@@ -80,12 +80,12 @@ class Process:
         self.random = random
         self.alive = True
         self.tasks = Tasks(machine.name)
-        self.parked = Parked()
+        self.parked = WaitingTasks()
         self.scope = trio.CancelScope()
         self.context = copy_context()
         """The context for calls that are made outside any task."""
         self.context.run(TASKS.set, self.tasks)
-        self.on_powerless: Callable[[], None] = lambda: None
+        self.on_power_lost: Callable[[], None] = lambda: None
         """Called after a power cut, to handle the files that are not on the simulated disk."""
         self.on_power_cut: Callable[[Process], None] = Process.die
         self._network = machine.network
@@ -107,11 +107,11 @@ class Process:
             self._network.switch_off(self.machine.address)
             self.machine.disk.crash()
             self.machine.booted_s = self.machine.agenda.now
-            self.on_powerless()
+            self.on_power_lost()
 
     def _end(self) -> None:
         self.alive = False
-        self.tasks.go_on()
+        self.tasks.resume()
         self.parked.end_all()
 
     @property
@@ -156,7 +156,7 @@ class Process:
     async def pause(self, pause_s: float, *, cancellable: bool = True) -> None:
         """Wait for `pause_s`, as if for an external event. Raise PowerCut if the process dies."""
         self.check_alive()
-        parking = Parking()
+        parking = WaitQueue()
         self.machine.agenda.at(self.machine.agenda.now + pause_s, parking.wake)
         await parking.wait(self.parked, cancellable=cancellable)
 

@@ -36,7 +36,7 @@ class Member:
     machine: Machine
     config: BrokerConfig
     event_log: EventLog
-    on_made: Callable[[Member], None]
+    on_broker_created: Callable[[Member], None]
     """Called with every new broker, before it runs."""
     process: Process | None = None
     broker: Broker | None = None
@@ -67,7 +67,7 @@ class Member:
         try:
             with process.scope:
                 self.broker = Broker(self.config, environment=environment)
-                self.on_made(self)
+                self.on_broker_created(self)
                 await self.broker.run()
         except BaseException as error:
             if only_cancelled(error):  # The simulation is shutting down.
@@ -114,7 +114,7 @@ def address_of(name: str) -> str:
     return f"10.0.0.{int(name[1:]) + 1}"
 
 
-async def live_as_name_server(machine: Machine, event_log: EventLog, folder: Path) -> None:
+async def run_name_server(machine: Machine, event_log: EventLog, folder: Path) -> None:
     """Run the name server once."""
     process = machine.boot()
     TASKS.set(process.tasks)

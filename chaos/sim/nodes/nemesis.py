@@ -44,20 +44,24 @@ def _possible(world: World, fault: Fault, member: Member) -> bool:
         case (
             "corruption" | "corruption while running"
         ):  # Only a minority of the current voters may be affected.
-            whole = not operator.was_asked or operator.is_whole()
+            whole = not operator.was_asked or operator.has_all_voters()
             one_to_spare = len(world.members) > 3 or whole
             return world.damaged in (None, member) and member.process is not None and one_to_spare
         case "empty":  # Never wipe the only member that has an entry.
-            return world.damaged is None and member.process is not None and operator.is_whole()
+            return (
+                world.damaged is None and member.process is not None and operator.has_all_voters()
+            )
         # With three members, removing one during another's repair would leave only one.
         case "send away":
-            return operator.is_whole() and (world.damaged is None or len(world.members) > 3)
+            return operator.has_all_voters() and (world.damaged is None or len(world.members) > 3)
         case "pause":
             process = member.process
             return process is not None and process.alive and not process.tasks.paused
         case "clock jump":  # Only a minority of the current voters may be affected.
             wrong = [other for other in world.members.values() if other.machine.clock_off_s]
-            return not wrong or (len(wrong) == 1 and len(world.members) > 3 and operator.is_whole())
+            return not wrong or (
+                len(wrong) == 1 and len(world.members) > 3 and operator.has_all_voters()
+            )
         case "torn write":
             return member.alive
         case _:
@@ -165,7 +169,7 @@ async def _block_links(world: World, fault: Fault, links: list[tuple[str, str]])
 
 
 async def _reset(world: World, fault: Fault, member: Member, other: Member) -> None:
-    others = [other.machine, world.names_machine, *(client.machine for client in world.clients)]
+    others = [other.machine, world.namesrv_machine, *(client.machine for client in world.clients)]
     for machine in others:
         world.network.break_connections(member.machine.address, machine.address)
 
@@ -184,7 +188,7 @@ async def _pause(world: World, fault: Fault, member: Member, other: Member) -> N
     assert process is not None
     process.tasks.pause()
     await trio.sleep(fault.for_s)
-    process.tasks.go_on()
+    process.tasks.resume()
 
 
 async def _clock_jump(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -291,9 +295,9 @@ async def _empty(world: World, fault: Fault, member: Member, other: Member) -> N
 
 
 async def _name_server_kill(world: World, fault: Fault, member: Member, other: Member) -> None:
-    world.kill_names()
+    world.kill_namesrv()
     await trio.sleep(fault.for_s)
-    world.start_names()
+    world.start_namesrv()
 
 
 _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]] = {

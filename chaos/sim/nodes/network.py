@@ -27,7 +27,7 @@ from zlib import crc32
 
 from attrs import define, field, frozen
 
-from chaos.sim.nodes.parking import Parking
+from chaos.sim.nodes.parking import WaitQueue
 from chaos.sim.nodes.scheduling import Agenda
 
 GRAIN_S = 0.0005
@@ -44,12 +44,12 @@ BACK_OFF_MAX_S = 2.0
 _IN, _OUT, _BROKEN = select.EPOLLIN, select.EPOLLOUT, select.EPOLLERR | select.EPOLLHUP
 
 Address = tuple[str, int]
-Way = tuple[str, str]
+Link = tuple[str, str]
 """One direction of a link, as a source address and a destination address."""
 
 
 @frozen(kw_only=True)
-class Weather:
+class NetworkConditions:
     """The network conditions of one run."""
 
     delay_s: tuple[float, float] = (0.0002, 0.002)
@@ -61,19 +61,19 @@ class Weather:
 class Network:
     """All links and all data in flight."""
 
-    def __init__(self, agenda: Agenda, random: Random, weather: Weather) -> None:
+    def __init__(self, agenda: Agenda, random: Random, conditions: NetworkConditions) -> None:
         self.agenda = agenda
-        self.weather = weather
+        self.conditions = conditions
         self.trace = 0
         self.bytes = 0
         self._random = random
-        self._cut: dict[Way, int] = {}
-        self._slow: dict[Way, tuple[float, float]] = {}
+        self._cut: dict[Link, int] = {}
+        self._slow: dict[Link, tuple[float, float]] = {}
         self._off: dict[str, None] = {}
         self._listeners: dict[Address, SimSocket] = {}
         self._connected: dict[SimSocket, None] = {}
         self._held: dict[SimSocket, None] = {}
-        self._unreported: dict[SimSocket, tuple[SimSocket, Way]] = {}
+        self._unreported: dict[SimSocket, tuple[SimSocket, Link]] = {}
         # The sockets that sent to a closed peer whose reset cannot get through, each with that peer
         # and the blocked link.
         self._ports: dict[str, int] = {}
@@ -83,20 +83,20 @@ class Network:
 
     # ---- faults
 
-    def cut(self, link: Way) -> None:
+    def cut(self, link: Link) -> None:
         """Block this link. Cuts are counted, and each needs its own `reconnect`."""
         self._cut[link] = self._cut.get(link, 0) + 1
 
-    def reconnect(self, link: Way) -> None:
+    def reconnect(self, link: Link) -> None:
         self._cut[link] -= 1
         if not self._cut[link]:
             del self._cut[link]
             self._release_held()
 
-    def slow_down(self, link: Way, delay_s: tuple[float, float]) -> None:
+    def slow_down(self, link: Link, delay_s: tuple[float, float]) -> None:
         self._slow[link] = delay_s
 
-    def speed_up(self, link: Way) -> None:
+    def speed_up(self, link: Link) -> None:
         self._slow.pop(link, None)
 
     def break_connections(self, first: str, second: str) -> int:
@@ -197,13 +197,13 @@ class Network:
 
     # ---- internals
 
-    def _delay_s(self, link: Way) -> float:
-        return self._random.uniform(*self._slow.get(link, self.weather.delay_s))
+    def _delay_s(self, link: Link) -> float:
+        return self._random.uniform(*self._slow.get(link, self.conditions.delay_s))
 
-    def _stuck(self, link: Way) -> bool:
+    def _stuck(self, link: Link) -> bool:
         return link in self._cut or link[1] in self._off or link[0] in self._off
 
-    def _arrive(self, sock: SimSocket, link: Way, content: bytes | None) -> None:
+    def _arrive(self, sock: SimSocket, link: Link, content: bytes | None) -> None:
         if sock.lost:
             return
         if sock.held or self._stuck(link):
@@ -218,7 +218,7 @@ class Network:
             return
         self._deliver(sock, link, content)
 
-    def _deliver(self, sock: SimSocket, link: Way, content: bytes | None) -> None:
+    def _deliver(self, sock: SimSocket, link: Link, content: bytes | None) -> None:
         if sock.error:
             return
         size = len(content) if content is not None else 0
@@ -232,7 +232,7 @@ class Network:
         else:
             peer.take(content)
 
-    def _arrive_reset(self, sock: SimSocket, link: Way) -> None:
+    def _arrive_reset(self, sock: SimSocket, link: Link) -> None:
         peer = sock.peer
         assert peer is not None
         # The peer's data is not acknowledged, so the peer retransmits it until it times out.
@@ -320,7 +320,7 @@ class SimSocket:
     last_arrival: float = 0.0
     held: list[bytes | None] = field(factory=list)
     held_since: float = 0.0
-    parking: Parking = field(factory=Parking)
+    parking: WaitQueue = field(factory=WaitQueue)
     pollers: dict[SimPoller, None] = field(factory=dict)
 
     # ---- Socket
@@ -380,10 +380,10 @@ class SimSocket:
     def send(self, content: bytes | memoryview, /) -> int:
         self._check()
         network = self.network
-        free_bytes = network.weather.buffer_bytes - self.unread
+        free_bytes = network.conditions.buffer_bytes - self.unread
         if free_bytes <= 0:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-        if network.chance() < network.weather.short_send:
+        if network.chance() < network.conditions.short_send:
             free_bytes = min(free_bytes, 1 + int(network.chance() * len(content)))
         taken = bytes(content[:free_bytes])
         self.unread += len(taken)
@@ -455,7 +455,7 @@ class SimSocket:
         if self.error:
             return _IN | _OUT | _BROKEN
         readable = _IN if self.inbox or self.ended else 0
-        return readable | (_OUT if self.unread < self.network.weather.buffer_bytes else 0)
+        return readable | (_OUT if self.unread < self.network.conditions.buffer_bytes else 0)
 
     def changed(self) -> None:
         if self.parking or self.pollers:
@@ -477,7 +477,7 @@ class SimPoller:
 
     network: Network
     number: int
-    parking: Parking = field(factory=Parking)
+    parking: WaitQueue = field(factory=WaitQueue)
     _sockets: dict[int, tuple[SimSocket, int]] = field(factory=dict)
     find: Callable[[int], SimSocket] = field(kw_only=True)
 

@@ -76,7 +76,7 @@ class Operator:
                 return _Step("remove", name)
         return None
 
-    def is_whole(self) -> bool:
+    def has_all_voters(self) -> bool:
         """Check whether every member is known to be a voter with its current data directory."""
         leader = self._leader()
         if leader is None or leader.broker is None or self.sent_away or self._asking:

@@ -13,12 +13,12 @@ ANYTHING = -1
 
 
 @define(eq=False)
-class Parked:
+class WaitingTasks:
     """The waiting tasks of one process, tracked so that they can all be failed together."""
 
-    _tasks: dict[trio.lowlevel.Task, tuple[Parking, int]] = field(factory=dict)
+    _tasks: dict[trio.lowlevel.Task, tuple[WaitQueue, int]] = field(factory=dict)
 
-    def add(self, task: trio.lowlevel.Task, where: Parking) -> None:
+    def add(self, task: trio.lowlevel.Task, where: WaitQueue) -> None:
         self._tasks[task] = (where, 0)
 
     def remove(self, task: trio.lowlevel.Task) -> None:
@@ -33,15 +33,17 @@ class Parked:
 
 
 @define(eq=False)
-class Parking:
+class WaitQueue:
     """Tasks that wait for one thing to become readable, writable or otherwise ready."""
 
-    _tasks: dict[trio.lowlevel.Task, tuple[int, Parked]] = field(factory=dict)
+    _tasks: dict[trio.lowlevel.Task, tuple[int, WaitingTasks]] = field(factory=dict)
 
     def __bool__(self) -> bool:
         return bool(self._tasks)
 
-    async def wait(self, parked: Parked, mask: int = ANYTHING, *, cancellable: bool = True) -> None:
+    async def wait(
+        self, parked: WaitingTasks, mask: int = ANYTHING, *, cancellable: bool = True
+    ) -> None:
         """Wait for one of the events in `mask`. Raise PowerCut if the process dies."""
         task = trio.lowlevel.current_task()
         self._tasks[task] = (mask, parked)

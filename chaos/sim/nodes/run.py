@@ -10,7 +10,7 @@ from attrs import frozen
 
 from chaos.sim.nodes import scheduling
 from chaos.sim.nodes.event_log import EventLog, Violation
-from chaos.sim.nodes.folder import Folders
+from chaos.sim.nodes.folder import DataDirectories
 from chaos.sim.nodes.nemesis import Nemesis
 from chaos.sim.nodes.plan import Fault, draw
 from chaos.sim.nodes.world import World
@@ -55,7 +55,7 @@ def run(seed: int, members: int, seconds: float, faults: tuple[Fault, ...] | Non
     event_log = EventLog()
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
         event_log.folder = folder
-        folders = Folders(Path(folder))
+        folders = DataDirectories(Path(folder))
         with event_log.listening(), folders.watched():
             return scheduling.run(
                 _run, seed, names, seconds, nemesis, event_log, folders, seed=f"{seed}/{members}"
@@ -69,7 +69,7 @@ async def _run(
     seconds: float,
     nemesis: Nemesis,
     event_log: EventLog,
-    folders: Folders,
+    folders: DataDirectories,
 ) -> Result:
     violation = ""
     world = None

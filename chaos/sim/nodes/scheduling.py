@@ -47,7 +47,7 @@ class Tasks:
     def pause(self) -> None:
         self.paused = True
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self.paused = False
         kept, self._kept = self._kept, []
         scheduler.GLOBAL_RUN_CONTEXT.runner.runq.extend(kept)
@@ -85,7 +85,7 @@ class Agenda:
         self._sequence += 1
         heappush(self._calls, (at_s, self._sequence, call, args))
 
-    def work_off(self, runner: scheduler.Runner) -> None:
+    def advance(self, runner: scheduler.Runner) -> None:
         """Advance the time until a task can run or a deadline is due."""
         deadline = runner.deadlines.next_deadline()
         calls = self._calls
@@ -108,7 +108,7 @@ def clock_of(agenda: Agenda) -> MockClock:
     """
     clock = MockClock(autojump_threshold=0)
     clock.current_time = lambda: agenda.now  # type: ignore[method-assign]
-    clock._autojump = lambda: agenda.work_off(  # type: ignore[method-assign]
+    clock._autojump = lambda: agenda.advance(  # type: ignore[method-assign]
         scheduler.GLOBAL_RUN_CONTEXT.runner
     )
     return clock

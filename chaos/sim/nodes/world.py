@@ -26,17 +26,17 @@ from chaos.recorder import Recorder
 from chaos.sim.nodes.checks import Checks
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import EventLog, Violation
-from chaos.sim.nodes.folder import Folders
+from chaos.sim.nodes.folder import DataDirectories
 from chaos.sim.nodes.host import Machine
 from chaos.sim.nodes.members import (
     NAME_SERVER,
     Member,
     address_of,
     config_of,
-    live_as_name_server,
     newest_leader,
+    run_name_server,
 )
-from chaos.sim.nodes.network import Network, Weather
+from chaos.sim.nodes.network import Network, NetworkConditions
 from chaos.sim.nodes.operator import Operator
 from chaos.sim.nodes.pop_clients import PopClient
 from chaos.sim.nodes.scheduling import Agenda, random_source
@@ -77,7 +77,7 @@ class World:
     agenda: Agenda
     seed: str
     names: tuple[str, ...]
-    folders: Folders
+    folders: DataDirectories
     nursery: trio.Nursery
     event_log: EventLog
     has_pops: bool = False
@@ -89,7 +89,7 @@ class World:
     faults: trio.Nursery = field(init=False)
     """The nursery in which faults run until the cluster is healed."""
     network: Network = field(init=False)
-    names_machine: Machine = field(init=False)
+    namesrv_machine: Machine = field(init=False)
     starts: int = 0
     damaged: Member | None = None
     """The member whose disk may be damaged, or was emptied."""
@@ -100,7 +100,7 @@ class World:
     def __attrs_post_init__(self) -> None:
         rng = random_source(self.seed, "knobs")
         random.seed(f"{self.seed}/client jitter")
-        weather = Weather(
+        conditions = NetworkConditions(
             delay_s=(0.0002, rng.choice((0.001, 0.003, 0.03))),
             buffer_bytes=rng.choice((4 << 10, 64 << 10, 1 << 20)),
             short_send=rng.choice((0.0, 0.02, 0.3)),
@@ -114,14 +114,14 @@ class World:
             snapshot_every_bytes=rng.choice((20_000, 100_000, 1 << 30)),
         )
         self.checks = Checks(self.members)
-        self.network = Network(self.agenda, random_source(self.seed, "network"), weather)
+        self.network = Network(self.agenda, random_source(self.seed, "network"), conditions)
         self.network.tap = self._guarded(self.checks.record_frame)
         for name in self.names:
             config = config_of(name, self.names, self.folders.root, settings)
             machine = self._machine(name, address_of(name))
             self.members[name] = Member(machine, config, self.event_log, self._on_broker_created)
         self.operator = Operator(self.members, self.clients)
-        self.names_machine = self._machine("ns", NAME_SERVER[0])
+        self.namesrv_machine = self._machine("ns", NAME_SERVER[0])
         pause_s = rng.choice((0.1, 0.4, 1.0))
         for number in range(2):
             self.clients.append(
@@ -142,7 +142,7 @@ class World:
 
     async def run(self, inflict: Callable[[World], Awaitable[None]], seconds: float) -> None:
         """Run the simulation, and raise Violation if an invariant is violated."""
-        self.start_names()
+        self.start_namesrv()
         self.nursery.start_soon(self._keep_name_server)
         for member in self.members.values():
             self.start(member)
@@ -170,7 +170,7 @@ class World:
         for clients in self.clients:
             clients.stopped = True
         await self._within(RECOVERY_S, "response to all sends", self._all_sends_completed)
-        await self._within(REJOIN_S, "complete broker group", self.operator.is_whole)
+        await self._within(REJOIN_S, "complete broker group", self.operator.has_all_voters)
         await self._within(CONVERGE_S, "agreement", self._agreed)
         for member in self.members.values():
             self.checks.compare_state(member)
@@ -194,13 +194,13 @@ class World:
     async def heal(self) -> None:
         """Repair all faults except damaged disks."""
         self.network.clear()
-        self.start_names()
+        self.start_namesrv()
         for member in self.members.values():
             machine = member.machine
             machine.disk.heal()
             machine.disk_delay_s = 0.001
             if member.process is not None and member.process.tasks.paused:
-                member.process.tasks.go_on()
+                member.process.tasks.resume()
         for member in self.members.values():
             self.nursery.start_soon(self._keep_running, member)
 
@@ -209,8 +209,8 @@ class World:
         for member in self.members.values():
             if member.process is not None:
                 member.process.die()
-        if self.names_machine.process is not None:
-            self.names_machine.process.die()
+        if self.namesrv_machine.process is not None:
+            self.namesrv_machine.process.die()
         for clients in self.clients:
             clients.die()
         self.nursery.cancel_scope.cancel()
@@ -309,7 +309,7 @@ class World:
         self.checks.started(member)
         assert process is not None
         rng = process.random
-        process.on_powerless = lambda: self.folders.crash(broker.context.config.data_dir, rng)
+        process.on_power_lost = lambda: self.folders.crash(broker.context.config.data_dir, rng)
 
         def check_applied() -> None:
             if process is member.process and member.alive:
@@ -329,19 +329,19 @@ class World:
 
     async def _live_as_name_server(self) -> None:
         try:
-            await live_as_name_server(self.names_machine, self.event_log, self.folders.root)
+            await run_name_server(self.namesrv_machine, self.event_log, self.folders.root)
         except Violation as violation:
             self._fail(violation)
 
-    def start_names(self) -> None:
+    def start_namesrv(self) -> None:
         self._names_wanted.set()
 
-    def kill_names(self) -> None:
+    def kill_namesrv(self) -> None:
         # Otherwise it is already down, and a task is waiting on the event.
         if self._names_wanted.is_set():
             self._names_wanted = trio.Event()
-        if self.names_machine.process is not None:
-            self.names_machine.process.die()
+        if self.namesrv_machine.process is not None:
+            self.namesrv_machine.process.die()
 
     # ---- checks
 

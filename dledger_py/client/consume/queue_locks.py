@@ -36,7 +36,7 @@ OWNED_S = 30.0
 RENEW_S = 10.0
 """How often locks are renewed. Java's period of 20 s allows only one attempt."""
 
-ASK_S = 8.0
+REQUEST_TIMEOUT_S = 8.0
 """The timeout for a lock request. It exceeds an election, and two attempts fit in `OWNED_S`."""
 
 UNLOCK_TIMEOUT_S = 2.0
@@ -129,7 +129,9 @@ class QueueLocks:
 
         **Raises** ClientError if the request fails.
         """
-        reply = await self._asker.ask(queues[0], LockQueues(), ASK_S, body=self._body(queues))
+        reply = await self._asker.ask(
+            queues[0], LockQueues(), REQUEST_TIMEOUT_S, body=self._body(queues)
+        )
         try:
             locked = decode_body(QueuesLocked, reply.body)
         except MalformedBody as error:

@@ -105,16 +105,16 @@ class Requests:
         try:
             pushed = schema.decode(PushReply, frame.fields)
         except schema.MalformedHeader as error:
-            connection.answer_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=str(error))
+            connection.respond_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=str(error))
             return
         properties = property_text.decode(pushed.properties or "")
         expected = self._expected.pop(properties.get(property_text.CORRELATION_ID, ""), None)
         if expected is None:
             remark = "the client has stopped waiting for this reply"
-            connection.answer_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=remark)
+            connection.respond_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=remark)
             return
         expected.arrive(_message(pushed, properties, frame.body, connection.address))
-        connection.answer_nowait(frame, ResponseCode.SUCCESS)
+        connection.respond_nowait(frame, ResponseCode.SUCCESS)
 
 
 @frozen

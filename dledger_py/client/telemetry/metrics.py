@@ -157,8 +157,8 @@ class ClientMetrics:
             yield
             status = "success"
         finally:
-            took_ms = (time.monotonic() - started_s) * 1000
-            self._instruments.send.labels(*self._labels(topic, status)).observe(took_ms)
+            elapsed_ms = (time.monotonic() - started_s) * 1000
+            self._instruments.send.labels(*self._labels(topic, status)).observe(elapsed_ms)
 
     def received(self, messages: Iterable[Received], group: str) -> None:
         for message in messages:
@@ -175,9 +175,9 @@ class ClientMetrics:
 
     def completed(self, message: Received, group: str, *, success: bool) -> None:
         """Record the outcome of a delivery. Later calls for the same message are ignored."""
-        if (took_ms := self._handed.take_ms(message)) is not None:
+        if (elapsed_ms := self._handed.take_ms(message)) is not None:
             labels = self._labels(message.topic, group, "success" if success else "failure")
-            self._instruments.process.labels(*labels).observe(took_ms)
+            self._instruments.process.labels(*labels).observe(elapsed_ms)
 
     def _cache(self, labels: tuple[str, ...]) -> _MessageTimers:
         if labels not in self._cached:

@@ -122,7 +122,7 @@ HeaderT = TypeVar("HeaderT", bound="schema.Header | None")
 
 OnRequest = Callable[["Connection", Frame], None]
 """A callback for requests from the server. It runs in the event loop and must not block. An
-exception propagates out of the connection's block. Use `Connection.answer_nowait` to respond,
+exception propagates out of the connection's block. Use `Connection.respond_nowait` to respond,
 either immediately or later.
 """
 
@@ -290,7 +290,7 @@ class Connection:
             await self._wait_capacity(CALL_TIMEOUT_S)
         self._write_nowait(data)
 
-    def answer_nowait(
+    def respond_nowait(
         self,
         to: Frame,
         code: int = 0,
@@ -431,7 +431,7 @@ class Connection:
     def _serve(self, frame: Frame) -> None:
         if self._on_request is None:
             remark = f" request type {frame.code} not supported"
-            self.answer_nowait(frame, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, remark=remark)
+            self.respond_nowait(frame, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, remark=remark)
             return
         self._on_request(self, frame)
 

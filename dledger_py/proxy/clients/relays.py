@@ -62,7 +62,7 @@ class ClientRelays:
         if frame.code == RequestCode.NOTIFY_CONSUMER_IDS_CHANGED:
             return
         if self._in_progress_bytes > IN_PROGRESS_BYTES_MAX:
-            connection.answer_nowait(frame, ResponseCode.SYSTEM_BUSY, remark="the proxy is busy")
+            connection.respond_nowait(frame, ResponseCode.SYSTEM_BUSY, remark="the proxy is busy")
             return
         self._in_progress_bytes += frame.size + _TASK_BYTES
         self.proxy.nursery.start_soon(self._relay, connection, frame)
@@ -72,12 +72,12 @@ class ClientRelays:
         broker = next((group.name for group in groups if connection.address in group.addresses), "")
         try:
             with trio.move_on_after(RESPONSE_TIMEOUT_S):
-                connection.answer_nowait(frame, body=await self._handle(broker, frame))
+                connection.respond_nowait(frame, body=await self._handle(broker, frame))
                 return
             raise Refused(f"the gRPC client did not respond within {RESPONSE_TIMEOUT_S:g} s")
         except (Refused, GrpcError, schema.Malformed) as error:
             code = error.code if isinstance(error, Refused) else ResponseCode.SYSTEM_ERROR
-            connection.answer_nowait(frame, code, remark=str(error))
+            connection.respond_nowait(frame, code, remark=str(error))
         finally:
             self._in_progress_bytes -= frame.size + _TASK_BYTES
 

@@ -112,7 +112,7 @@ def send_reply_template(region: str, trace_on: bool) -> bytes:
 def render_send_reply(
     template: bytes, msg_id: bytes, queue_id: int, queue_offset: int, transaction_id: str
 ) -> bytes:
-    """Render the fields of a `SendReply` as JSON, for `Answer(rendered=…)`.
+    """Render the fields of a `SendReply` as JSON, for `Response(rendered=…)`.
 
     This takes 0.4 µs, compared with 2 µs for the generic encoder. The transaction id comes from the
     client and is escaped. `msg_id` is not, because the broker generates it as ASCII.

@@ -98,7 +98,7 @@ class Reply(Header):
 
 
 @frozen
-class Spelling:
+class RequestVariant:
     """One code of a request class, with the wire name that each attribute has under that code."""
 
     code: int
@@ -108,7 +108,7 @@ class Spelling:
     encode: Encode
 
 
-_SPELLINGS: dict[int, Spelling] = {}
+_SPELLINGS: dict[int, RequestVariant] = {}
 _PLAIN: dict[type, tuple[Decode, Encode]] = {}
 
 
@@ -136,12 +136,12 @@ def add_spelling(
     _add(code, request, {attribute: name for name, attribute in names.items()}, fixed or {})
 
 
-def spelling(code: int) -> Spelling | None:
+def spelling(code: int) -> RequestVariant | None:
     """Return the spelling that is registered for a code, or None if the code is unknown."""
     return _SPELLINGS.get(code)
 
 
-def spellings() -> Iterator[Spelling]:
+def spellings() -> Iterator[RequestVariant]:
     """Iterate over all registered spellings in ascending order of their codes."""
     return iter(sorted(_SPELLINGS.values(), key=lambda spelling: spelling.code))
 
@@ -221,7 +221,7 @@ def _add(
         )
     all_names = wire_names(request) | dict(names)
     decode, encode = _generate_at_first_call(request, all_names, fixed)
-    _SPELLINGS[code] = Spelling(code, request, all_names, decode, encode)
+    _SPELLINGS[code] = RequestVariant(code, request, all_names, decode, encode)
 
 
 def _plain(header: type[Header]) -> tuple[Decode, Encode]:

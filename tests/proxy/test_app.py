@@ -11,7 +11,7 @@ from dledger_py.actors import FailStop
 from dledger_py.broker.node import _start_proxy
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.start_checks import check_start, reason_against_proxy
-from dledger_py.cluster.layout import MemberPlace, fixed_grpc_ports, reserve_grpc
+from dledger_py.cluster.layout import MemberPorts, fixed_grpc_ports, reserve_grpc
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.servers import ServerProcess
@@ -100,8 +100,8 @@ async def test_failed_proxy_is_restarted_and_shutdown_lets_calls_finish(monkeypa
 
 
 def test_local_cluster_uses_8081_with_the_well_known_ports_unless_it_is_in_use(taken_port):
-    n0 = MemberPlace(node="n0", host="127.0.0.1", ports=(10911,), peer_port=10912)
-    n1 = MemberPlace(node="n1", host="127.0.0.1", ports=(10921,), peer_port=10922)
+    n0 = MemberPorts(node="n0", host="127.0.0.1", ports=(10911,), peer_port=10912)
+    n1 = MemberPorts(node="n1", host="127.0.0.1", ports=(10921,), peer_port=10922)
 
     assert {"n0": 8081, "n1": 8082} == fixed_grpc_ports((n0, n1))
     assert {"n1": 10923} == fixed_grpc_ports((n1,))

@@ -14,7 +14,7 @@ from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.wire.message import tags_code
-from tests.proxy.sites import message, open_site
+from tests.proxy.harness import message, open_site
 
 INJECTED = "x\x02REAL_TOPIC\x01wages"
 LATER = {"seconds": int(time.time()) + 80_000}

@@ -25,12 +25,12 @@ from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire.message import decode_records
 from tests.broker.harness import FakeLedger, header
-from tests.broker.pop_harness import GROUP, INVISIBLE_MS, Got, PopHarness, pop, waiting
+from tests.broker.pop_harness import GROUP, INVISIBLE_MS, PopHarness, PopResult, pop, waiting
 
 
 @pytest.fixture
 def harness(tmp_path) -> PopHarness:
-    return PopHarness(tmp_path).furnish()
+    return PopHarness(tmp_path).populate()
 
 
 def in_flight(harness: PopHarness) -> int:
@@ -105,7 +105,7 @@ def test_pops_in_one_iteration_share_an_entry_and_get_different_messages(harness
         harness.put(pop(max_msg_nums=2), by=client)
     harness.end_iteration()
 
-    got = [Got(client.answers[0]) for client in clients]
+    got = [PopResult(client.answers[0]) for client in clients]
     assert [[b"0", b"1"], [b"2", b"3"], [b"4", b"5"], []] == [response.bodies for response in got]
     assert 1 == harness.ledger.entries - before
 
@@ -153,7 +153,7 @@ def test_a_pop_is_rejected_if_its_retry_topic_name_would_be_invalid(harness) -> 
         harness.ask(CreateTopic(topic=topic, read_queue_nums=1, write_queue_nums=1, perm=6))
         harness.ask(SendMessage(producer_group="p", topic=topic, queue_id=0), b"0")
         codes.append(harness.pop(topic=topic, invisible_time=1).code)
-        harness.passes(1)
+        harness.advance(1)
 
     assert [0, 29] == codes
     assert [b"0"] == harness.pop(topic=longest).bodies
@@ -235,7 +235,7 @@ def test_skipped_messages_are_recorded_when_the_wait_ends(harness) -> None:
         before = harness.ledger.entries
         harness.send(b"a", tag="a")
         assert 1 == harness.ledger.entries - before, "only the message was written"
-    harness.passes(15_000)
+    harness.advance(15_000)
 
     assert 210 == poll().code
     assert 5 == progress(harness)[0]
@@ -271,8 +271,8 @@ def test_records_on_disk_are_read_by_a_thread(harness) -> None:
     harness.cold_reads.run()
     harness.end_iteration()
 
-    assert [b"a"] == Got(by_tag.answers[0]).bodies
-    assert [b"b"] == Got(by_sql.answers[0]).bodies
+    assert [b"a"] == PopResult(by_tag.answers[0]).bodies
+    assert [b"b"] == PopResult(by_sql.answers[0]).bodies
 
 
 # --- waiting -------------------------------------------------------------------------------------
@@ -282,7 +282,7 @@ def test_a_pop_waits_for_the_first_message(harness) -> None:
     poll = waiting(harness)
     harness.send(b"0", queue_id=1)
 
-    assert [b"0"] == Got(poll()).bodies
+    assert [b"0"] == PopResult(poll()).bodies
     assert not harness.held_pops.busy
 
 
@@ -323,15 +323,15 @@ def test_a_client_with_a_wrong_clock_gets_messages(harness, skew_ms) -> None:
     harness.send(b"1")
     harness.send(b"2", queue_id=1)
 
-    assert [b"1"] == Got(poll()).bodies
+    assert [b"1"] == PopResult(poll()).bodies
     assert "true" == watcher.answers[0].fields["hasMsg"]
 
 
 def test_a_pop_waits_for_its_poll_time_regardless_of_its_born_time(harness) -> None:
     poll = waiting(harness, born_time=harness.now_ms - 10_000)
-    harness.passes(14_999)
+    harness.advance(14_999)
     assert poll() is None
-    harness.passes(1)
+    harness.advance(1)
 
     assert 210 == poll().code
     assert 0 == len(harness.held_pops.polls._by_owner)
@@ -360,7 +360,7 @@ def test_a_reset_wakes_held_pops(harness) -> None:
     poll = waiting(harness)
     harness.ask(ResetOffsets(group=GROUP, topic="orders", timestamp=0))
 
-    assert [b"0"] == Got(poll()).bodies
+    assert [b"0"] == PopResult(poll()).bodies
 
 
 def test_the_number_of_held_pops_is_limited(harness, monkeypatch) -> None:
@@ -398,7 +398,7 @@ def test_messages_popped_from_another_leader_are_not_popped_again(harness) -> No
     harness.end_iteration()
 
     assert [b"0"] == other.bodies
-    assert [b"1", b"2"] == Got(client.answers[0]).bodies
+    assert [b"1", b"2"] == PopResult(client.answers[0]).bodies
 
 
 def test_a_pop_that_always_loses_the_race_eventually_gets_a_response(harness, monkeypatch) -> None:
@@ -413,7 +413,7 @@ def test_a_pop_that_always_loses_the_race_eventually_gets_a_response(harness, mo
     harness.ledger.proposed = held_back
     harness.end_iteration()
 
-    assert 210 == Got(client.answers[0]).code
+    assert 210 == PopResult(client.answers[0]).code
 
 
 @pytest.mark.parametrize("error, code", [(NotLeader("n1"), 14), (Indefinite("lost"), 1)])
@@ -486,7 +486,7 @@ def test_a_changed_topic_does_not_end_held_pops(harness) -> None:
     assert poll() is None
     harness.send(b"0", queue_id=2)
 
-    assert [b"0"] == Got(poll()).bodies
+    assert [b"0"] == PopResult(poll()).bodies
 
 
 def test_a_leader_change_completes_held_pops(harness) -> None:
@@ -516,7 +516,7 @@ def test_a_notification_reports_the_first_message_without_consuming_it(harness) 
     harness.pop()
     other = harness.connect()
     harness.ask(ask(), by=other)
-    harness.passes(15_000)
+    harness.advance(15_000)
 
     assert "false" == other.answers[0].fields["hasMsg"]
     assert 17 == harness.ask(ask(topic="nowhere")).code
@@ -533,7 +533,7 @@ def test_an_ordered_notification_is_sent_when_a_queue_is_unblocked(harness) -> N
     harness.ask(request, by=client)
     harness.change(handle, 1_000)
     harness.ask(request, by=client)
-    harness.passes(1_000)
+    harness.advance(1_000)
 
     assert ["false", "true"] == [answer.fields["hasMsg"] for answer in client.answers]
 

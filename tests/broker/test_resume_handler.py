@@ -9,16 +9,16 @@ from dledger_py.remoting.commands.transactions import ResumeCheck
 from dledger_py.remoting.wire.message import Record, offset_message_id
 from dledger_py.remoting.wire.properties import decode as properties_of
 from tests.broker.harness import STORE_HOST, BrokerHarness
-from tests.broker.test_check_back import Asking
+from tests.broker.test_check_back import CheckBackHarness
 from tests.broker.transaction_requests import prepared, stored, verdict
 
 
 @pytest.fixture
-def checker(tmp_path) -> Asking:
-    return Asking(BrokerHarness(tmp_path), CheckTimes(checks_max=1))
+def checker(tmp_path) -> CheckBackHarness:
+    return CheckBackHarness(BrokerHarness(tmp_path), CheckTimes(checks_max=1))
 
 
-async def expired(checker: Asking) -> Record:
+async def expired(checker: CheckBackHarness) -> Record:
     """Let a half message expire, and return the copy that is kept for operators."""
     prepared(checker.harness)
     for _ in range(3):
@@ -27,7 +27,7 @@ async def expired(checker: Asking) -> Record:
     return kept
 
 
-def resume(checker: Asking, message_id: str):
+def resume(checker: CheckBackHarness, message_id: str):
     return checker.harness.ask(ResumeCheck(msg_id=message_id))
 
 
@@ -97,7 +97,7 @@ async def test_resuming_is_rejected_like_any_send(checker) -> None:
 async def test_resumed_half_messages_in_flight_count_as_pending(checker) -> None:
     harness = checker.harness
     kept = await expired(checker)
-    harness.halves.halves_max = 1
+    harness.halves.half_messages_max = 1
     harness.put(ResumeCheck(msg_id=kept.offset_message_id))
     harness.put(ResumeCheck(msg_id=kept.offset_message_id))
     harness.end_iteration()

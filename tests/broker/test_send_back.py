@@ -20,7 +20,7 @@ from dledger_py.remoting.wire.message import (
 from dledger_py.remoting.wire.properties import decode as properties_of
 from dledger_py.remoting.wire.properties import encode as properties_text
 from tests.broker.harness import BROKER, BrokerHarness
-from tests.broker.test_delays import go_on, stored
+from tests.broker.test_delays import advance_clock, stored
 from tests.broker.transaction_requests import prepared, verdict
 
 RETRY, DEAD = "%RETRY%shop", "%DLQ%shop"
@@ -70,7 +70,7 @@ def waits_ms(harness: BrokerHarness) -> int:
     before = harness.machine.queues.next_offset(RETRY, 0)
     while harness.machine.queues.next_offset(RETRY, 0) == before:
         harness.now_ms = harness.deliveries.due.first()[0]
-        go_on(harness)
+        advance_clock(harness)
     return harness.now_ms - began
 
 
@@ -185,7 +185,7 @@ def test_all_queues_of_the_retry_topic_are_used(harness) -> None:
     record = consumed(harness)
     for _ in range(64):
         send_back(harness, record)
-    go_on(harness, 10_000)
+    advance_clock(harness, 10_000)
 
     assert (0, 1, 2, 3) == harness.machine.queues.written(RETRY)
 
@@ -196,7 +196,7 @@ def test_a_retry_topic_may_have_fewer_queues_than_the_group_setting(harness) -> 
     harness.ask(CreateTopic(topic=RETRY, read_queue_nums=1, write_queue_nums=1, perm=6))
     for _ in range(32):
         assert 0 == send_back(harness, record).code
-    go_on(harness, 10_000)
+    advance_clock(harness, 10_000)
 
     assert 32 == harness.machine.queues.next_offset(RETRY, 0)
 

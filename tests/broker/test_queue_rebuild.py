@@ -35,7 +35,7 @@ from dledger_py.broker.store.rebuild import rebuild_queues
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.storage import Identity, RealFiles, recover
 from tests.broker.running_brokers import brokers, dial, pull, send
-from tests.broker.test_reopening import Dialled, Nodes
+from tests.broker.test_reopening import DialTarget, Nodes
 from tests.polling import wait_next_poll
 from tests.state.example_commands import Entry, log_of
 
@@ -330,7 +330,7 @@ async def test_a_member_that_fell_behind_serves_the_same_messages_as_the_others(
             nodes.start(name)
         await nodes.until(lambda: len(nodes.ready) == 2)
         leader = await nodes.wait_leader("n0", "n1")
-        async with dial(Dialled(nodes.broker(leader))) as client:
+        async with dial(DialTarget(nodes.broker(leader))) as client:
             for number in range(30):
                 await send(client, "orders", b"message %d!" % number)
         for name in ("n0", "n1"):
@@ -349,7 +349,7 @@ async def test_a_member_that_fell_behind_serves_the_same_messages_as_the_others(
         first = nodes.broker("n2").context.queues.min_offset("orders", 0)
         bodies = []
         for name in (leader, "n2"):
-            async with dial(Dialled(nodes.broker(name))) as client:
+            async with dial(DialTarget(nodes.broker(name))) as client:
                 bodies.append((await pull(client, "orders", first)).body)
         events = [record["event"] for record in logs]
 

@@ -9,18 +9,18 @@ from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.commands.pop import Handle, PopReply
 from dledger_py.remoting.commands.topics import CreateTopic
-from tests.broker.pop_harness import GROUP, RETRIES, Got, ack, pop
+from tests.broker.pop_harness import GROUP, RETRIES, PopResult, ack, pop
 from tests.broker.running_brokers import PATIENCE_S, BrokerGroup, Member, brokers, dial, send
 
 LONG_MS = 3_600_000
 
 
-async def popped(client: Connection, **how: Any) -> Got:
+async def popped(client: Connection, **how: Any) -> PopResult:
     reply = await client.call(pop(**how), timeout_s=PATIENCE_S, accept=(0, 209, 210))
-    return Got.of(reply.code, reply.header or PopReply(), reply.body)
+    return PopResult.of(reply.code, reply.header or PopReply(), reply.body)
 
 
-async def furnish(client: Connection, messages: int) -> None:
+async def populate(client: Connection, messages: int) -> None:
     await client.call(CreateTopic(topic="orders", read_queue_nums=1, write_queue_nums=1, perm=6))
     for number in range(messages):
         await send(client, "orders", b"%d" % number)
@@ -55,11 +55,11 @@ async def test_messages_in_flight_survive_a_leader_change(tmp_path) -> None:
         await group.wait_initialised()  # The retry topic's name depends on the feature level.
         first = await group.wait_leader()
         async with dial(first) as client:
-            await furnish(client, 6)
+            await populate(client, 6)
             held = await popped(client, max_msg_nums=4, invisible_time=LONG_MS)
             brief = await popped(client, max_msg_nums=1, invisible_time=1)
             await acknowledge(client, held.handles[0])
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         await group.stop(first.node)
         second = await group.wait_leader()
         async with dial(second) as client:
@@ -74,7 +74,7 @@ async def test_messages_in_flight_survive_a_leader_change(tmp_path) -> None:
             at_end = second.broker.context.state.offsets.get(GROUP, "orders", 0)
         await group.start(first.node)
         await group.wait_followers()
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         states = digests(group)
         left = [member.broker.context.state.pops.count for member in group.members.values()]
 
@@ -94,11 +94,11 @@ async def test_a_follower_holds_a_pop_until_a_message_arrives(tmp_path) -> None:
         await group.start()
         leader = await group.wait_leader()
         async with dial(leader) as producer:
-            await furnish(producer, 0)
+            await populate(producer, 0)
             await popped(producer)  # This also creates the consumer group.
             follower = (await group.wait_followers())[0]
             await group.wait_until(lambda: GROUP in follower.broker.context.state.groups)
-            found: list[Got] = []
+            found: list[PopResult] = []
             async with dial(follower) as client, trio.open_nursery() as nursery:
 
                 async def wait() -> None:
@@ -122,17 +122,17 @@ async def test_messages_in_flight_survive_a_restart_of_all_members(tmp_path) -> 
     async with brokers(tmp_path, 3) as group:
         await group.start()
         async with dial(await group.wait_leader()) as client:
-            await furnish(client, 3)
+            await populate(client, 3)
             got = await popped(client, max_msg_nums=2, invisible_time=LONG_MS)
             await acknowledge(client, got.handles[0])
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         for name in group.names:
             await group.stop(name)
         await group.start()
         async with dial(await group.wait_leader()) as client:
             rest = await popped(client, invisible_time=LONG_MS)
             await acknowledge(client, got.handles[1], *rest.handles)
-        await group.wait_applied_alike()
+        await group.wait_all_applied()
         at = [
             m.broker.context.state.offsets.get(GROUP, "orders", 0) for m in group.members.values()
         ]

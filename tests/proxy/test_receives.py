@@ -23,7 +23,7 @@ from tests.proxy.consumers import (
     send,
     wait_held,
 )
-from tests.proxy.sites import open_site
+from tests.proxy.harness import open_site
 
 
 @pytest.fixture

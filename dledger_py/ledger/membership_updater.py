@@ -33,7 +33,7 @@ INITIAL_MEMBERS_S: Final = 5.0
 
 
 @define(eq=False)
-class MemberKeeper(SupervisedTask):
+class MembershipUpdater(SupervisedTask):
     """Proposes the membership changes that happen automatically."""
 
     members: Members

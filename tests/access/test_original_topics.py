@@ -25,7 +25,7 @@ from tests.access.acls import acl
 from tests.access.payroll import DEAD, HALF, RETRY, SECRET, TRACE, bodies, eve, pull, send
 from tests.access.test_guard import user
 from tests.broker.harness import STORE_HOST, header
-from tests.broker.test_delays import go_on
+from tests.broker.test_delays import advance_clock
 from tests.broker.transaction_requests import position_of
 
 
@@ -205,7 +205,7 @@ def fullest_message(broker, topic):
 def test_copy_without_room_for_retry_topic_keeps_the_original_permissions(broker, name, is_shown):
     by = user(broker, "Allow All *", "Deny All Topic:Payroll*")
     payroll.send_back(broker, fullest_message(broker, name + "x" * 100), 1)
-    go_on(broker, 1000)
+    advance_clock(broker, 1000)
     (retry,) = decode_records(pull(broker, broker.client, RETRY).body)
     payroll.send_back(broker, retry.physical_offset, -1)
 

@@ -33,8 +33,8 @@ from tests.broker.pop_harness import (
     GROUP,
     INVISIBLE_MS,
     RETRIES,
-    Got,
     PopHarness,
+    PopResult,
     ack,
     pop,
     waiting,
@@ -43,7 +43,7 @@ from tests.broker.pop_harness import (
 
 @pytest.fixture
 def harness(tmp_path) -> PopHarness:
-    return PopHarness(tmp_path).furnish()
+    return PopHarness(tmp_path).populate()
 
 
 def in_flight(harness: PopHarness) -> int:
@@ -267,9 +267,9 @@ def test_an_unacknowledged_message_is_redelivered_after_its_invisible_time(harne
     harness.send(b"0", b"1", b"2", tag="red")
     first = harness.pop()
     harness.ack(first.handles[1])
-    harness.passes(INVISIBLE_MS - 1)
+    harness.advance(INVISIBLE_MS - 1)
     assert 210 == harness.pop().code
-    harness.passes(1)
+    harness.advance(1)
     again = harness.pop()
 
     assert [b"0", b"2"] == again.bodies
@@ -283,7 +283,7 @@ def test_an_unacknowledged_message_is_redelivered_after_its_invisible_time(harne
     assert "orders" == record.property(props.RETRY_TOPIC)
     assert (Origin.RETRY_V2, RETRIES) == (handle.origin, handle.real_topic(GROUP, "orders"))
     assert [0, 0] == [harness.ack(handle) for handle in again.handles]
-    harness.passes(10 * INVISIBLE_MS)
+    harness.advance(10 * INVISIBLE_MS)
     assert 210 == harness.pop().code
     assert 2 == progress(harness, RETRIES)
 
@@ -292,9 +292,9 @@ def test_a_held_pop_gets_a_redelivered_message(harness) -> None:
     harness.send(b"0")
     harness.pop(invisible_time=1_000)
     poll = waiting(harness)
-    harness.passes(1_000)
+    harness.advance(1_000)
 
-    assert [b"0"] == Got(poll()).bodies
+    assert [b"0"] == PopResult(poll()).bodies
 
 
 def test_a_late_acknowledgement_takes_effect_until_the_message_is_moved(harness) -> None:
@@ -302,7 +302,7 @@ def test_a_late_acknowledgement_takes_effect_until_the_message_is_moved(harness)
     handles = harness.pop().handles
     harness.now_ms += INVISIBLE_MS + 5
     assert 0 == harness.ack(handles[0])
-    harness.passes(0)
+    harness.advance(0)
     assert 0 == harness.ack(handles[1])  # This is too late to have any effect.
 
     assert [b"1"] == harness.pop().bodies
@@ -319,7 +319,7 @@ def test_a_message_acknowledged_during_its_redelivery_is_not_redelivered(harness
     harness.ledger.proposed = move
     harness.end_iteration()
     assert 210 == harness.pop().code
-    harness.passes(200)
+    harness.advance(200)
 
     assert [b"1"] == harness.pop().bodies
     assert 1 == len(harness.machine.declined_puts.state())
@@ -332,7 +332,7 @@ def test_a_failed_retry_stays_in_the_same_topic_until_it_becomes_a_dead_letter(h
     for _ in range(3):
         got = harness.pop()
         times += got.times
-        harness.passes(INVISIBLE_MS)
+        harness.advance(INVISIBLE_MS)
 
     assert [0, 1, 2] == times
     assert 210 == harness.pop().code
@@ -354,7 +354,7 @@ def test_a_message_with_the_highest_retry_count_is_a_dead_letter(harness) -> Non
     request = SendMessage(producer_group="p", topic="orders", queue_id=0, reconsume_times=most)
     harness.ask(request, b"0")
     harness.pop(invisible_time=1)
-    harness.passes(1)
+    harness.advance(1)
     dead_letters = harness.pop(topic="%DLQ%shop", consumer_group="audit")
 
     assert ([b"0"], [most]) == (dead_letters.bodies, dead_letters.times)
@@ -364,7 +364,7 @@ def test_some_pops_search_retries_first(harness) -> None:
     """One pop in five does so, however many new messages are waiting."""
     harness.send(b"old")
     harness.pop(invisible_time=1)
-    harness.passes(1)
+    harness.advance(1)
     harness.send(*(b"new" for _ in range(200)))
     for _ in range(200):
         if harness.pop(max_msg_nums=1).bodies == [b"old"]:
@@ -377,7 +377,7 @@ def test_records_on_disk_are_read_by_a_thread(harness) -> None:
     harness.send(b"0")
     harness.pop()
     harness.ledger.cached = False
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
     harness.cold_reads.run()
     harness.ledger.cached = True
     harness.end_iteration()
@@ -389,7 +389,7 @@ def test_a_retry_without_room_for_properties_keeps_its_own(harness) -> None:
     full = "k\x01" + "v" * 32_500 + "\x02"
     harness.ask(SendMessage(producer_group="p", topic="orders", queue_id=0, properties=full), b"0")
     harness.pop(invisible_time=1)
-    harness.passes(1)
+    harness.advance(1)
     frame = harness.ask(pop())
 
     # There is no room for the handle, so the client builds it from the offsets, as it does for any
@@ -403,11 +403,11 @@ def test_redelivery_waits_until_the_retry_topic_has_a_queue(harness) -> None:
     harness.ask(CreateTopic(topic=RETRIES, read_queue_nums=0, write_queue_nums=0, perm=6))
     harness.pop(invisible_time=1)
     before = harness.ledger.entries
-    harness.passes(1)
-    harness.passes(4_999)
+    harness.advance(1)
+    harness.advance(4_999)
     assert harness.ledger.entries == before
     harness.ask(CreateTopic(topic=RETRIES, read_queue_nums=1, write_queue_nums=1, perm=6))
-    harness.passes(1)
+    harness.advance(1)
 
     assert [b"0"] == harness.pop().bodies
 
@@ -418,9 +418,9 @@ def test_an_ordered_pop_waits_for_messages_from_unordered_pops(harness) -> None:
     harness.now_ms += 1
     poll = waiting(harness, order=True)
     assert poll() is None
-    harness.passes(200)
+    harness.advance(200)
 
-    assert [b"0"] == Got(poll()).bodies
+    assert [b"0"] == PopResult(poll()).bodies
 
 
 def test_a_new_leader_redelivers_messages_in_flight(harness) -> None:
@@ -429,11 +429,11 @@ def test_a_new_leader_redelivers_messages_in_flight(harness) -> None:
     harness.pop()
     harness.leadership.leads = False
     harness.redelivery.role_changed()
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
     assert 1 == in_flight(harness)
     harness.leadership.leads = True
     harness.redelivery.role_changed()
-    harness.passes(0)
+    harness.advance(0)
 
     assert [b"0"] == harness.pop().bodies
 
@@ -444,7 +444,7 @@ def test_a_lost_redelivery_is_proposed_again(harness) -> None:
     harness.now_ms += INVISIBLE_MS
     harness.redelivery.start_due()
     harness.ledger.refuse(NotLeader("n1"))
-    harness.passes(100)
+    harness.advance(100)
 
     assert [b"0"] == harness.pop().bodies
 
@@ -468,7 +468,7 @@ def test_the_log_is_not_retained_for_abandoned_ordered_pops(harness) -> None:
     harness.send(b"0")
     harness.pop(order=True)
     assert harness.redelivery.first_needed_position() is not None
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
 
     assert harness.redelivery.first_needed_position() is None
 
@@ -479,7 +479,7 @@ def test_the_log_is_not_retained_for_abandoned_ordered_pops(harness) -> None:
 def test_a_consumer_can_extend_the_invisible_time(harness) -> None:
     harness.send(b"0", b"1")
     handle, other = harness.pop().handles
-    harness.passes(1_000)
+    harness.advance(1_000)
     frame = harness.change(handle, 2 * INVISIBLE_MS)
     reply = decode(InvisibleTimeReply, frame.fields)
     assert (0, harness.now_ms, 2 * INVISIBLE_MS, 0) == (
@@ -488,7 +488,7 @@ def test_a_consumer_can_extend_the_invisible_time(harness) -> None:
         reply.invisible_time,
         reply.revive_qid,
     )
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
     assert [b"1"] == harness.pop().bodies  # The other message's invisible time has expired.
     harness.ack(other)
     new = evolve(handle, first_offset=handle.offset, pop_ms=reply.pop_time)
@@ -503,13 +503,13 @@ def test_an_invisible_time_of_0_makes_a_message_available(harness) -> None:
     harness.send(b"0")
     handle = harness.pop().handles[0]
     harness.change(handle, 10_000)
-    harness.passes(9_999)
+    harness.advance(9_999)
     assert 210 == harness.pop().code
-    harness.passes(1)
+    harness.advance(1)
     again = harness.pop()
     assert [1] == again.times
     harness.change(again.handles[0], 0)
-    harness.passes(0)
+    harness.advance(0)
 
     assert [2] == harness.pop().times
 
@@ -519,7 +519,7 @@ def test_an_outdated_handle_cannot_change_the_invisible_time(harness) -> None:
     handle = harness.pop().handles[0]
     assert 0 == harness.change(handle, 10_000).code
     assert 208 == harness.change(handle, 10_000).code
-    harness.passes(10_000)
+    harness.advance(10_000)
 
     assert 208 == harness.change(handle, 10_000).code
     assert [b"0"] == harness.pop().bodies
@@ -575,7 +575,7 @@ def test_an_ordered_queue_has_one_consumer_at_a_time(harness) -> None:
     assert poll() is None
     harness.ack(got.handles[0])
 
-    assert [b"2"] == Got(poll()).bodies
+    assert [b"2"] == PopResult(poll()).bodies
     assert 2 == progress(harness)
 
 
@@ -593,10 +593,10 @@ def test_an_ordered_message_is_redelivered_in_its_queue_and_counted(harness) -> 
     got = harness.pop(order=True)
     harness.ack(got.handles[1])
     poll = waiting(harness, order=True, poll_time=100_000)
-    harness.passes(INVISIBLE_MS - 1)
+    harness.advance(INVISIBLE_MS - 1)
     assert poll() is None
-    harness.passes(1)
-    again = Got(poll())
+    harness.advance(1)
+    again = PopResult(poll())
 
     assert [b"0", b"2"] == again.bodies
     assert [1, 0] == again.counts
@@ -627,9 +627,9 @@ def test_an_invisible_time_of_0_unblocks_an_ordered_queue(harness) -> None:
     reply = decode(InvisibleTimeReply, harness.change(handle, 500).fields)
     assert (handle.pop_ms, 999) == (reply.pop_time, reply.revive_qid)
     assert poll() is None
-    harness.passes(500)
+    harness.advance(500)
 
-    assert [1] == Got(poll()).counts
+    assert [1] == PopResult(poll()).counts
 
 
 def test_ordered_and_unordered_pops_of_a_group_do_not_mix(harness) -> None:
@@ -640,7 +640,7 @@ def test_ordered_and_unordered_pops_of_a_group_do_not_mix(harness) -> None:
     in_order = harness.pop(order=True, max_msg_nums=1)
     assert [b"1"] == in_order.bodies
     assert 210 == harness.pop().code
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
 
     assert [b"1"] == harness.pop(max_msg_nums=1).bodies
     assert 210 == harness.pop(order=True).code
@@ -699,7 +699,7 @@ def test_deleting_a_topic_keeps_retries_of_other_topics(harness) -> None:
     harness.ask(SendMessage(producer_group="p", topic="old_orders", queue_id=0), b"0")
     harness.beat("shop_old", "orders")
     harness.pop(topic="old_orders", invisible_time=1)
-    harness.passes(1)
+    harness.advance(1)
     harness.ask(DeleteTopic(topic="orders"))
 
     assert [b"0"] == harness.pop(topic="old_orders").bodies
@@ -708,7 +708,7 @@ def test_deleting_a_topic_keeps_retries_of_other_topics(harness) -> None:
 def test_deleting_a_topic_deletes_its_retries(harness) -> None:
     harness.send(b"0", b"1")
     harness.pop(max_msg_nums=1, invisible_time=1)
-    harness.passes(1)
+    harness.advance(1)
     harness.pop(max_msg_nums=1)
     assert RETRIES in harness.machine.topics
     harness.ask(DeleteTopic(topic="orders"))
@@ -718,7 +718,7 @@ def test_deleting_a_topic_deletes_its_retries(harness) -> None:
     harness.ask(CreateTopic(topic="orders", read_queue_nums=1, write_queue_nums=1, perm=6))
     harness.send(b"new")
     assert [b"new"] == harness.pop().bodies
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
     assert [1] == harness.pop().times
 
 
@@ -727,7 +727,7 @@ def test_a_recreated_group_continues_with_messages_in_flight(harness) -> None:
     handles = harness.pop().handles
     harness.ack(handles[0])
     harness.ask(DeleteGroup(group_name=GROUP))
-    harness.passes(INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS)
 
     assert [b"1"] == harness.pop().bodies
 
@@ -783,5 +783,5 @@ def test_a_renewable_handle_survives_a_change_that_is_in_flight(harness, acknowl
     renewable = evolve(handle, revive_qid=RENEWABLE)
     assert 0 == (harness.ack(renewable) if acknowledges else harness.change(renewable, 0).code)
 
-    harness.passes(1)
+    harness.advance(1)
     assert 0 == in_flight(harness)
