@@ -45,16 +45,16 @@ class Recorder:
     stop_takes_s: float = 0.0
 
     async def run(self, inbox: Inbox[Do]) -> None:
-        self.life.append(f"+{self.name}")
+        self.lifecycle.append(f"+{self.name}")
         await trio.sleep(self.ready_after_s)
         try:
             async for call in inbox:
                 call.action()
                 call.reply(None)
             await trio.sleep(self.stop_takes_s)
-            self.life.append(f"-{self.name}")
+            self.lifecycle.append(f"-{self.name}")
         except trio.Cancelled:
-            self.life.append(f"!{self.name}")
+            self.lifecycle.append(f"!{self.name}")
             raise
 
     def statistics(self) -> str:

@@ -351,7 +351,7 @@ async def test_a_subscription_that_is_refused_ends_the_iteration() -> None:
             frame, 23, remark="parse the consumer's subscription failed"
         )
         async with mq.consumer("g", "t") as messages:
-            with pytest.raises(ConsumerFailed, match="23: parse"):
+            with pytest.raises(ConsumerFailed, match=r"23 \(SUBSCRIPTION_PARSE_FAILED\): parse"):
                 await anext(messages)
 
 

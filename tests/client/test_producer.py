@@ -205,7 +205,7 @@ async def test_an_answer_that_came_after_silence_does_not_make_it_certain() -> N
             return encode_response(frame, 14, remark="no leader")
 
         cluster.broker.handlers[SEND] = answer
-        with pytest.raises(SendUncertain, match="14: no leader"):
+        with pytest.raises(SendUncertain, match=r"14 \(SERVICE_NOT_AVAILABLE\): no leader"):
             await mq.send("t", b"body", timeout_s=1)
 
 
@@ -214,7 +214,7 @@ async def test_a_handler_that_failed_may_have_stored_it() -> None:
     async with connected() as (cluster, mq):
         cluster.broker.handlers[SEND] = lambda peer, frame: encode_response(frame, 1, remark="oops")
 
-        with pytest.raises(SendUncertain, match="1: oops"):
+        with pytest.raises(SendUncertain, match=r"1 \(SYSTEM_ERROR\): oops"):
             await mq.send("t", b"body", timeout_s=1)
 
 
@@ -225,7 +225,7 @@ async def test_what_is_refused_for_good_is_not_tried_again() -> None:
             frame, 13, remark="message too large"
         )
         with pytest.raises(
-            SendRefused, match=r"was not stored: .* 13: message too large"
+            SendRefused, match=r"was not stored: .* 13 \(MESSAGE_ILLEGAL\): message too large"
         ) as caught:
             await mq.send("t", b"body")
 

@@ -123,5 +123,7 @@ async def test_an_unknown_group_cannot_be_reset() -> None:
         cluster.broker.handlers[RESET] = lambda peer, frame: encode_response(
             frame, 26, remark="no such group"
         )
-        with pytest.raises(ResponseError, match="26: no such group"):
+        with pytest.raises(
+            ResponseError, match=r"26 \(SUBSCRIPTION_GROUP_NOT_EXIST\): no such group"
+        ):
             await mq.reset_offset("g", "t", "first")

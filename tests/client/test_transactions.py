@@ -200,7 +200,7 @@ async def test_an_unconfirmed_commit_is_uncertain_and_repeated_when_the_broker_a
 async def test_a_half_that_is_gone_is_not_asked_for_until_the_deadline() -> None:
     async with harness(timeout_s=60) as (broker, mq):
         broker.code = 1
-        with pytest.raises(CommitUncertain, match="1: no such half"):
+        with pytest.raises(CommitUncertain, match=r"1 \(SYSTEM_ERROR\): no such half"):
             async with mq.transaction("t", b"pay"):
                 pass
 

@@ -38,7 +38,7 @@ def test_the_seeds_reach_the_compiled_code(monkeypatch) -> None:
         return both
 
     for target in (sends, peers):
-        monkeypatch.setattr(target, "BothWays", counting)
+        monkeypatch.setattr(target, "ExtensionComparer", counting)
         for seed in target.seeds():
             target.check(seed)
 

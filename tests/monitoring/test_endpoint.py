@@ -104,7 +104,7 @@ async def test_concurrent_requests_share_one_scrape(source) -> None:
     endpoint = Endpoint([source])
     async with trio.open_nursery() as nursery, source.busy:
         for _ in range(5):
-            nursery.start_soon(endpoint.answer, "/metrics")
+            nursery.start_soon(endpoint.respond, "/metrics")
         await trio.testing.wait_all_tasks_blocked()
 
     assert 1 == source.scrapes
