@@ -5,6 +5,6 @@ scratch directory. The C load generator (`bench/generator`) speaks each system's
 docs/performance.md describes each system's durability guarantee and how the results are computed.
 
 `peer` defines the interface to a system, which `ours`, `rocketmq`, `rabbitmq`, `nats` and `kafka`
-implement. `workloads` lists the loads, `measure` reads CPU time and memory, `rounds` runs the
-loads, and `report` and `picture` present the results.
+implement. `workloads` defines the workloads, `measure` reads CPU time and memory, `rounds` runs the
+workloads, and `report` and `picture` present the results.
 """

@@ -106,9 +106,9 @@ async def _until_terminated(rounds: Rounds) -> None:
 
 
 def _peers(cache: Path) -> Sequence[Peer]:
-    """Return the systems in the order of a round.
+    """Return the systems in the order in which each round runs them.
 
-    Systems that are compared run next to each other, because the machine's speed drifts.
+    Systems that are compared with each other run consecutively, because the machine's speed drifts.
     """
     return (
         Kafka(sync="always", cache=cache),
@@ -132,8 +132,12 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--peers", nargs="+", choices=peers, default=peers)
     parser.add_argument("--workloads", nargs="+", choices=names, default=names)
-    parser.add_argument("--scale", type=float, default=1.0, help="scale counts and durations")
-    parser.add_argument("--seconds", type=float, default=2.5, help="target length of a measurement")
+    parser.add_argument(
+        "--scale", type=float, default=1.0, help="a factor for all message counts and durations"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=2.5, help="the target duration of each measurement"
+    )
     parser.add_argument(
         "--all-topics",
         action="store_true",

@@ -1,8 +1,8 @@
 """Starts, monitors and kills the server processes of other systems.
 
 Invariants:
-- No server outlives the block that started it or this process, however this process exits. Before
-  it executes the server, each child asks the kernel to kill it when its parent dies (see
+- Each server is killed when the block that started it exits, or when this process dies for any
+  reason. The kernel enforces the latter with a parent-death signal (see
   `dledger_py.cluster.child`).
 - Servers are stopped with SIGKILL. Their data is discarded, so a clean shutdown would only waste
   time.
@@ -30,7 +30,7 @@ _EXEC_SERVER = (
 )
 
 KILL_WAIT_S = 20.0
-"""A killed JVM has to unmap gigabytes of files before it exits."""
+"""How long to wait for a killed server to exit. A JVM first has to unmap gigabytes of files."""
 
 
 @define(eq=False)
@@ -79,7 +79,7 @@ class Children:
                 raise PeerFailed(f"{name} exited with {describe_exit(code)}\n{self.tail(name)}")
 
     def tail(self, name: str) -> str:
-        return f"the end of {self._logs[name]}:\n{log_tail(self._logs[name])}"
+        return f"the last lines of {self._logs[name]}:\n{log_tail(self._logs[name])}"
 
     def tails(self) -> str:
         return "\n".join(self.tail(name) for name in self._started)
@@ -112,7 +112,7 @@ async def run_tool(
 ) -> str:
     """Run a program to completion, and return its output.
 
-    Unlike a server, the program is not set to die with its parent. The kernel treats the thread
+    Unlike a server, the program has no parent-death signal. The kernel treats the thread
     that started a process as its parent, and Trio starts this process from a worker thread that
     exits ten seconds later.
 

@@ -1,9 +1,9 @@
 """Apache Kafka in KRaft mode, with three processes that are each a broker and a controller.
 
 Maven downloads it into the cache once. A topic has one partition (the default) with three replicas,
-and the load generator makes the broker that it connects to the partition's leader. With acks=all,
-the leader waits for all in-sync replicas. That is three while all are healthy, whereas a Raft
-leader waits for two.
+and the load generator assigns its leadership to the broker that the generator is connected to. With
+acks=all, the leader waits for all in-sync replicas. In a healthy cluster, it therefore waits for
+three replicas, whereas a Raft leader waits for two.
 """
 
 import struct
@@ -35,14 +35,16 @@ JVM = (
 """The JVM options of the stock start scripts."""
 
 CLUSTER_ID = "ZGxlZGdlci1weS1iZW5jaA"
-"""Any 16 bytes in Base64."""
+"""An arbitrary cluster id, which must be 16 bytes in Base64."""
 
 SESSION_TIMEOUT_S = 9.0
-"""The default of broker.session.timeout.ms, after which a silent broker loses its partitions."""
+"""The default of broker.session.timeout.ms, after which an unresponsive broker is fenced."""
 
 COLD_SENDS = 12_000
-"""For about the first 10,000 requests, JIT compilation takes half of the brokers' CPU time. Sends
-with 64 in flight share requests, so they would take too long to reach that number.
+"""The number of sequential warm-up sends.
+
+For about the first 10,000 requests, JIT compilation takes half of the brokers' CPU time. Concurrent
+sends are batched into fewer requests, so they would take too long to reach that number.
 """
 
 REQUEST_TIMEOUT_S = 5.0
@@ -51,7 +53,7 @@ METADATA_KEY, METADATA_VERSION = 3, 1
 PROMISES = {
     "default": (
         "in memory (page cache) on all in-sync replicas, normally three and at least two "
-        "(acks=all); the kernel decides when it is written"
+        "(acks=all); the kernel decides when to write it to disk"
     ),
     "always": (
         "written and fsync'ed on all in-sync replicas, normally three and at least two "
@@ -100,7 +102,7 @@ class Kafka:
         return self.cache / f"kafka-{VERSION}"
 
     async def prepare(self) -> None:
-        """Fetch the jars, unless the cache has them."""
+        """Fetch the jars, unless they are already cached."""
         tool("java", install="apt install default-jre-headless (17 or newer)")
         await fetch_jars(ARTIFACTS, self._jars, system="Kafka")
 
@@ -125,13 +127,13 @@ class Kafka:
                     for address in addresses:
                         if leader := (await request_metadata(address)).leaders.get(topic):
                             return leader
-                    raise PeerFailed(f"kafka: no topic {topic!r} with a leader")
+                    raise PeerFailed(f"kafka: topic {topic!r} does not exist or has no leader")
 
                 async def kill(address: str) -> None:
                     await children.kill(addresses[address])
 
                 await wait_until(
-                    all_registered, what="kafka: three brokers", explain=children.tails
+                    all_registered, what="kafka: waiting for three brokers", explain=children.tails
                 )
                 yield Running(
                     version=VERSION,

@@ -19,7 +19,7 @@ PROC = Path("/proc")
 
 _OTHERS_FIELDS = (0, 1, 2, 7)
 """The user, nice, system and steal fields of the first line of /proc/stat. Interrupt time is
-excluded, because it handles the loopback traffic of all processes.
+excluded, because it includes the benchmark's own loopback traffic.
 """
 
 
@@ -62,8 +62,8 @@ def sample_usage(pids: Collection[int]) -> Usage:
 def start_sample(samples: Sequence[Usage], *, seconds: float) -> Usage:
     """Return the sample closest to `seconds` before the last one.
 
-    This is the start of a measurement that ended with the last sample. `samples` must be in time
-    order.
+    That sample marks the start of a measurement that lasted `seconds` and ended at the last sample.
+    `samples` must be in chronological order.
     """
     return min(samples, key=lambda sample: abs(samples[-1].at_s - seconds - sample.at_s))
 

@@ -1,7 +1,7 @@
 """NATS JetStream with three servers, and file-backed streams with three replicas.
 
 `go install` builds it into the cache once, from the module proxy. Each stream has its own leader,
-which need not be the server that received the request to create it. Clients connect to that leader,
+which may differ from the server on which the stream was created. Clients connect to that leader,
 because the results would otherwise include a hop between servers.
 """
 
@@ -20,7 +20,7 @@ from bench.peers.peer import NODES, PeerFailed, PeerMissing, Running, tool, wait
 from dledger_py.cluster.ports import PortReservations
 
 VERSION = "2.15.2"
-"""Go 1.26 can build this version, whereas 2.15.4 needs Go 1.27."""
+"""The NATS release. Go 1.26 can build this release, whereas 2.15.4 needs Go 1.27."""
 
 MODULE = f"github.com/nats-io/nats-server/v2@v{VERSION}"
 BUILD_TIMEOUT_S = 600.0
@@ -68,7 +68,7 @@ class Nats:
         return self.cache / f"nats-{VERSION}" / "nats-server"
 
     async def prepare(self) -> None:
-        """Build the server, unless the cache has it."""
+        """Build the server, unless it is already cached."""
         if self._binary.exists():
             return
         go = tool("go", install="install Go, 1.26 or newer")
@@ -162,7 +162,7 @@ cluster {{
                 and bool(meta.get("leader"))
             )
 
-        await wait_until(ready, what="nats: all servers healthy", explain=children.tails)
+        await wait_until(ready, what="nats: waiting for all servers", explain=children.tails)
 
 
 async def _stream_leader(monitors: dict[str, int], topic: str) -> str:
@@ -177,7 +177,7 @@ async def _stream_leader(monitors: dict[str, int], topic: str) -> str:
                 leader = stream.get("cluster", {}).get("leader")
                 if leader and topic in (stream["name"], *stream["config"].get("subjects", [])):
                     return str(leader)
-    raise PeerFailed(f"nats: no stream {topic!r} with a leader")
+    raise PeerFailed(f"nats: stream {topic!r} does not exist or has no leader")
 
 
 async def _get_monitoring_page(port: int, path: str) -> dict[str, Any] | None:

@@ -13,8 +13,7 @@ import trio
 from attrs import field, frozen
 
 NODES = 3
-"""The number of servers in each system. This is the smallest group that survives the loss of one.
-"""
+"""The number of servers in each system. Three is the minimum that tolerates a failed server."""
 
 READY_TIMEOUT_S = 90.0
 """The time limit for a cluster to become ready. Three JVMs or Erlang nodes need about 40 s."""
@@ -23,7 +22,7 @@ READY_POLL_S = 0.05
 
 
 class PeerMissing(Exception):
-    """Refused: a system is missing, so nothing was started. The message says what to install."""
+    """A system is not installed, so nothing was started. The message says what to install."""
 
 
 class PeerFailed(Exception):
@@ -40,8 +39,8 @@ class Running:
     pids: Mapping[str, int]
     """The process id of each server, keyed by its client address."""
     find_entry: Callable[[], Awaitable[str]]
-    """Returns the address at which a client should create its topics and send to them, so that the
-    results do not include a hop between servers.
+    """Returns the address that a client should use to create topics and send messages. Using this
+    address avoids an extra hop between servers.
     """
     find_leader: Callable[[str], Awaitable[str]]
     """Returns the address of the leader of an existing topic."""
@@ -50,14 +49,14 @@ class Running:
     settings: Mapping[str, str] = field(factory=dict)
     """The settings to record in the report."""
     cold_sends: int = 0
-    """The number of sequential sends at the start of the warm-up. It is not scaled, because a JVM
-    compiles a method after a number of calls rather than after some time.
+    """The number of sequential sends at the start of the warm-up. `--scale` does not affect it,
+    because JIT compilation depends on the number of calls rather than on the elapsed time.
     """
     one_producer_only: bool = False
     """Whether the system only supports send workloads with one connection."""
     gap_extra_s: float = 0.0
-    """The extra time for which the load runs after the leader is killed. This is for systems that
-    detect the failure so slowly that the gap would outlast the workload.
+    """The time by which the leader-kill workload is extended. Some systems detect the failure so
+    slowly that the workload would otherwise end before writes resume.
     """
 
 
@@ -86,14 +85,14 @@ class Peer(Protocol):
 
     @property
     def like(self) -> str:
-        """The name of our flush policy with the closest durability, used for comparison."""
+        """The name of our configuration that has the most similar durability guarantee."""
 
     @property
     def topics_max(self) -> int:
         """The maximum number of topics in the many-topics workload.
 
-        If each topic is a Raft group, creating and removing a thousand takes minutes, which is far
-        longer than the measurement itself.
+        If each topic is a Raft group, creating and removing a thousand topics takes minutes, which
+        is far longer than the measurement itself.
         """
 
     async def prepare(self) -> None:

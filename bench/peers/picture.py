@@ -1,4 +1,4 @@
-"""Draws the results of a run, with a chart for each load and a bar for each system.
+"""Draws the results of a run, with a chart for each workload and a bar for each system.
 
 This needs matplotlib, which the `bench` extra installs.
 """
@@ -17,7 +17,7 @@ OTHERS = "#9aa5b1"
 def draw(
     medians: Mapping[tuple[str, str], Mapping[str, float]], titles: Mapping[str, str], path: Path
 ) -> None:
-    """Plot messages per second, or milliseconds for loads that have a fixed rate."""
+    """Plot messages per second, or milliseconds for the latency and leader-kill workloads."""
     mpl.use("Agg")
     shown = [name for name in titles if any(workload == name for workload, _ in medians)]
     lines = max(1, -(-len(shown) // COLUMNS))

@@ -20,7 +20,7 @@ from dledger_py.cluster.ports import PortReservations
 CTL_TIMEOUT_S = 60.0
 
 DEBIAN_SCRIPTS = Path("/usr/lib/rabbitmq/bin")
-"""Debian's scripts on the PATH must be run as the user rabbitmq, but these need not be."""
+"""The directory of Debian's unwrapped scripts. Unlike those on the PATH, any user can run them."""
 
 INSTALL = (
     "apt install rabbitmq-server (and stop the node that the package starts:"
@@ -29,7 +29,7 @@ INSTALL = (
 COOKIE = "dledgerbench"
 
 NO_DAEMON = "-start_epmd false"
-"""Without this option, Erlang starts an epmd that outlives the benchmark whenever it finds none."""
+"""Prevents Erlang from starting its own epmd, which would keep running after the benchmark."""
 
 
 @frozen(kw_only=True)
@@ -79,7 +79,7 @@ class RabbitMQ:
                     for queue in queues:
                         if queue["name"].startswith(topic) and queue["leader"]:
                             return f"127.0.0.1:{clients[queue['leader'].partition('@')[0]]}"
-                    raise PeerFailed(f"rabbitmq: no queue {topic!r} with a leader")
+                    raise PeerFailed(f"rabbitmq: queue {topic!r} does not exist or has no leader")
 
                 async def kill(address: str) -> None:
                     await children.kill(addresses[address])
@@ -107,7 +107,9 @@ class RabbitMQ:
                 return False
             return True
 
-        await wait_until(nodes_online, what="rabbitmq: three nodes online", explain=children.tails)
+        await wait_until(
+            nodes_online, what="rabbitmq: waiting for three nodes", explain=children.tails
+        )
         await _ctl(common, ["await_startup", "--timeout", "30"], children)
         status = await _ctl(common, ["status", "--quiet", "--formatter", "json"], children)
         return str(json.loads(status)["rabbitmq_version"])
@@ -177,7 +179,7 @@ async def _wait_epmd(port: int, children: Children) -> None:
         await stream.aclose()
         return True
 
-    await wait_until(listens, what="rabbitmq: epmd", explain=children.tails)
+    await wait_until(listens, what="rabbitmq: waiting for epmd", explain=children.tails)
 
 
 async def _ctl(common: Mapping[str, str], args: list[str], children: Children) -> str:

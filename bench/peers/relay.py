@@ -1,6 +1,6 @@
-"""A baseline that is not a broker, but a C program that only copies bytes to three files.
+"""A baseline for the benchmarks: a C program that only copies the received bytes to three files.
 
-It shows what the machine's sockets, page cache and disk can do. See `generator/relay.c`.
+It shows the limits of the machine's sockets, page cache and disk. See `generator/relay.c`.
 """
 
 from collections.abc import AsyncIterator
@@ -56,7 +56,9 @@ class Relay:
                     command += followers if port == leader else []
                     children.start(port, command, folder=scratch / port)
                     log = trio.Path(scratch / port / "log")
-                    await wait_until(log.exists, what="relay startup", explain=children.tails)
+                    await wait_until(
+                        log.exists, what="relay: waiting for startup", explain=children.tails
+                    )
 
                 async def find_leader(_topic: str = "") -> str:
                     return f"127.0.0.1:{leader}"

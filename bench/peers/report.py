@@ -45,22 +45,22 @@ class ComparedMetric:
 
 
 COMPARED_METRICS: Final = (
-    ComparedMetric(name="per_s", title="throughput", more_is_better=True),
+    ComparedMetric(name="per_s", title="Throughput", more_is_better=True),
     ComparedMetric(name="p50_ms", title="p50"),
     ComparedMetric(name="p99_ms", title="p99"),
     ComparedMetric(name="p999_ms", title="p99.9"),
-    ComparedMetric(name="server_us", title="server CPU"),
-    ComparedMetric(name="rss_mb", title="memory"),
-    ComparedMetric(name="gap_ms", title="gap"),
+    ComparedMetric(name="server_us", title="Server CPU"),
+    ComparedMetric(name="rss_mb", title="Memory"),
+    ComparedMetric(name="gap_ms", title="Longest pause"),
 )
 IGNORED_METRICS: Final = {
     "e2e": ("per_s",),  # The generator sets the rate.
     "gap": tuple(judged.name for judged in COMPARED_METRICS if judged.name != "gap_ms"),
 }
-"""The columns that are meaningless for each load."""
+"""The metrics that do not apply, keyed by the kind of workload."""
 
 EVEN: Final = 0.05
-"""A ratio within this distance of 1 is neither a win nor a loss."""
+"""A ratio that differs from 1 by no more than this is treated as a tie."""
 
 
 def measured(rows: Iterable[Row]) -> list[Row]:
@@ -92,8 +92,8 @@ def medians(rows: Iterable[Row]) -> dict[tuple[str, str], dict[str, float]]:
 def ratios(rows: Iterable[Row], metric: str) -> dict[tuple[str, str], float]:
     """Return the median ratio of our result to the peer's, keyed by workload and peer.
 
-    Our result is that of the flush policy in the peer's `like`. Rounds in which either value is
-    missing or zero are ignored.
+    The `like` field of the peer's row specifies which of our flush policies is used. Rounds in
+    which either value is missing or zero are ignored.
     """
     by_key = {(row["workload"], row["round"], row["peer"]): row for row in measured(rows)}
     found: dict[tuple[str, str], list[float]] = {}
@@ -146,26 +146,26 @@ def markdown(rows: Sequence[Row]) -> str:
         _about(rows),
         _promises(rows),
         "### Each system at its defaults",
-        f"Our cluster uses its default, `{OUR_DEFAULT}`, even against systems that respond "
-        "before they sync.",
+        f"This table uses our default, `{OUR_DEFAULT}`, even for comparisons with systems that "
+        "acknowledge a message before syncing it.",
         _summary_table(at_defaults(rows)),
         "### At equal durability",
-        "In this and all following tables, our cluster uses the flush policy listed under "
-        "“compared with”.",
+        "From here on, each system is compared with the flush policy that the first table lists "
+        "for it.",
         _summary_table(rows),
     ]
     found, workloads = medians(rows), _titles(rows)
     for workload, title in workloads.items():
         parts.append(f"### {title}\n\n{_workload_table(rows, found, workload)}")
-    parts.append("### Not measured\n\n" + _listed(troubles(rows)))
+    parts.append("### Skipped or failed measurements\n\n" + _listed(troubles(rows)))
     return "\n\n".join(parts) + "\n"
 
 
 def print_table(rows: Sequence[Row], console: Console) -> None:
-    """Print one table with all medians and the ratios of throughputs or gaps."""
-    table = Table(title="medians; ratio: ours / theirs in the same round")
-    table.add_column("load")
-    table.add_column("system")
+    """Print one table with all medians and ratios."""
+    table = Table(title="Medians (each ratio is our result divided by the other system's)")
+    table.add_column("Workload")
+    table.add_column("System")
     for name in _COLUMNS:
         table.add_column(name, justify="right")
     found = medians(rows)
@@ -180,7 +180,7 @@ def print_table(rows: Sequence[Row], console: Console) -> None:
 
 def write_all(rows: Sequence[Row], folder: Path) -> None:
     """Print the table, and write results.md and results.png to `folder`."""
-    print_table(rows, Console(width=None if sys.stdout.isatty() else 160))
+    print_table(rows, Console(width=None if sys.stdout.isatty() else 220))
     (folder / "results.md").write_text(markdown(rows))
     try:
         from bench.peers import picture  # matplotlib is an optional dependency.
@@ -192,8 +192,8 @@ def write_all(rows: Sequence[Row], folder: Path) -> None:
 
 
 _COLUMNS: Final = (
-    "per s", "ratio", "p50 ms", "ratio", "p99 ms", "ratio", "p99.9 ms", "ratio", "server µs",
-    "ratio", "client µs", "RSS MB", "others",
+    "Messages/s", "Ratio", "p50 (ms)", "Ratio", "p99 (ms)", "Ratio", "p99.9 (ms)", "Ratio",
+    "Server CPU (µs)", "Ratio", "Client CPU (µs)", "RSS (MB)", "Background CPU",
 )  # fmt: skip
 
 
@@ -240,9 +240,9 @@ def _workload_table(
     rows: Sequence[Row], found: Mapping[tuple[str, str], Mapping[str, float]], workload: str
 ) -> str:
     lines = list(_lines(rows, found, workload))
-    head: tuple[str, ...] = ("system", *_COLUMNS)
+    head: tuple[str, ...] = ("System", *_COLUMNS)
     if not any(any(cells[2:]) for _, cells in lines):
-        head = ("system", "longest gap", "ratio")
+        head = ("System", "Longest pause", "Ratio")
         lines = [(peer, cells[:2]) for peer, cells in lines]
     table = ["| " + " | ".join(head) + " |", "|---" + "|---:" * (len(head) - 1) + "|"]
     table += ["| " + " | ".join((peer, *cells)) + " |" for peer, cells in lines]
@@ -255,22 +255,23 @@ def _about(rows: Sequence[Row]) -> str:
     noisy = sum(row.get("foreign_cpu", 0) > QUIET for row in figures)
     rounds = max((row["round"] for row in figures), default=0)
     return (
-        f"{machine.get('at', '?')}; {machine.get('cores', '?')} cores "
-        f"({machine.get('cpu', '?')}), {machine.get('memory_gb', '?')} GB, Linux "
-        f"{machine.get('kernel', '?')}, {machine.get('python', '?')}. Medians of {rounds} "
-        f"rounds. In {noisy} of {len(figures)} measurements, other programs used more than "
-        f"{QUIET:.0%} of the machine. A ratio is our result divided by the other system's result "
-        "in the same round."
+        f"The run started at {machine.get('at', '?')} on a machine with "
+        f"{machine.get('cores', '?')} cores ({machine.get('cpu', '?')}) and "
+        f"{machine.get('memory_gb', '?')} GB of memory. It used Linux "
+        f"{machine.get('kernel', '?')} and {machine.get('python', '?')}. All values are medians "
+        f"of {rounds} rounds. In {noisy} of {len(figures)} measurements, other programs used more "
+        f"than {QUIET:.0%} of the machine's CPU time. A ratio is our result divided by the other "
+        "system's result in the same round."
     )
 
 
 def _summary_table(rows: Sequence[Row]) -> str:
     """Return a table of all compared metrics, with a line for each workload and peer."""
-    head = ["workload", "beside", *(judged.title for judged in COMPARED_METRICS)]
+    head = ["Workload", "Other system", *(judged.title for judged in COMPARED_METRICS)]
     table = ["| " + " | ".join(head) + " |", "|---|---" + "|---:" * len(COMPARED_METRICS) + "|"]
     judged_as = verdicts(rows)
     if not judged_as:
-        return "This run has no such pair of systems."
+        return "This run did not include the systems needed for this comparison."
     for workload, title in _titles(rows).items():
         lines = [(peer, cells) for (name, peer), cells in judged_as.items() if name == workload]
         for number, (peer, cells) in enumerate(lines):
@@ -284,7 +285,7 @@ def _summary_table(rows: Sequence[Row]) -> str:
 
 
 def _promises(rows: Sequence[Row]) -> str:
-    lines = ["| system | release | when the answer comes, the message is | compared with |"]
+    lines = ["| System | Release | State of an acknowledged message | Compared with |"]
     lines.append("|---|---|---|---|")
     seen = set()
     for row in measured(rows):
@@ -300,24 +301,24 @@ def _titles(rows: Sequence[Row]) -> dict[str, str]:
 
 
 def _unended(rows: Sequence[Row], workload: str, peer: str) -> str:
-    """Return a note if writes had not resumed by the end of the run."""
+    """Return a note with the number of rounds in which writes never resumed, if there are any."""
     count = sum(
         not row["gap_ended"]
         for row in measured(rows)
         if (row["workload"], row["peer"]) == (workload, peer)
     )
-    return f" ({count} still ongoing when the run ended)" if count else ""
+    return f" (writes did not resume in {count} of the rounds)" if count else ""
 
 
 def _where(row: Row) -> str:
     where = [f"in round {row['round']}"] if "round" in row else []
     if "title" in row:
-        where.append(f"at “{row['title']}”")
+        where.append(f"during “{row['title']}”")
     return " " + " ".join(where) if where else ""
 
 
 def _listed(lines: Sequence[str]) -> str:
-    return "\n".join(f"- {line}" for line in lines) if lines else "Nothing."
+    return "\n".join(f"- {line}" for line in lines) if lines else "All measurements were completed."
 
 
 def main() -> int:
@@ -330,7 +331,7 @@ def main() -> int:
     if options.markdown:
         sys.stdout.write(markdown(rows))
     else:
-        print_table(rows, Console(width=None if sys.stdout.isatty() else 160))
+        print_table(rows, Console(width=None if sys.stdout.isatty() else 220))
     return 0
 
 

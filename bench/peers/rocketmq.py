@@ -24,12 +24,16 @@ VERSION = "5.5.0"
 MODULES = ("rocketmq-namesrv", "rocketmq-broker", "rocketmq-controller")
 
 HEAP = ("-Xms512m", "-Xmx512m", "-XX:MaxDirectMemorySize=1g", "-XX:+UseG1GC")
-"""The stock start script uses 8 GB per broker, but the live heap under these workloads is about 100
-MB.
+"""The JVM's memory options.
+
+The stock start script uses 8 GB per broker, but these workloads need only about 100 MB of heap.
 """
 
 COLD_SENDS = 2_000
-"""Before JIT compilation, a broker is so slow that it rejects sends with 64 in flight."""
+"""The number of sequential warm-up sends.
+
+Before JIT compilation, a broker is so slow that it rejects requests if 64 are in flight.
+"""
 
 GROUP = "broker-a"
 
@@ -55,7 +59,7 @@ class RocketMQ:
         return self.cache / f"rocketmq-{VERSION}"
 
     async def prepare(self) -> None:
-        """Fetch the jars, unless the cache has them."""
+        """Fetch the jars, unless they are already cached."""
         tool("java", install="apt install default-jre-headless (8 or newer)")
         artifacts = [f"org.apache.rocketmq:{module}:{VERSION}" for module in MODULES]
         await fetch_jars(artifacts, self._jars, system="RocketMQ")
@@ -80,14 +84,16 @@ class RocketMQ:
                 async def find_leader(_topic: str = "") -> str:
                     found = await registered()
                     if 0 not in found:
-                        raise PeerFailed("rocketmq: no leader")
+                        raise PeerFailed("rocketmq: the broker group has no leader")
                     return found[0]
 
                 async def kill(address: str) -> None:
                     await children.kill(addresses[address])
 
                 await wait_until(
-                    all_registered, what="rocketmq: three brokers", explain=children.tails
+                    all_registered,
+                    what="rocketmq: waiting for three brokers",
+                    explain=children.tails,
                 )
                 yield Running(
                     version=VERSION,

@@ -4,8 +4,8 @@ Only one system runs at a time, because idle systems still use page cache and CP
 cent of a core for each Erlang node or JVM). Any drift in the machine's speed from minute to minute
 affects all systems of a round about equally, so ratios are computed within a round.
 
-Each cluster is warmed up first, so that a JVM can compile its hot code. Each measurement then
-starts with an extra tenth of its messages, which are not counted. A probe in the first round
+Each cluster is warmed up first, so that a JVM can compile its hot code. Each measurement also
+sends 10% extra messages at the start, which are not counted. A short trial run in the first round
 determines the number of messages, and later rounds use the same number.
 """
 
@@ -38,29 +38,29 @@ COLD_MESSAGES = 1_000
 """The number of messages per generator run during `Running.cold_sends`."""
 
 COLD_REFUSALS_MAX = 10
-"""The maximum number of warm-up attempts. RocketMQ rejects requests that wait for 200 ms, which is
-common while a cold JVM compiles on a slow machine. The warm-up then restarts.
+"""The maximum number of warm-up attempts. RocketMQ rejects requests that are queued for 200 ms,
+which is common during JIT compilation on a slow machine. The warm-up then restarts.
 """
 
 FILL_BATCHES = 5
-"""The number of batches in flight while a topic is filled for a drain. With hundreds in flight,
-RocketMQ rejects the ones that have to wait.
+"""The number of batches in flight while the backlog for the `drain` workload is written. With
+hundreds in flight, RocketMQ rejects the batches that are queued for too long.
 """
 
 COUNT_MAX = 2_000_000
-"""The message limit per measurement, so that a fast machine does not fill its disk. This is 2 GB on
-each node.
+"""The message limit per measurement, so that a fast machine does not fill its disk. The limit
+corresponds to 2 GB on each node.
 """
 
 LOAD_TIMEOUT_S = 180.0
-"""A load is aborted after this time, which is sixty times its intended duration."""
+"""The time limit for one run of the generator, which is sixty times the intended duration."""
 
 SILENCE_S = 60
 """The generator fails if it receives no response for this long."""
 
 
 SAMPLE_S = 0.1
-"""The interval at which CPU time is sampled during a load. Each sample takes 0.2 ms."""
+"""The interval at which CPU time is sampled during a workload. Each sample takes 0.2 ms."""
 
 TRIES_MAX = 2
 PAUSE_S = 2.0
@@ -68,12 +68,12 @@ PAUSE_S = 2.0
 
 
 class LoadFailed(Exception):
-    """The load generator failed. The message is its output."""
+    """The load generator failed. The exception's message contains the generator's output."""
 
 
 @frozen(kw_only=True)
 class Plan:
-    """What to run."""
+    """The systems, workloads and parameters of a benchmark run."""
 
     rounds: int
     peers: Sequence[Peer]
@@ -97,7 +97,7 @@ class Rounds:
     _counts: dict[tuple[str, str], int] = field(factory=dict, init=False)
 
     async def run(self) -> None:
-        """Run all rounds. A system that is missing or fails gets a row with the reason."""
+        """Run all rounds. If a system is missing or fails, write a row with the reason."""
         peers = [peer for peer in self.plan.peers if await self._prepared(peer)]
         for number in range(1, self.plan.rounds + 1):
             for peer in peers:
@@ -152,13 +152,13 @@ class Rounds:
 
 @define(eq=False)
 class _Cluster:
-    """Runs the loads against one new cluster."""
+    """Runs the workloads against one new cluster."""
 
     plan: Plan
     peer: Peer
     running: Running
     counts: dict[tuple[str, str], int]
-    """The message counts, keyed by system and workload, which all rounds share."""
+    """The message counts, keyed by system and workload. All rounds use the same counts."""
 
     async def warm_up(self) -> None:
         cold = Workload(name="cold", title="")
@@ -250,14 +250,14 @@ class _Cluster:
                 await load.wait()
 
     async def _measured(self, args: list[str]) -> Row:
-        """Run a load, and add the resources that were used during its measured phase.
+        """Run the generator, and return its results together with the CPU and memory usage.
 
-        This excludes connecting, creating topics and warming up.
+        The usage excludes connecting, creating topics and warming up.
         """
         samples = [self._sample_usage()]
 
         async def sample() -> None:
-            with suppress(PeerFailed):  # The load reports the same failure.
+            with suppress(PeerFailed):  # The generator reports the same failure.
                 while True:
                     await trio.sleep(SAMPLE_S)
                     samples.append(self._sample_usage())
@@ -365,8 +365,8 @@ def _short(row: Row) -> str:
     if "gap_ms" in row:
         return f"{row['gap_ms']:.0f} ms"
     return (
-        f"{row['per_s']:,.0f}/s, p50 {row['p50_ms']:.2f} ms, servers {row['server_us']:.0f} µs,"
-        f" others {row['foreign_cpu']:.0%}"
+        f"{row['per_s']:,.0f}/s, p50 {row['p50_ms']:.2f} ms, "
+        f"server CPU {row['server_us']:.0f} µs, background CPU {row['foreign_cpu']:.0%}"
     )
 
 

@@ -1,8 +1,8 @@
 """The table of workloads, and the load generator's arguments for each.
 
-The table has no message counts for sends, because a few seconds can mean 1,500 messages on one
-system and 300,000 on another. `rounds` finds each system's count with a short probe, and then uses
-it for all rounds.
+Send workloads have no fixed message count, because one system handles 1,500 messages in a few
+seconds and another 300,000. `rounds` determines each system's count with a short trial run, called
+the probe, and then uses that count for all rounds.
 """
 
 import subprocess
@@ -20,7 +20,7 @@ Kind = Literal["send", "drain", "e2e", "gap"]
 
 @frozen(kw_only=True)
 class Workload:
-    """One row of the table."""
+    """The parameters of one workload."""
 
     name: str
     title: str
@@ -34,18 +34,18 @@ class Workload:
     rate: int = 0
     """The messages per second, for workloads with a fixed rate."""
     probe: int = 0
-    """The number of messages in the probe, whose rate determines how many are sent."""
+    """The number of messages in the trial run that determines the message count."""
     count: int = 0
     """The number of messages, for workloads with a fixed count."""
     seconds: float = 0.0
     """The duration, for workloads with a fixed duration."""
 
 
-def _sends(body_bytes: int, size: str) -> tuple[Workload, ...]:
+def _sends(body_bytes: int, size: str, label: str) -> tuple[Workload, ...]:
     return tuple(
         Workload(
             name=f"{size}-{in_flight}",
-            title=f"{body_bytes:,} B, {in_flight} in flight",
+            title=f"{label} messages, {in_flight} in flight",
             body_bytes=body_bytes,
             in_flight=in_flight,
             probe=300 if in_flight == 1 else 5_000,
@@ -55,26 +55,34 @@ def _sends(body_bytes: int, size: str) -> tuple[Workload, ...]:
 
 
 WORKLOADS: Final = (
-    *_sends(1024, "1k"),
-    *_sends(128, "128b"),
+    *_sends(1024, "1k", "1 KiB"),
+    *_sends(128, "128b", "128-byte"),
     Workload(
         name="64-clients",
-        title="1,024 B, 64 connections with 1 in flight each",
+        title="1 KiB messages, 64 connections with 1 in flight each",
         connections=64,
         probe=5_000,
     ),
     Workload(
         name="batch",
-        title="batches of 32 of 1,024 B, 8 in flight",
+        title="1 KiB messages in batches of 32, 8 batches in flight",
         in_flight=8,
         batch=32,
         probe=16_000,
     ),
-    Workload(name="drain", title="drain of stored 1,024 B messages", kind="drain", count=200_000),
-    Workload(name="e2e", title="end to end at 500/s, 1,024 B", kind="e2e", rate=500, seconds=10),
+    Workload(
+        name="drain", title="Reading a backlog of 1 KiB messages", kind="drain", count=200_000
+    ),
+    Workload(
+        name="e2e",
+        title="End-to-end latency of 1 KiB messages at 500/s",
+        kind="e2e",
+        rate=500,
+        seconds=10,
+    ),
     Workload(
         name="fan-out",
-        title="end to end at 2,000/s to 4 groups, 1,024 B",
+        title="End-to-end latency of 1 KiB messages at 2,000/s, 4 consumer groups",
         kind="e2e",
         rate=2_000,
         groups=4,
@@ -82,14 +90,14 @@ WORKLOADS: Final = (
     ),
     Workload(
         name="topics",
-        title="1,024 B, 64 in flight, over many topics",
+        title="1 KiB messages to many topics, 64 in flight",
         in_flight=64,
         topics=1_000,
         probe=5_000,
     ),
     Workload(
         name="leader-kill",
-        title="SIGKILL of the leader: longest time without an accepted send",
+        title="Longest pause in writes after the leader is killed",
         kind="gap",
         in_flight=16,
         seconds=12,
