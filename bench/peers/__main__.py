@@ -34,7 +34,7 @@ from dledger_py import native
 from dledger_py.runtime import logs
 from dledger_py.runtime.interpreter import describe_interpreter
 
-OUT: Final = Path(__file__).resolve().parents[1] / "results"
+DEFAULT_OUTPUT_DIRECTORY: Final = Path(__file__).resolve().parents[1] / "results"
 
 
 def main() -> int:
@@ -83,11 +83,11 @@ def _run(plan: Plan, path: Path) -> list[Row]:
             results.flush()  # An interrupted run keeps its partial results.
 
         write({"machine": _machine(), "rounds": plan.rounds, "scale": plan.scale})
-        trio.run(_until_terminated, Rounds(plan=plan, write=write))
+        trio.run(_run_until_signal, Rounds(plan=plan, write=write))
     return rows
 
 
-async def _until_terminated(rounds: Rounds) -> None:
+async def _run_until_signal(rounds: Rounds) -> None:
     """Run the rounds. On Ctrl-C or SIGTERM, stop all processes and remove their data."""
     done = False
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
@@ -143,7 +143,7 @@ def _options() -> argparse.Namespace:
         action="store_true",
         help="use all topics, even on systems where each topic is a Raft group",
     )
-    parser.add_argument("--out", type=Path, default=OUT)
+    parser.add_argument("--out", type=Path, default=DEFAULT_OUTPUT_DIRECTORY)
     parser.add_argument(
         "--scratch", type=Path, help="the directory for the servers' temporary data"
     )

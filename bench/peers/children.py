@@ -29,7 +29,7 @@ _EXEC_SERVER = (
     " die_with_parent(int(sys.argv[1])); os.execvp(sys.argv[2], sys.argv[2:])"
 )
 
-KILL_WAIT_S = 20.0
+KILL_TIMEOUT_S = 20.0
 """How long to wait for a killed server to exit. A JVM first has to unmap gigabytes of files."""
 
 
@@ -37,7 +37,7 @@ KILL_WAIT_S = 20.0
 class Children:
     """The processes of one cluster."""
 
-    _started: dict[str, "subprocess.Popen[bytes]"] = field(factory=dict, init=False)
+    _processes: dict[str, "subprocess.Popen[bytes]"] = field(factory=dict, init=False)
     _logs: dict[str, Path] = field(factory=dict, init=False)
 
     def start(
@@ -49,11 +49,11 @@ class Children:
         env: Mapping[str, str] | None = None,
     ) -> None:
         """Start `command` in `folder`, and write its output to a log there."""
-        assert name not in self._started, f"{name} was already started"
+        assert name not in self._processes, f"{name} was already started"
         folder.mkdir(parents=True, exist_ok=True)
         self._logs[name] = folder / f"{name}.out"
         with self._logs[name].open("ab") as log:
-            self._started[name] = subprocess.Popen(
+            self._processes[name] = subprocess.Popen(
                 [sys.executable, "-c", _EXEC_SERVER, str(os.getpid()), *command],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -64,17 +64,17 @@ class Children:
             )
 
     def pid(self, name: str) -> int:
-        return self._started[name].pid
+        return self._processes[name].pid
 
     async def kill(self, name: str) -> None:
         """SIGKILL a server and wait until it has exited."""
-        child = self._started[name]
+        child = self._processes[name]
         child.send_signal(signal.SIGKILL)  # Popen never signals a process that it has reaped.
         await _wait_exited(child)
 
     def check(self) -> None:
         """Raise PeerFailed if a server has exited."""
-        for name, child in self._started.items():
+        for name, child in self._processes.items():
             if (code := child.poll()) is not None:
                 raise PeerFailed(f"{name} exited with {describe_exit(code)}\n{self.tail(name)}")
 
@@ -82,12 +82,12 @@ class Children:
         return f"the last lines of {self._logs[name]}:\n{log_tail(self._logs[name])}"
 
     def tails(self) -> str:
-        return "\n".join(self.tail(name) for name in self._started)
+        return "\n".join(self.tail(name) for name in self._processes)
 
     async def kill_all(self) -> None:
-        for child in self._started.values():
+        for child in self._processes.values():
             child.send_signal(signal.SIGKILL)
-        for child in self._started.values():
+        for child in self._processes.values():
             await _wait_exited(child)
 
 
@@ -98,7 +98,7 @@ async def open_children() -> AsyncIterator[Children]:
     try:
         yield children
     finally:
-        with trio.CancelScope(shield=True):  # Each wait is bounded by KILL_WAIT_S.
+        with trio.CancelScope(shield=True):  # Each wait is bounded by KILL_TIMEOUT_S.
             await children.kill_all()
 
 
@@ -119,7 +119,7 @@ async def run_tool(
     **Raises** PeerFailed if the program fails or times out.
     """
     with trio.move_on_after(timeout_s):
-        done = await trio.run_process(
+        process = await trio.run_process(
             command,
             capture_stdout=True,
             capture_stderr=True,
@@ -127,11 +127,11 @@ async def run_tool(
             cwd=folder,
             env={**os.environ, **(env or {})},
         )
-        if done.returncode == 0:
-            return done.stdout.decode()
-        output = (done.stdout + done.stderr).decode(errors="replace")[-2000:]
+        if process.returncode == 0:
+            return process.stdout.decode()
+        output = (process.stdout + process.stderr).decode(errors="replace")[-2000:]
         raise PeerFailed(
-            f"{' '.join(command)}: {describe_exit(done.returncode)}\n{output}{explain()}"
+            f"{' '.join(command)}: {describe_exit(process.returncode)}\n{output}{explain()}"
         )
     raise PeerFailed(f"{' '.join(command)}: timed out after {timeout_s:g} s\n{explain()}")
 
@@ -141,7 +141,7 @@ async def _wait_exited(child: "subprocess.Popen[bytes]") -> None:
         return
     pidfd = system.open_pidfd(child.pid)
     try:
-        with trio.move_on_after(KILL_WAIT_S):
+        with trio.move_on_after(KILL_TIMEOUT_S):
             await trio.lowlevel.wait_readable(pidfd)
             child.wait()
             return

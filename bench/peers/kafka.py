@@ -27,7 +27,7 @@ ARTIFACTS = (
     "org.apache.logging.log4j:log4j-slf4j-impl:2.25.5",  # Without this, a broker logs nothing.
 )
 
-JVM = (
+JVM_OPTIONS = (
     "-Xms1g", "-Xmx1g", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20",
     "-XX:InitiatingHeapOccupancyPercent=35", "-XX:+ExplicitGCInvokesConcurrent",
     "-XX:MaxInlineLevel=15",
@@ -40,7 +40,7 @@ CLUSTER_ID = "ZGxlZGdlci1weS1iZW5jaA"
 SESSION_TIMEOUT_S = 9.0
 """The default of broker.session.timeout.ms, after which an unresponsive broker is fenced."""
 
-COLD_SENDS = 12_000
+SEQUENTIAL_WARM_UP_SENDS = 12_000
 """The number of sequential warm-up sends.
 
 For about the first 10,000 requests, JIT compilation takes half of the brokers' CPU time. Concurrent
@@ -50,7 +50,7 @@ sends are batched into fewer requests, so they would take too long to reach that
 REQUEST_TIMEOUT_S = 5.0
 METADATA_KEY, METADATA_VERSION = 3, 1
 
-PROMISES = {
+DURABILITY_GUARANTEES = {
     "default": (
         "in memory (page cache) on all in-sync replicas, normally three and at least two "
         "(acks=all); the kernel decides when to write it to disk"
@@ -77,7 +77,7 @@ class Kafka:
         return "kafka" if self.sync == "default" else "kafka-sync"
 
     @property
-    def like(self) -> str:
+    def compared_with(self) -> str:
         return "ours-async" if self.sync == "default" else "ours-sync"
 
     @property
@@ -85,17 +85,17 @@ class Kafka:
         return self.sync == "default"
 
     @property
-    def promise(self) -> str:
-        return PROMISES[self.sync]
+    def durability(self) -> str:
+        return DURABILITY_GUARANTEES[self.sync]
 
     @property
     def settings(self) -> dict[str, str]:
         """The settings that differ from Kafka's defaults, apart from addresses and directories."""
-        replicated = {"default.replication.factor": str(NODES), "min.insync.replicas": "2"}
+        replication = {"default.replication.factor": str(NODES), "min.insync.replicas": "2"}
         if self.sync == "default":
-            return replicated
+            return replication
         # This sets flush.messages for all topics.
-        return replicated | {"log.flush.interval.messages": "1"}
+        return replication | {"log.flush.interval.messages": "1"}
 
     @property
     def _jars(self) -> Path:
@@ -142,8 +142,8 @@ class Kafka:
                     find_entry=find_entry,
                     find_leader=find_leader,
                     kill=kill,
-                    settings=self.settings | {"acks": "all", "jvm": " ".join(JVM)},
-                    cold_sends=COLD_SENDS,
+                    settings=self.settings | {"acks": "all", "jvm": " ".join(JVM_OPTIONS)},
+                    cold_sends=SEQUENTIAL_WARM_UP_SENDS,
                     gap_extra_s=SESSION_TIMEOUT_S,
                 )
         finally:
@@ -153,11 +153,11 @@ class Kafka:
         self, children: Children, scratch: Path, ports: PortReservations
     ) -> dict[str, str]:
         """Format the data directories, start the servers, and return their names by address."""
-        java = ["java", *JVM, "-Dlog4j2.level=WARN", "-cp", str(self._jars / "*")]
+        java = ["java", *JVM_OPTIONS, "-Dlog4j2.level=WARN", "-cp", str(self._jars / "*")]
         controllers = [f"127.0.0.1:{ports.take_any()}" for _ in range(NODES)]
         addresses = {f"127.0.0.1:{ports.take_any()}": f"n{number}" for number in range(NODES)}
         for number, (address, name) in enumerate(addresses.items()):
-            settings = _node(number, address, controllers, scratch / name) | self.settings
+            settings = _node_settings(number, address, controllers, scratch / name) | self.settings
             path = scratch / f"{name}.properties"
             path.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
             args = ["format", "--cluster-id", CLUSTER_ID, "--config", str(path)]
@@ -166,7 +166,7 @@ class Kafka:
         return addresses
 
 
-def _node(number: int, address: str, controllers: list[str], home: Path) -> dict[str, str]:
+def _node_settings(number: int, address: str, controllers: list[str], home: Path) -> dict[str, str]:
     voters = ",".join(f"{voter}@{endpoint}" for voter, endpoint in enumerate(controllers))
     return {
         "process.roles": "broker,controller",

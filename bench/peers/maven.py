@@ -11,25 +11,25 @@ from bench.peers.peer import PeerFailed, PeerMissing, tool
 FETCH_TIMEOUT_S = 600.0
 
 
-async def fetch_jars(artifacts: Iterable[str], folder: Path, *, system: str) -> None:
+async def fetch_jars(artifacts: Iterable[str], directory: Path, *, system: str) -> None:
     """Fetch the artifacts, given as `group:name:version`, unless `folder` already has them.
 
     **Raises** PeerMissing if Maven is not installed or fails.
     """
-    done = folder / "complete"
-    if done.exists():
+    marker_file = directory / "complete"
+    if marker_file.exists():
         return
     mvn = tool("mvn", install=f"apt install maven (once, to fetch {system})")
-    await trio.Path(folder).mkdir(parents=True, exist_ok=True)
-    pom = folder / "pom.xml"
+    await trio.Path(directory).mkdir(parents=True, exist_ok=True)
+    pom = directory / "pom.xml"
     pom.write_text(_pom(artifacts))
     command = [mvn, "--quiet", "--batch-mode", "--file", str(pom)]
-    command += ["dependency:copy-dependencies", f"-DoutputDirectory={folder}"]
+    command += ["dependency:copy-dependencies", f"-DoutputDirectory={directory}"]
     try:
         await run_tool(command, timeout_s=FETCH_TIMEOUT_S)
     except PeerFailed as error:
         raise PeerMissing(f"{system} could not be fetched: {error}") from error
-    done.touch()
+    marker_file.touch()
 
 
 def _pom(artifacts: Iterable[str]) -> str:

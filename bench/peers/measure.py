@@ -17,7 +17,7 @@ PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
 PROC = Path("/proc")
 
-_OTHERS_FIELDS = (0, 1, 2, 7)
+_CPU_TIME_FIELDS = (0, 1, 2, 7)
 """The user, nice, system and steal fields of the first line of /proc/stat. Interrupt time is
 excluded, because it includes the benchmark's own loopback traffic.
 """
@@ -72,13 +72,13 @@ def usage_between(before: Usage, after: Usage, *, load_s: float) -> UsageDelta:
     """Return the usage between two samples. `load_s` is the load generator's own CPU time."""
     seconds = after.at_s - before.at_s
     servers = sum(after.cpu_s[pid] - before.cpu_s[pid] for pid in before.cpu_s)
-    known = servers + load_s + (after.own_s - before.own_s)
-    foreign = (after.machine_s - before.machine_s) - known
+    benchmark_cpu_s = servers + load_s + (after.own_s - before.own_s)
+    background_cpu_s = (after.machine_s - before.machine_s) - benchmark_cpu_s
     capacity = seconds * (os.cpu_count() or 1)
     return UsageDelta(
         seconds=seconds,
         server_cpu_s=servers,
-        foreign_share=max(0.0, foreign / capacity) if capacity else 0.0,
+        foreign_share=max(0.0, background_cpu_s / capacity) if capacity else 0.0,
     )
 
 
@@ -97,4 +97,4 @@ def rss_mb(pid: int) -> float:
 
 def _machine_seconds() -> float:
     fields = (PROC / "stat").read_text().splitlines()[0].split()[1:]
-    return sum(int(fields[index]) for index in _OTHERS_FIELDS) / TICKS_PER_S
+    return sum(int(fields[index]) for index in _CPU_TIME_FIELDS) / TICKS_PER_S

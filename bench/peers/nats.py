@@ -26,7 +26,7 @@ MODULE = f"github.com/nats-io/nats-server/v2@v{VERSION}"
 BUILD_TIMEOUT_S = 600.0
 REQUEST_TIMEOUT_S = 5.0
 
-PROMISES = {
+DURABILITY_GUARANTEES = {
     "default": (
         "in memory (page cache) on two of three nodes; fsync every two minutes (the default "
         "sync_interval)"
@@ -52,7 +52,7 @@ class Nats:
         return "nats" if self.sync == "default" else "nats-sync"
 
     @property
-    def like(self) -> str:
+    def compared_with(self) -> str:
         return "ours-async" if self.sync == "default" else "ours-sync"
 
     @property
@@ -60,8 +60,8 @@ class Nats:
         return self.sync == "default"
 
     @property
-    def promise(self) -> str:
-        return PROMISES[self.sync]
+    def durability(self) -> str:
+        return DURABILITY_GUARANTEES[self.sync]
 
     @property
     def _binary(self) -> Path:
@@ -128,8 +128,8 @@ class Nats:
         routes: dict[str, int],
         monitors: dict[str, int],
     ) -> str:
-        others = ", ".join(f'"nats://127.0.0.1:{port}"' for port in routes.values())
-        always = "sync_interval: always" if self.sync == "always" else ""
+        route_urls = ", ".join(f'"nats://127.0.0.1:{port}"' for port in routes.values())
+        sync_option = "sync_interval: always" if self.sync == "always" else ""
         return f"""
 server_name: {name}
 listen: "127.0.0.1:{clients[name]}"
@@ -138,12 +138,12 @@ jetstream {{
   store_dir: "{scratch / name}"
   max_memory_store: 1GB
   max_file_store: 50GB
-  {always}
+  {sync_option}
 }}
 cluster {{
   name: bench
   listen: "127.0.0.1:{routes[name]}"
-  routes: [{others}]
+  routes: [{route_urls}]
 }}
 """
 
@@ -188,8 +188,8 @@ async def _get_monitoring_page(port: int, path: str) -> dict[str, Any] | None:
             with urllib.request.urlopen(
                 f"http://127.0.0.1:{port}{path}", timeout=REQUEST_TIMEOUT_S
             ) as page:
-                found: dict[str, Any] = json.load(page)
-                return found
+                document: dict[str, Any] = json.load(page)
+                return document
         except OSError:  # This includes HTTPError.
             return None
 

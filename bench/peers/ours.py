@@ -12,7 +12,7 @@ from bench.peers.peer import NODES, PeerFailed, Running
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.local import LocalCluster
 
-PROMISES = {
+DURABILITY_GUARANTEES = {
     "sync": "written and fdatasync'ed on two of three nodes",
     "async": "in memory (page cache) on two of three nodes; fdatasync follows in the background",
 }
@@ -32,7 +32,7 @@ class Ours:
         return f"ours-{self.flush}"
 
     @property
-    def like(self) -> str:
+    def compared_with(self) -> str:
         return self.name
 
     @property
@@ -40,8 +40,8 @@ class Ours:
         return self.flush == "sync"
 
     @property
-    def promise(self) -> str:
-        return PROMISES[self.flush]
+    def durability(self) -> str:
+        return DURABILITY_GUARANTEES[self.flush]
 
     async def prepare(self) -> None:
         """Do nothing, because this system needs no preparation."""

@@ -18,7 +18,7 @@ NODES = 3
 READY_TIMEOUT_S = 90.0
 """The time limit for a cluster to become ready. Three JVMs or Erlang nodes need about 40 s."""
 
-READY_POLL_S = 0.05
+READY_POLL_INTERVAL_S = 0.05
 
 
 class PeerMissing(Exception):
@@ -72,7 +72,7 @@ class Peer(Protocol):
         """Whether this configuration uses the system's default sync policy."""
 
     @property
-    def promise(self) -> str:
+    def durability(self) -> str:
         """The durability guarantee for a message at the time that its send is acknowledged."""
 
     @property
@@ -84,7 +84,7 @@ class Peer(Protocol):
         """Whether one request can carry several messages. If not, a batch is one large message."""
 
     @property
-    def like(self) -> str:
+    def compared_with(self) -> str:
         """The name of our configuration that has the most similar durability guarantee."""
 
     @property
@@ -113,10 +113,10 @@ def tool(name: str, *, install: str) -> str:
 
     **Raises** PeerMissing, with `install` as the instructions, if it is not on the PATH.
     """
-    found = shutil.which(name)
-    if found is None:
+    path = shutil.which(name)
+    if path is None:
         raise PeerMissing(f"{name} is not installed: {install}")
-    return found
+    return path
 
 
 async def wait_until(
@@ -134,5 +134,5 @@ async def wait_until(
         while True:
             if await fn():
                 return
-            await trio.sleep(READY_POLL_S)
+            await trio.sleep(READY_POLL_INTERVAL_S)
     raise PeerFailed(f"{what}: timed out after {timeout_s:g} s\n{explain()}")

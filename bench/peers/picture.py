@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 
 COLUMNS = 3
 COLOURS = {"ours-sync": "#1b6e3c", "ours-async": "#5fb37c"}
-OTHERS = "#9aa5b1"
+DEFAULT_COLOUR = "#9aa5b1"
 
 
 def draw(
@@ -19,16 +19,18 @@ def draw(
 ) -> None:
     """Plot messages per second, or milliseconds for the latency and leader-kill workloads."""
     mpl.use("Agg")
-    shown = [name for name in titles if any(workload == name for workload, _ in medians)]
-    lines = max(1, -(-len(shown) // COLUMNS))
-    figure = Figure(figsize=(4.6 * COLUMNS, 2.3 * lines), layout="constrained")
-    for number, name in enumerate(shown, 1):
-        axes = figure.add_subplot(lines, COLUMNS, number)
-        figures = {peer: found for (workload, peer), found in medians.items() if workload == name}
+    workloads = [name for name in titles if any(workload == name for workload, _ in medians)]
+    row_count = max(1, -(-len(workloads) // COLUMNS))
+    figure = Figure(figsize=(4.6 * COLUMNS, 2.3 * row_count), layout="constrained")
+    for number, name in enumerate(workloads, 1):
+        axes = figure.add_subplot(row_count, COLUMNS, number)
+        figures = {
+            peer: metrics for (workload, peer), metrics in medians.items() if workload == name
+        }
         metric, unit = _metric(name, figures)
         peers = list(figures)
         values = [figures[peer][metric] for peer in peers]
-        bars = axes.barh(peers, values, color=[COLOURS.get(peer, OTHERS) for peer in peers])
+        bars = axes.barh(peers, values, color=[COLOURS.get(peer, DEFAULT_COLOUR) for peer in peers])
         axes.bar_label(bars, [_label(value) for value in values], padding=3, fontsize=7)
         axes.set_title(f"{titles[name]}\n{unit}", fontsize=8, loc="left")
         axes.margins(x=0.18)
@@ -39,7 +41,7 @@ def draw(
 
 
 def _metric(name: str, figures: Mapping[str, Mapping[str, float]]) -> tuple[str, str]:
-    if any("gap_ms" in found for found in figures.values()):
+    if any("gap_ms" in metrics for metrics in figures.values()):
         return "gap_ms", "ms, lower is better"
     if name in {"e2e", "fan-out"}:
         return "p99_ms", "p99 in ms, lower is better"

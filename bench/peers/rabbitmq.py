@@ -22,13 +22,13 @@ CTL_TIMEOUT_S = 60.0
 DEBIAN_SCRIPTS = Path("/usr/lib/rabbitmq/bin")
 """The directory of Debian's unwrapped scripts. Unlike those on the PATH, any user can run them."""
 
-INSTALL = (
+INSTALL_HINT = (
     "apt install rabbitmq-server (and stop the node that the package starts:"
     " service rabbitmq-server stop)"
 )
 COOKIE = "dledgerbench"
 
-NO_DAEMON = "-start_epmd false"
+NO_EPMD_OPTION = "-start_epmd false"
 """Prevents Erlang from starting its own epmd, which would keep running after the benchmark."""
 
 
@@ -37,10 +37,10 @@ class RabbitMQ:
     """Quorum queues with publisher confirms."""
 
     name: str = "rabbitmq"
-    promise: str = "written and fdatasync'ed to the write-ahead log on two of three nodes"
+    durability: str = "written and fdatasync'ed to the write-ahead log on two of three nodes"
     dialect: str = "amqp"
     batches: bool = False
-    like: str = "ours-sync"
+    compared_with: str = "ours-sync"
     at_defaults: bool = True
     topics_max: int = 100
 
@@ -60,13 +60,15 @@ class RabbitMQ:
                 children.start("epmd", command, folder=scratch)
                 await _wait_epmd(epmd, children)
                 clients = {f"rabbit{n}": ports.take_any() for n in range(NODES)}
-                common = _common(scratch, epmd, list(clients))
+                common_env = _write_common_config(scratch, epmd, list(clients))
                 for name, port in clients.items():
-                    env = common | _node_environment(name, scratch / name, port, ports.take_any())
+                    env = common_env | _node_environment(
+                        name, scratch / name, port, ports.take_any()
+                    )
                     children.start(
                         name, [_script("rabbitmq-server")], folder=scratch / name, env=env
                     )
-                version = await self._wait_ready(children, common)
+                version = await self._wait_ready(children, common_env)
                 addresses = {f"127.0.0.1:{port}": name for name, port in clients.items()}
 
                 async def find_entry() -> str:
@@ -75,7 +77,7 @@ class RabbitMQ:
 
                 async def find_leader(topic: str) -> str:
                     args = ["list_queues", "--quiet", "--formatter", "json", "name", "leader"]
-                    queues = json.loads(await _ctl(common, args, children))
+                    queues = json.loads(await _ctl(common_env, args, children))
                     for queue in queues:
                         if queue["name"].startswith(topic) and queue["leader"]:
                             return f"127.0.0.1:{clients[queue['leader'].partition('@')[0]]}"
@@ -96,13 +98,15 @@ class RabbitMQ:
         finally:
             ports.close()
 
-    async def _wait_ready(self, children: Children, common: Mapping[str, str]) -> str:
+    async def _wait_ready(self, children: Children, common_env: Mapping[str, str]) -> str:
         """Wait until all nodes have joined the cluster, and return the version."""
 
         async def nodes_online() -> bool:
             children.check()
             try:
-                await _ctl(common, ["await_online_nodes", str(NODES), "--timeout", "5"], children)
+                await _ctl(
+                    common_env, ["await_online_nodes", str(NODES), "--timeout", "5"], children
+                )
             except PeerFailed:
                 return False
             return True
@@ -110,8 +114,8 @@ class RabbitMQ:
         await wait_until(
             nodes_online, what="rabbitmq: waiting for three nodes", explain=children.tails
         )
-        await _ctl(common, ["await_startup", "--timeout", "30"], children)
-        status = await _ctl(common, ["status", "--quiet", "--formatter", "json"], children)
+        await _ctl(common_env, ["await_startup", "--timeout", "30"], children)
+        status = await _ctl(common_env, ["status", "--quiet", "--formatter", "json"], children)
         return str(json.loads(status)["rabbitmq_version"])
 
 
@@ -119,10 +123,10 @@ def _script(name: str) -> str:
     debian = DEBIAN_SCRIPTS / name
     if debian.exists():
         return str(debian)
-    return tool(name, install=INSTALL)
+    return tool(name, install=INSTALL_HINT)
 
 
-def _common(scratch: Path, epmd: int, names: list[str]) -> dict[str, str]:
+def _write_common_config(scratch: Path, epmd: int, names: list[str]) -> dict[str, str]:
     """Write the configuration files, and return the environment for all nodes and rabbitmqctl."""
     cookie = scratch / ".erlang.cookie"
     cookie.write_text(COOKIE)
@@ -145,7 +149,7 @@ def _common(scratch: Path, epmd: int, names: list[str]) -> dict[str, str]:
         "RABBITMQ_CONFIG_FILE": str(scratch / "rabbitmq.conf"),
         "RABBITMQ_ENABLED_PLUGINS_FILE": str(scratch / "enabled_plugins"),
         "RABBITMQ_NODENAME": f"{names[0]}@localhost",
-        "RABBITMQ_CTL_ERL_ARGS": NO_DAEMON,
+        "RABBITMQ_CTL_ERL_ARGS": NO_EPMD_OPTION,
         "LANG": "C.UTF-8",
     }
 
@@ -164,13 +168,13 @@ def _node_environment(name: str, home: Path, port: int, dist_port: int) -> dict[
         # ourselves.
         "RABBITMQ_ALLOW_INPUT": "1",
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": (
-            f"{NO_DAEMON} -noinput -kernel inet_dist_use_interface {{127,0,0,1}}"
+            f"{NO_EPMD_OPTION} -noinput -kernel inet_dist_use_interface {{127,0,0,1}}"
         ),
     }
 
 
 async def _wait_epmd(port: int, children: Children) -> None:
-    async def listens() -> bool:
+    async def is_listening() -> bool:
         children.check()
         try:
             stream = await trio.open_tcp_stream("127.0.0.1", port)
@@ -179,9 +183,9 @@ async def _wait_epmd(port: int, children: Children) -> None:
         await stream.aclose()
         return True
 
-    await wait_until(listens, what="rabbitmq: waiting for epmd", explain=children.tails)
+    await wait_until(is_listening, what="rabbitmq: waiting for epmd", explain=children.tails)
 
 
-async def _ctl(common: Mapping[str, str], args: list[str], children: Children) -> str:
+async def _ctl(common_env: Mapping[str, str], args: list[str], children: Children) -> str:
     command = [_script("rabbitmqctl"), *args]
-    return await run_tool(command, timeout_s=CTL_TIMEOUT_S, env=common, explain=children.tails)
+    return await run_tool(command, timeout_s=CTL_TIMEOUT_S, env=common_env, explain=children.tails)

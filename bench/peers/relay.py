@@ -32,11 +32,11 @@ class Relay:
         return f"relay-{self.flush}"
 
     @property
-    def like(self) -> str:
+    def compared_with(self) -> str:
         return f"ours-{self.flush}"
 
     @property
-    def promise(self) -> str:
+    def durability(self) -> str:
         durability = "fdatasync'ed" if self.flush == "sync" else "in the page cache"
         return f"{durability} on two of three nodes, as raw bytes; this is not a broker"
 

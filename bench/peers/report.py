@@ -31,7 +31,7 @@ METRICS: Final = (
 
 OUR_DEFAULT: Final = "ours-sync"
 
-QUIET: Final = 0.05
+NOISE_THRESHOLD: Final = 0.05
 """The share of the machine that other programs may use before a measurement counts as noisy."""
 
 
@@ -41,11 +41,11 @@ class ComparedMetric:
 
     name: str
     title: str
-    more_is_better: bool = False
+    higher_is_better: bool = False
 
 
 COMPARED_METRICS: Final = (
-    ComparedMetric(name="per_s", title="Throughput", more_is_better=True),
+    ComparedMetric(name="per_s", title="Throughput", higher_is_better=True),
     ComparedMetric(name="p50_ms", title="p50"),
     ComparedMetric(name="p99_ms", title="p99"),
     ComparedMetric(name="p999_ms", title="p99.9"),
@@ -55,15 +55,15 @@ COMPARED_METRICS: Final = (
 )
 IGNORED_METRICS: Final = {
     "e2e": ("per_s",),  # The generator sets the rate.
-    "gap": tuple(judged.name for judged in COMPARED_METRICS if judged.name != "gap_ms"),
+    "gap": tuple(compared.name for compared in COMPARED_METRICS if compared.name != "gap_ms"),
 }
 """The metrics that do not apply, keyed by the kind of workload."""
 
-EVEN: Final = 0.05
+TIE_MARGIN: Final = 0.05
 """A ratio that differs from 1 by no more than this is treated as a tie."""
 
 
-def measured(rows: Iterable[Row]) -> list[Row]:
+def measurement_rows(rows: Iterable[Row]) -> list[Row]:
     """Return the rows that contain measurements."""
     return [row for row in rows if "workload" in row and "failed" not in row]
 
@@ -76,7 +76,7 @@ def at_defaults(rows: Iterable[Row]) -> list[Row]:
 def medians(rows: Iterable[Row]) -> dict[tuple[str, str], dict[str, float]]:
     """Return each metric's median and the number of `rounds`, keyed by workload and peer."""
     groups: dict[tuple[str, str], list[Row]] = {}
-    for row in measured(rows):
+    for row in measurement_rows(rows):
         groups.setdefault((row["workload"], row["peer"]), []).append(row)
     return {
         key: {
@@ -95,20 +95,20 @@ def ratios(rows: Iterable[Row], metric: str) -> dict[tuple[str, str], float]:
     The `like` field of the peer's row specifies which of our flush policies is used. Rounds in
     which either value is missing or zero are ignored.
     """
-    by_key = {(row["workload"], row["round"], row["peer"]): row for row in measured(rows)}
-    found: dict[tuple[str, str], list[float]] = {}
+    by_key = {(row["workload"], row["round"], row["peer"]): row for row in measurement_rows(rows)}
+    results: dict[tuple[str, str], list[float]] = {}
     for (workload, number, peer), row in by_key.items():
         ours = by_key.get((workload, number, row["like"]))
         if peer != row["like"] and ours is not None and ours.get(metric) and row.get(metric):
-            found.setdefault((workload, peer), []).append(ours[metric] / row[metric])
-    return {key: statistics.median(values) for key, values in found.items()}
+            results.setdefault((workload, peer), []).append(ours[metric] / row[metric])
+    return {key: statistics.median(values) for key, values in results.items()}
 
 
-def verdict(judged: ComparedMetric, ratio: float) -> str:
+def format_ratio(compared: ComparedMetric, ratio: float) -> str:
     """Format a ratio in bold if our result is better, and in italics if it is worse."""
-    if abs(ratio - 1) <= EVEN:
+    if abs(ratio - 1) <= TIE_MARGIN:
         return f"{ratio:.2f}"
-    mark = "**" if (ratio > 1) == judged.more_is_better else "*"
+    mark = "**" if (ratio > 1) == compared.higher_is_better else "*"
     return f"{mark}{ratio:.2f}{mark}"
 
 
@@ -117,23 +117,25 @@ def verdicts(rows: Sequence[Row]) -> dict[tuple[str, str], list[str]]:
 
     A ratio that does not apply is an empty string.
     """
-    loads = {row["workload"]: row["load"] for row in measured(rows)}
-    found: dict[tuple[str, str], list[str]] = {}
-    for index, judged in enumerate(COMPARED_METRICS):
-        for key, ratio in ratios(rows, judged.name).items():
-            if judged.name in IGNORED_METRICS.get(loads[key[0]], ()):
+    loads = {row["workload"]: row["load"] for row in measurement_rows(rows)}
+    results: dict[tuple[str, str], list[str]] = {}
+    for index, compared in enumerate(COMPARED_METRICS):
+        for key, ratio in ratios(rows, compared.name).items():
+            if compared.name in IGNORED_METRICS.get(loads[key[0]], ()):
                 continue
-            found.setdefault(key, [""] * len(COMPARED_METRICS))[index] = verdict(judged, ratio)
-    return found
+            results.setdefault(key, [""] * len(COMPARED_METRICS))[index] = format_ratio(
+                compared, ratio
+            )
+    return results
 
 
-def troubles(rows: Iterable[Row]) -> list[str]:
+def skipped_and_failed(rows: Iterable[Row]) -> list[str]:
     """Return a line for each measurement that was skipped or failed."""
     return [
-        f"{row['peer']} {what}{_where(row)}: {row[what].splitlines()[0]}"
+        f"{row['peer']} {outcome}{_describe_measurement(row)}: {row[outcome].splitlines()[0]}"
         for row in rows
-        for what in ("skipped", "failed")
-        if what in row
+        for outcome in ("skipped", "failed")
+        if outcome in row
     ]
 
 
@@ -143,8 +145,8 @@ def troubles(rows: Iterable[Row]) -> list[str]:
 def markdown(rows: Sequence[Row]) -> str:
     """Return the complete results section of docs/development/benchmark-results.md."""
     parts = [
-        _about(rows),
-        _promises(rows),
+        _describe_run(rows),
+        _durability_table(rows),
         "### Each system at its defaults",
         f"This table uses our default, `{OUR_DEFAULT}`, even for comparisons with systems that "
         "acknowledge a message before syncing it.",
@@ -154,10 +156,10 @@ def markdown(rows: Sequence[Row]) -> str:
         "for it.",
         _summary_table(rows),
     ]
-    found, workloads = medians(rows), _titles(rows)
+    results, workloads = medians(rows), _workload_titles(rows)
     for workload, title in workloads.items():
-        parts.append(f"### {title}\n\n{_workload_table(rows, found, workload)}")
-    parts.append("### Skipped or failed measurements\n\n" + _listed(troubles(rows)))
+        parts.append(f"### {title}\n\n{_workload_table(rows, results, workload)}")
+    parts.append("### Skipped or failed measurements\n\n" + _bullet_list(skipped_and_failed(rows)))
     return "\n\n".join(parts) + "\n"
 
 
@@ -168,27 +170,27 @@ def print_table(rows: Sequence[Row], console: Console) -> None:
     table.add_column("System")
     for name in _COLUMNS:
         table.add_column(name, justify="right")
-    found = medians(rows)
-    for workload, title in _titles(rows).items():
-        for number, (peer, cells) in enumerate(_lines(rows, found, workload)):
+    results = medians(rows)
+    for workload, title in _workload_titles(rows).items():
+        for number, (peer, cells) in enumerate(_table_rows(rows, results, workload)):
             table.add_row(title if number == 0 else "", peer, *cells)
         table.add_section()
     console.print(table)
-    for line in troubles(rows):
+    for line in skipped_and_failed(rows):
         console.print(line, markup=False)
 
 
-def write_all(rows: Sequence[Row], folder: Path) -> None:
+def write_all(rows: Sequence[Row], directory: Path) -> None:
     """Print the table, and write results.md and results.png to `folder`."""
     print_table(rows, Console(width=None if sys.stdout.isatty() else 220))
-    (folder / "results.md").write_text(markdown(rows))
+    (directory / "results.md").write_text(markdown(rows))
     try:
         from bench.peers import picture  # matplotlib is an optional dependency.
     except ImportError as error:
         print(f"cannot draw the chart: {error}; run pip install -e '.[bench]'", file=sys.stderr)
     else:
-        picture.draw(medians(rows), _titles(rows), folder / "results.png")
-    print(f"results.jsonl, results.md and results.png are in {folder}", file=sys.stderr)
+        picture.draw(medians(rows), _workload_titles(rows), directory / "results.png")
+    print(f"results.jsonl, results.md and results.png are in {directory}", file=sys.stderr)
 
 
 _COLUMNS: Final = (
@@ -197,38 +199,41 @@ _COLUMNS: Final = (
 )  # fmt: skip
 
 
-def _lines(
-    rows: Sequence[Row], found: Mapping[tuple[str, str], Mapping[str, float]], workload: str
+def _table_rows(
+    rows: Sequence[Row], results: Mapping[tuple[str, str], Mapping[str, float]], workload: str
 ) -> Iterable[tuple[str, list[str]]]:
     """Yield each system with its cells for `_COLUMNS`."""
-    by_metric = {judged.name: ratios(rows, judged.name) for judged in COMPARED_METRICS}
-    for (name, peer), figures in found.items():
+    by_metric = {compared.name: ratios(rows, compared.name) for compared in COMPARED_METRICS}
+    for (name, peer), figures in results.items():
         if name != workload:
             continue
 
-        def times(metric: str, key: tuple[str, str] = (name, peer)) -> str:
+        def ratio_cell(metric: str, key: tuple[str, str] = (name, peer)) -> str:
             ratio = by_metric[metric].get(key)
             return "" if ratio is None else f"{ratio:.2f}"
 
         if "topics" in figures:
             peer = f"{peer} ({figures['topics']:,.0f} topics)"
         if "gap_ms" in figures:
-            gap = [f"{figures['gap_ms']:,.0f} ms{_unended(rows, name, peer)}", times("gap_ms")]
+            gap = [
+                f"{figures['gap_ms']:,.0f} ms{_unfinished_pause_note(rows, name, peer)}",
+                ratio_cell("gap_ms"),
+            ]
             yield peer, gap + [""] * (len(_COLUMNS) - len(gap))
             continue
         yield (
             peer,
             [
                 f"{figures['per_s']:,.0f}",
-                times("per_s"),
+                ratio_cell("per_s"),
                 f"{figures['p50_ms']:.2f}",
-                times("p50_ms"),
+                ratio_cell("p50_ms"),
                 f"{figures['p99_ms']:.2f}",
-                times("p99_ms"),
+                ratio_cell("p99_ms"),
                 f"{figures['p999_ms']:.2f}",
-                times("p999_ms"),
+                ratio_cell("p999_ms"),
                 f"{figures['server_us']:.0f}",
-                times("server_us"),
+                ratio_cell("server_us"),
                 f"{figures['client_us']:.1f}",
                 f"{figures['rss_mb']:.0f}",
                 f"{figures['foreign_cpu']:.0%}",
@@ -237,87 +242,89 @@ def _lines(
 
 
 def _workload_table(
-    rows: Sequence[Row], found: Mapping[tuple[str, str], Mapping[str, float]], workload: str
+    rows: Sequence[Row], results: Mapping[tuple[str, str], Mapping[str, float]], workload: str
 ) -> str:
-    lines = list(_lines(rows, found, workload))
-    head: tuple[str, ...] = ("System", *_COLUMNS)
+    lines = list(_table_rows(rows, results, workload))
+    headers: tuple[str, ...] = ("System", *_COLUMNS)
     if not any(any(cells[2:]) for _, cells in lines):
-        head = ("System", "Longest pause", "Ratio")
+        headers = ("System", "Longest pause", "Ratio")
         lines = [(peer, cells[:2]) for peer, cells in lines]
-    table = ["| " + " | ".join(head) + " |", "|---" + "|---:" * (len(head) - 1) + "|"]
+    table = ["| " + " | ".join(headers) + " |", "|---" + "|---:" * (len(headers) - 1) + "|"]
     table += ["| " + " | ".join((peer, *cells)) + " |" for peer, cells in lines]
     return "\n".join(table)
 
 
-def _about(rows: Sequence[Row]) -> str:
+def _describe_run(rows: Sequence[Row]) -> str:
     machine: Row = next((row["machine"] for row in rows if "machine" in row), {})
-    figures = measured(rows)
-    noisy = sum(row.get("foreign_cpu", 0) > QUIET for row in figures)
+    figures = measurement_rows(rows)
+    noisy_count = sum(row.get("foreign_cpu", 0) > NOISE_THRESHOLD for row in figures)
     rounds = max((row["round"] for row in figures), default=0)
     return (
         f"The run started at {machine.get('at', '?')} on a machine with "
         f"{machine.get('cores', '?')} cores ({machine.get('cpu', '?')}) and "
         f"{machine.get('memory_gb', '?')} GB of memory. It used Linux "
         f"{machine.get('kernel', '?')} and {machine.get('python', '?')}. All values are medians "
-        f"of {rounds} rounds. In {noisy} of {len(figures)} measurements, other programs used more "
-        f"than {QUIET:.0%} of the machine's CPU time. A ratio is our result divided by the other "
-        "system's result in the same round."
+        f"of {rounds} rounds. In {noisy_count} of {len(figures)} measurements, other programs used "
+        f"more than {NOISE_THRESHOLD:.0%} of the machine's CPU time. A ratio is our result divided "
+        "by the other system's result in the same round."
     )
 
 
 def _summary_table(rows: Sequence[Row]) -> str:
     """Return a table of all compared metrics, with a line for each workload and peer."""
-    head = ["Workload", "Other system", *(judged.title for judged in COMPARED_METRICS)]
-    table = ["| " + " | ".join(head) + " |", "|---|---" + "|---:" * len(COMPARED_METRICS) + "|"]
-    judged_as = verdicts(rows)
-    if not judged_as:
+    headers = ["Workload", "Other system", *(compared.title for compared in COMPARED_METRICS)]
+    table = ["| " + " | ".join(headers) + " |", "|---|---" + "|---:" * len(COMPARED_METRICS) + "|"]
+    formatted = verdicts(rows)
+    if not formatted:
         return "This run did not include the systems needed for this comparison."
-    for workload, title in _titles(rows).items():
-        lines = [(peer, cells) for (name, peer), cells in judged_as.items() if name == workload]
+    for workload, title in _workload_titles(rows).items():
+        lines = [(peer, cells) for (name, peer), cells in formatted.items() if name == workload]
         for number, (peer, cells) in enumerate(lines):
             table.append("| " + " | ".join((title if not number else "", peer, *cells)) + " |")
-    meaning = (
+    legend = (
         "Each cell is our result divided by the other system's. It is **bold** if ours is "
-        f"better by more than {EVEN:.0%}, and *italic* if it is worse. Higher is better for "
+        f"better by more than {TIE_MARGIN:.0%}, and *italic* if it is worse. Higher is better for "
         "throughput, and lower for everything else."
     )
-    return meaning + "\n\n" + "\n".join(table)
+    return legend + "\n\n" + "\n".join(table)
 
 
-def _promises(rows: Sequence[Row]) -> str:
+def _durability_table(rows: Sequence[Row]) -> str:
     lines = ["| System | Release | State of an acknowledged message | Compared with |"]
     lines.append("|---|---|---|---|")
     seen = set()
-    for row in measured(rows):
+    for row in measurement_rows(rows):
         if row["peer"] not in seen:
             seen.add(row["peer"])
-            like = "" if row["like"] == row["peer"] else row["like"]
-            lines.append(f"| {row['peer']} | {row['version']} | {row['promise']} | {like} |")
+            compared_with = "" if row["like"] == row["peer"] else row["like"]
+            lines.append(
+                f"| {row['peer']} | {row['version']} | {row['promise']} | {compared_with} |"
+            )
     return "\n".join(lines)
 
 
-def _titles(rows: Sequence[Row]) -> dict[str, str]:
+def _workload_titles(rows: Sequence[Row]) -> dict[str, str]:
     return {row["workload"]: row["title"] for row in rows if "workload" in row}
 
 
-def _unended(rows: Sequence[Row], workload: str, peer: str) -> str:
+def _unfinished_pause_note(rows: Sequence[Row], workload: str, peer: str) -> str:
     """Return a note with the number of rounds in which writes never resumed, if there are any."""
     count = sum(
         not row["gap_ended"]
-        for row in measured(rows)
+        for row in measurement_rows(rows)
         if (row["workload"], row["peer"]) == (workload, peer)
     )
     return f" (writes did not resume in {count} of the rounds)" if count else ""
 
 
-def _where(row: Row) -> str:
-    where = [f"in round {row['round']}"] if "round" in row else []
+def _describe_measurement(row: Row) -> str:
+    details = [f"in round {row['round']}"] if "round" in row else []
     if "title" in row:
-        where.append(f"during “{row['title']}”")
-    return " " + " ".join(where) if where else ""
+        details.append(f"during “{row['title']}”")
+    return " " + " ".join(details) if details else ""
 
 
-def _listed(lines: Sequence[str]) -> str:
+def _bullet_list(lines: Sequence[str]) -> str:
     return "\n".join(f"- {line}" for line in lines) if lines else "All measurements were completed."
 
 
@@ -339,11 +346,11 @@ def read(paths: Iterable[Path]) -> list[Row]:
     """Read the rows of several runs, and number their rounds consecutively."""
     rows: list[Row] = []
     for path in paths:
-        before = max((row["round"] for row in rows if "round" in row), default=0)
+        previous_rounds = max((row["round"] for row in rows if "round" in row), default=0)
         for line in path.read_text().splitlines():
             row = json.loads(line)
             if "round" in row:
-                row["round"] += before
+                row["round"] += previous_rounds
             rows.append(row)
     return rows
 

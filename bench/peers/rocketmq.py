@@ -29,7 +29,7 @@ HEAP = ("-Xms512m", "-Xmx512m", "-XX:MaxDirectMemorySize=1g", "-XX:+UseG1GC")
 The stock start script uses 8 GB per broker, but these workloads need only about 100 MB of heap.
 """
 
-COLD_SENDS = 2_000
+SEQUENTIAL_WARM_UP_SENDS = 2_000
 """The number of sequential warm-up sends.
 
 Before JIT compilation, a broker is so slow that it rejects requests if 64 are in flight.
@@ -44,13 +44,13 @@ class RocketMQ:
 
     cache: Path
     name: str = "rocketmq"
-    promise: str = (
+    durability: str = (
         "in memory (mapped file) on two of three nodes (DLedger); flushed every 10 ms in the "
         "background, regardless of flushDiskType"
     )
     dialect: str = "remoting"
     batches: bool = True
-    like: str = "ours-async"
+    compared_with: str = "ours-async"
     at_defaults: bool = True
     topics_max: int = 1_000
 
@@ -73,19 +73,19 @@ class RocketMQ:
                 namesrv = f"127.0.0.1:{ports.take_any()}"
                 addresses = self._start(children, scratch, ports, namesrv)
 
-                async def registered() -> Mapping[int, str]:
+                async def registered_brokers() -> Mapping[int, str]:
                     return (await addresses_by_group(namesrv)).get(GROUP, {})
 
                 async def all_registered() -> bool:
                     children.check()
-                    found = await registered()
-                    return len(found) == NODES and 0 in found
+                    brokers = await registered_brokers()
+                    return len(brokers) == NODES and 0 in brokers
 
                 async def find_leader(_topic: str = "") -> str:
-                    found = await registered()
-                    if 0 not in found:
+                    brokers = await registered_brokers()
+                    if 0 not in brokers:
                         raise PeerFailed("rocketmq: the broker group has no leader")
-                    return found[0]
+                    return brokers[0]
 
                 async def kill(address: str) -> None:
                     await children.kill(addresses[address])
@@ -103,7 +103,7 @@ class RocketMQ:
                     find_leader=find_leader,
                     kill=kill,
                     settings={"mode": "DLedger", "heap": " ".join(HEAP)},
-                    cold_sends=COLD_SENDS,
+                    cold_sends=SEQUENTIAL_WARM_UP_SENDS,
                 )
         finally:
             ports.close()
@@ -116,8 +116,10 @@ class RocketMQ:
             f"listenPort={namesrv.rpartition(':')[2]}\nbindAddress=127.0.0.1\n"
             f"kvConfigPath={scratch}/kv.json\nconfigStorePath={scratch}/namesrv.properties\n"
         )
-        start = "org.apache.rocketmq.namesrv.NamesrvStartup"
-        self._java(children, "namesrv", start, scratch / "namesrv", scratch / "namesrv.conf")
+        main_class = "org.apache.rocketmq.namesrv.NamesrvStartup"
+        self._start_java(
+            children, "namesrv", main_class, scratch / "namesrv", scratch / "namesrv.conf"
+        )
         names = [f"n{number}" for number in range(NODES)]
         raft = {name: ports.take_any() for name in names}
         peers = ";".join(f"{name}-127.0.0.1:{port}" for name, port in raft.items())
@@ -126,19 +128,23 @@ class RocketMQ:
             port = ports.take_any_with_vip()
             addresses[f"127.0.0.1:{port}"] = name
             path = scratch / f"{name}.conf"
-            path.write_text(_broker(name, scratch / name, port, ports.take_any(), namesrv, peers))
-            start = "org.apache.rocketmq.broker.BrokerStartup"
-            self._java(children, name, start, scratch / name, path)
+            path.write_text(
+                _broker_config(name, scratch / name, port, ports.take_any(), namesrv, peers)
+            )
+            main_class = "org.apache.rocketmq.broker.BrokerStartup"
+            self._start_java(children, name, main_class, scratch / name, path)
         return addresses
 
-    def _java(self, children: Children, name: str, start: str, home: Path, config: Path) -> None:
+    def _start_java(
+        self, children: Children, name: str, main_class: str, home: Path, config: Path
+    ) -> None:
         classes = str(self._jars / "*")
         properties = [f"-Duser.home={home}", f"-Drocketmq.home.dir={home}"]
-        command = ["java", *HEAP, *properties, "-cp", classes, start, "-c", str(config)]
+        command = ["java", *HEAP, *properties, "-cp", classes, main_class, "-c", str(config)]
         children.start(name, command, folder=home)
 
 
-def _broker(name: str, home: Path, port: int, ha_port: int, namesrv: str, peers: str) -> str:
+def _broker_config(name: str, home: Path, port: int, ha_port: int, namesrv: str, peers: str) -> str:
     return f"""
 brokerClusterName=DefaultCluster
 brokerName={GROUP}

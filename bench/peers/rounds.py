@@ -34,20 +34,20 @@ WARM_UP_S = 10.0
 WARM_UP_MESSAGES = 5_000
 """The number of messages per generator run during the warm-up."""
 
-COLD_MESSAGES = 1_000
+SEQUENTIAL_WARM_UP_MESSAGES = 1_000
 """The number of messages per generator run during `Running.cold_sends`."""
 
-COLD_REFUSALS_MAX = 10
+WARM_UP_ATTEMPTS_MAX = 10
 """The maximum number of warm-up attempts. RocketMQ rejects requests that are queued for 200 ms,
 which is common during JIT compilation on a slow machine. The warm-up then restarts.
 """
 
-FILL_BATCHES = 5
+BACKLOG_BATCHES_IN_FLIGHT = 5
 """The number of batches in flight while the backlog for the `drain` workload is written. With
 hundreds in flight, RocketMQ rejects the batches that are queued for too long.
 """
 
-COUNT_MAX = 2_000_000
+MESSAGE_COUNT_MAX = 2_000_000
 """The message limit per measurement, so that a fast machine does not fill its disk. The limit
 corresponds to 2 GB on each node.
 """
@@ -55,15 +55,15 @@ corresponds to 2 GB on each node.
 LOAD_TIMEOUT_S = 180.0
 """The time limit for one run of the generator, which is sixty times the intended duration."""
 
-SILENCE_S = 60
+RESPONSE_TIMEOUT_S = 60
 """The generator fails if it receives no response for this long."""
 
 
-SAMPLE_S = 0.1
+SAMPLE_INTERVAL_S = 0.1
 """The interval at which CPU time is sampled during a workload. Each sample takes 0.2 ms."""
 
-TRIES_MAX = 2
-PAUSE_S = 2.0
+ATTEMPTS_MAX = 2
+RETRY_DELAY_S = 2.0
 """The pause before the second attempt, which is long enough for a few elections."""
 
 
@@ -98,38 +98,38 @@ class Rounds:
 
     async def run(self) -> None:
         """Run all rounds. If a system is missing or fails, write a row with the reason."""
-        peers = [peer for peer in self.plan.peers if await self._prepared(peer)]
+        peers = [peer for peer in self.plan.peers if await self._try_prepare(peer)]
         for number in range(1, self.plan.rounds + 1):
             for peer in peers:
-                _say(f"round {number} of {self.plan.rounds}: {peer.name}")
+                _print_progress(f"round {number} of {self.plan.rounds}: {peer.name}")
                 scratch = Path(tempfile.mkdtemp(prefix="bench-peers-", dir=self.plan.scratch))
                 try:
-                    await self._one_cluster(peer, number, scratch)
+                    await self._run_cluster(peer, number, scratch)
                 except PeerFailed as error:
-                    self._write_trouble(peer, "failed", str(error), round=number)
+                    self._write_problem(peer, "failed", str(error), round=number)
                 finally:
                     shutil.rmtree(scratch, ignore_errors=True)
 
-    async def _prepared(self, peer: Peer) -> bool:
+    async def _try_prepare(self, peer: Peer) -> bool:
         try:
             await peer.prepare()
         except PeerMissing as error:
-            self._write_trouble(peer, "skipped", str(error))
+            self._write_problem(peer, "skipped", str(error))
             return False
         return True
 
-    async def _one_cluster(self, peer: Peer, number: int, scratch: Path) -> None:
-        began_s = trio.current_time()
+    async def _run_cluster(self, peer: Peer, number: int, scratch: Path) -> None:
+        start_s = trio.current_time()
         async with peer.running(scratch) as running:
-            about = {
+            common_fields = {
                 "round": number,
                 "peer": peer.name,
-                "like": peer.like,
+                "like": peer.compared_with,
                 "at_defaults": peer.at_defaults,
-                "promise": peer.promise,
+                "promise": peer.durability,
                 "version": running.version,
                 "settings": dict(running.settings),
-                "start_s": round(trio.current_time() - began_s, 1),
+                "start_s": round(trio.current_time() - start_s, 1),
             }
             cluster = _Cluster(plan=self.plan, peer=peer, running=running, counts=self._counts)
             await cluster.warm_up()
@@ -138,16 +138,16 @@ class Rounds:
                     workload.kind != "send" or workload.connections > 1
                 ):
                     continue
-                began_s = trio.current_time()
-                about |= {"workload": workload.name, "title": workload.title}
-                row = about | await _measure_with_retry(cluster, workload)
-                row["took_s"] = round(trio.current_time() - began_s, 1)
+                start_s = trio.current_time()
+                common_fields |= {"workload": workload.name, "title": workload.title}
+                row = common_fields | await _measure_with_retry(cluster, workload)
+                row["took_s"] = round(trio.current_time() - start_s, 1)
                 self.write(row)
-                _say(f"  {workload.title}: {_short(row)} ({row['took_s']:.0f} s)")
+                _print_progress(f"  {workload.title}: {_summarise(row)} ({row['took_s']:.0f} s)")
 
-    def _write_trouble(self, peer: Peer, what: str, why: str, **more: object) -> None:
-        _say(f"{peer.name} {what}: {why}")
-        self.write({"peer": peer.name, "promise": peer.promise, what: why, **more})
+    def _write_problem(self, peer: Peer, outcome: str, reason: str, **extra_fields: object) -> None:
+        _print_progress(f"{peer.name} {outcome}: {reason}")
+        self.write({"peer": peer.name, "promise": peer.durability, outcome: reason, **extra_fields})
 
 
 @define(eq=False)
@@ -161,25 +161,27 @@ class _Cluster:
     """The message counts, keyed by system and workload. All rounds use the same counts."""
 
     async def warm_up(self) -> None:
-        cold = Workload(name="cold", title="")
-        args = send_args(cold, topic="WarmUp", topics=1, count=COLD_MESSAGES, warm=0)
+        sequential = Workload(name="cold", title="")
+        args = send_args(
+            sequential, topic="WarmUp", topics=1, count=SEQUENTIAL_WARM_UP_MESSAGES, warm=0
+        )
         try:
-            for _ in range(0, self.running.cold_sends, COLD_MESSAGES):
-                await self._load(args)
+            for _ in range(0, self.running.cold_sends, SEQUENTIAL_WARM_UP_MESSAGES):
+                await self._run_generator(args)
         except LoadFailed as error:
             # The next phase retries, and fails if the problem persists.
-            _say(f"  warm-up: {error}")
+            _print_progress(f"  warm-up: {error}")
         workload = Workload(name="warm-up", title="", in_flight=64)
         args = send_args(workload, topic="WarmUp", topics=1, count=WARM_UP_MESSAGES, warm=0)
-        began_s, left = trio.current_time(), COLD_REFUSALS_MAX
-        while trio.current_time() - began_s < WARM_UP_S * min(1.0, self.plan.scale):
+        start_s, attempts_left = trio.current_time(), WARM_UP_ATTEMPTS_MAX
+        while trio.current_time() - start_s < WARM_UP_S * min(1.0, self.plan.scale):
             try:
-                await self._load(args)
+                await self._run_generator(args)
             except LoadFailed as error:
-                left -= 1
-                if not left:
+                attempts_left -= 1
+                if not attempts_left:
                     raise PeerFailed(f"the warm-up of {self.peer.name} failed: {error}") from error
-                began_s = trio.current_time()
+                start_s = trio.current_time()
 
     async def measure(self, workload: Workload) -> Row:
         match workload.kind:
@@ -190,7 +192,7 @@ class _Cluster:
             case "e2e":
                 seconds = max(1.0, workload.seconds * self.plan.scale)
                 args = e2e_args(workload, topic=_topic(workload), seconds=seconds)
-                return await self._measured(args)
+                return await self._run_and_measure(args)
             case "gap":
                 return await self._gap(workload)
 
@@ -201,17 +203,17 @@ class _Cluster:
         topic = _topic(workload)
         if topics > 1:
             prepare = ["prepare", "--topic", topic, "--topics", str(topics)]
-            await self._load(prepare)
+            await self._run_generator(prepare)
         key = (self.peer.name, workload.name)
         if key not in self.counts:
             args = send_args(workload, topic=topic, topics=topics, count=workload.probe, warm=0)
-            rate = (await self._load(args))["per_s"]
-            wanted = int(rate * self.plan.seconds * self.plan.scale)
-            self.counts[key] = min(COUNT_MAX, max(workload.probe // 3, wanted))
+            rate = (await self._run_generator(args))["per_s"]
+            target_count = int(rate * self.plan.seconds * self.plan.scale)
+            self.counts[key] = min(MESSAGE_COUNT_MAX, max(workload.probe // 3, target_count))
         count = self.counts[key]
         warm = count // 10
         args = send_args(workload, topic=topic, topics=topics, count=count, warm=warm)
-        row = await self._measured(args)
+        row = await self._run_and_measure(args)
         return row | {"topics": topics} if workload.topics > 1 else row
 
     async def _drain(self, workload: Workload) -> Row:
@@ -219,14 +221,14 @@ class _Cluster:
         topic = _topic(workload)
         fill = Workload(name="fill", title="", in_flight=256)
         if self.peer.batches:
-            fill = Workload(name="fill", title="", in_flight=FILL_BATCHES, batch=32)
+            fill = Workload(name="fill", title="", in_flight=BACKLOG_BATCHES_IN_FLIGHT, batch=32)
             count -= count % fill.batch
-        await self._load(send_args(fill, topic=topic, topics=1, count=count, warm=0))
-        return await self._measured(["drain", "--topic", topic, "--count", str(count)])
+        await self._run_generator(send_args(fill, topic=topic, topics=1, count=count, warm=0))
+        return await self._run_and_measure(["drain", "--topic", topic, "--count", str(count)])
 
     async def _gap(self, workload: Workload) -> Row:
         topic = _topic(workload)
-        await self._load(["prepare", "--topic", topic])
+        await self._run_generator(["prepare", "--topic", topic])
         leader = await self.running.find_leader(topic)
         others = [address for address in self.running.pids if address != leader]
         args = ["gap", "--topic", topic, "--in-flight", str(workload.in_flight)]
@@ -240,7 +242,7 @@ class _Cluster:
                 stderr = await _read_until_ready(load)
                 if b"ready" in stderr:
                     await self.running.kill(leader)
-                row = _parsed(await _read_all(load), stderr)
+                row = _parse_result(await _read_all(load), stderr)
                 return row | {"gap_ended": row["gap_ms"] < (seconds - 1) * 1_000}
             raise LoadFailed(f"timed out after {LOAD_TIMEOUT_S:g} s")
         finally:
@@ -249,7 +251,7 @@ class _Cluster:
                 load.kill()
                 await load.wait()
 
-    async def _measured(self, args: list[str]) -> Row:
+    async def _run_and_measure(self, args: list[str]) -> Row:
         """Run the generator, and return its results together with the CPU and memory usage.
 
         The usage excludes connecting, creating topics and warming up.
@@ -259,11 +261,11 @@ class _Cluster:
         async def sample() -> None:
             with suppress(PeerFailed):  # The generator reports the same failure.
                 while True:
-                    await trio.sleep(SAMPLE_S)
+                    await trio.sleep(SAMPLE_INTERVAL_S)
                     samples.append(self._sample_usage())
 
         async with _in_background(sample):
-            row = await self._load(args)
+            row = await self._run_generator(args)
             samples.append(self._sample_usage())
         difference = usage_between(
             start_sample(samples, seconds=row["seconds"]), samples[-1], load_s=row["client_cpu_s"]
@@ -281,19 +283,28 @@ class _Cluster:
         except OSError as error:
             raise PeerFailed(f"{self.peer.name}: a server has exited: {error}") from error
 
-    async def _load(self, args: list[str]) -> Row:
+    async def _run_generator(self, args: list[str]) -> Row:
         command = self._command(args, await self.running.find_entry())
         with trio.move_on_after(LOAD_TIMEOUT_S):
-            done = await trio.run_process(
+            process = await trio.run_process(
                 command, capture_stdout=True, capture_stderr=True, check=False
             )
-            return _parsed(done.stdout, done.stderr)
+            return _parse_result(process.stdout, process.stderr)
         raise LoadFailed(f"timed out after {LOAD_TIMEOUT_S:g} s")
 
     def _command(self, args: list[str], addresses: str) -> list[str]:
-        named = ",".join(f"{name}={address}" for address, name in self.running.names.items())
+        named_addresses = ",".join(
+            f"{name}={address}" for address, name in self.running.names.items()
+        )
         command = [str(self.plan.generator), *args, "--dialect", self.peer.dialect]
-        command += ["--address", addresses, "--addresses", named, "--timeout", str(SILENCE_S)]
+        command += [
+            "--address",
+            addresses,
+            "--addresses",
+            named_addresses,
+            "--timeout",
+            str(RESPONSE_TIMEOUT_S),
+        ]
         return command
 
 
@@ -321,14 +332,14 @@ async def _measure_with_retry(cluster: "_Cluster", workload: Workload) -> Row:
 
     The row's `tries` field records the number of attempts.
     """
-    for tries in range(1, TRIES_MAX + 1):
+    for tries in range(1, ATTEMPTS_MAX + 1):
         try:
             return await cluster.measure(workload) | {"tries": tries}
         except (LoadFailed, PeerFailed) as error:
             failure = str(error)
-            _say(f"  {workload.title}: {failure}")
-            await trio.sleep(PAUSE_S)
-    return {"failed": failure, "tries": TRIES_MAX}
+            _print_progress(f"  {workload.title}: {failure}")
+            await trio.sleep(RETRY_DELAY_S)
+    return {"failed": failure, "tries": ATTEMPTS_MAX}
 
 
 def _topic(workload: Workload) -> str:
@@ -351,7 +362,7 @@ async def _read_all(load: trio.Process) -> bytes:
     return b"".join([part async for part in load.stdout])
 
 
-def _parsed(stdout: bytes, stderr: bytes) -> Row:
+def _parse_result(stdout: bytes, stderr: bytes) -> Row:
     try:
         row: Row = json.loads(stdout)
     except ValueError:
@@ -359,7 +370,7 @@ def _parsed(stdout: bytes, stderr: bytes) -> Row:
     return row
 
 
-def _short(row: Row) -> str:
+def _summarise(row: Row) -> str:
     if "failed" in row:
         return f"failed: {row['failed']}"
     if "gap_ms" in row:
@@ -370,5 +381,5 @@ def _short(row: Row) -> str:
     )
 
 
-def _say(text: str) -> None:
+def _print_progress(text: str) -> None:
     print(text, file=sys.stderr, flush=True)

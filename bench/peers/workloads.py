@@ -41,7 +41,7 @@ class Workload:
     """The duration, for workloads with a fixed duration."""
 
 
-def _sends(body_bytes: int, size: str, label: str) -> tuple[Workload, ...]:
+def _send_workloads(body_bytes: int, size: str, label: str) -> tuple[Workload, ...]:
     return tuple(
         Workload(
             name=f"{size}-{in_flight}",
@@ -55,8 +55,8 @@ def _sends(body_bytes: int, size: str, label: str) -> tuple[Workload, ...]:
 
 
 WORKLOADS: Final = (
-    *_sends(1024, "1k", "1 KiB"),
-    *_sends(128, "128b", "128-byte"),
+    *_send_workloads(1024, "1k", "1 KiB"),
+    *_send_workloads(128, "128b", "128-byte"),
     Workload(
         name="64-clients",
         title="1 KiB messages, 64 connections with 1 in flight each",
