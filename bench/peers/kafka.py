@@ -1,9 +1,9 @@
 """Apache Kafka in KRaft mode, with three processes that are each a broker and a controller.
 
 Maven downloads it into the cache once. A topic has one partition (the default) with three replicas,
-and the load generator makes the broker that it connects to the partition's leader. With acks=all,
-the leader waits for all in-sync replicas. That is three while all are healthy, whereas a Raft
-leader waits for two.
+and the load generator assigns its leadership to the broker that the generator is connected to. With
+acks=all, the leader waits for all in-sync replicas. In a healthy cluster, it therefore waits for
+three replicas, whereas a Raft leader waits for two.
 """
 
 import struct
@@ -27,7 +27,7 @@ ARTIFACTS = (
     "org.apache.logging.log4j:log4j-slf4j-impl:2.25.5",  # Without this, a broker logs nothing.
 )
 
-JVM = (
+JVM_OPTIONS = (
     "-Xms1g", "-Xmx1g", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20",
     "-XX:InitiatingHeapOccupancyPercent=35", "-XX:+ExplicitGCInvokesConcurrent",
     "-XX:MaxInlineLevel=15",
@@ -35,23 +35,25 @@ JVM = (
 """The JVM options of the stock start scripts."""
 
 CLUSTER_ID = "ZGxlZGdlci1weS1iZW5jaA"
-"""Any 16 bytes in Base64."""
+"""An arbitrary cluster id, which must be 16 bytes in Base64."""
 
 SESSION_TIMEOUT_S = 9.0
-"""The default of broker.session.timeout.ms, after which a silent broker loses its partitions."""
+"""The default of broker.session.timeout.ms, after which an unresponsive broker is fenced."""
 
-COLD_SENDS = 12_000
-"""For about the first 10,000 requests, JIT compilation takes half of the brokers' CPU time. Sends
-with 64 in flight share requests, so they would take too long to reach that number.
+SEQUENTIAL_WARM_UP_SENDS = 12_000
+"""The number of sequential warm-up sends.
+
+For about the first 10,000 requests, JIT compilation takes half of the brokers' CPU time. Concurrent
+sends are batched into fewer requests, so they would take too long to reach that number.
 """
 
 REQUEST_TIMEOUT_S = 5.0
 METADATA_KEY, METADATA_VERSION = 3, 1
 
-PROMISES = {
+DURABILITY_GUARANTEES = {
     "default": (
         "in memory (page cache) on all in-sync replicas, normally three and at least two "
-        "(acks=all); the kernel decides when it is written"
+        "(acks=all); the kernel decides when to write it to disk"
     ),
     "always": (
         "written and fsync'ed on all in-sync replicas, normally three and at least two "
@@ -75,7 +77,7 @@ class Kafka:
         return "kafka" if self.sync == "default" else "kafka-sync"
 
     @property
-    def like(self) -> str:
+    def compared_with(self) -> str:
         return "ours-async" if self.sync == "default" else "ours-sync"
 
     @property
@@ -83,24 +85,24 @@ class Kafka:
         return self.sync == "default"
 
     @property
-    def promise(self) -> str:
-        return PROMISES[self.sync]
+    def durability(self) -> str:
+        return DURABILITY_GUARANTEES[self.sync]
 
     @property
     def settings(self) -> dict[str, str]:
         """The settings that differ from Kafka's defaults, apart from addresses and directories."""
-        replicated = {"default.replication.factor": str(NODES), "min.insync.replicas": "2"}
+        replication = {"default.replication.factor": str(NODES), "min.insync.replicas": "2"}
         if self.sync == "default":
-            return replicated
+            return replication
         # This sets flush.messages for all topics.
-        return replicated | {"log.flush.interval.messages": "1"}
+        return replication | {"log.flush.interval.messages": "1"}
 
     @property
     def _jars(self) -> Path:
         return self.cache / f"kafka-{VERSION}"
 
     async def prepare(self) -> None:
-        """Fetch the jars, unless the cache has them."""
+        """Fetch the jars, unless they are already cached."""
         tool("java", install="apt install default-jre-headless (17 or newer)")
         await fetch_jars(ARTIFACTS, self._jars, system="Kafka")
 
@@ -125,13 +127,13 @@ class Kafka:
                     for address in addresses:
                         if leader := (await request_metadata(address)).leaders.get(topic):
                             return leader
-                    raise PeerFailed(f"kafka: no topic {topic!r} with a leader")
+                    raise PeerFailed(f"kafka: topic {topic!r} does not exist or has no leader")
 
                 async def kill(address: str) -> None:
                     await children.kill(addresses[address])
 
                 await wait_until(
-                    all_registered, what="kafka: three brokers", explain=children.tails
+                    all_registered, what="kafka: waiting for three brokers", explain=children.tails
                 )
                 yield Running(
                     version=VERSION,
@@ -140,8 +142,8 @@ class Kafka:
                     find_entry=find_entry,
                     find_leader=find_leader,
                     kill=kill,
-                    settings=self.settings | {"acks": "all", "jvm": " ".join(JVM)},
-                    cold_sends=COLD_SENDS,
+                    settings=self.settings | {"acks": "all", "jvm": " ".join(JVM_OPTIONS)},
+                    cold_sends=SEQUENTIAL_WARM_UP_SENDS,
                     gap_extra_s=SESSION_TIMEOUT_S,
                 )
         finally:
@@ -151,11 +153,11 @@ class Kafka:
         self, children: Children, scratch: Path, ports: PortReservations
     ) -> dict[str, str]:
         """Format the data directories, start the servers, and return their names by address."""
-        java = ["java", *JVM, "-Dlog4j2.level=WARN", "-cp", str(self._jars / "*")]
+        java = ["java", *JVM_OPTIONS, "-Dlog4j2.level=WARN", "-cp", str(self._jars / "*")]
         controllers = [f"127.0.0.1:{ports.take_any()}" for _ in range(NODES)]
         addresses = {f"127.0.0.1:{ports.take_any()}": f"n{number}" for number in range(NODES)}
         for number, (address, name) in enumerate(addresses.items()):
-            settings = _node(number, address, controllers, scratch / name) | self.settings
+            settings = _node_settings(number, address, controllers, scratch / name) | self.settings
             path = scratch / f"{name}.properties"
             path.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
             args = ["format", "--cluster-id", CLUSTER_ID, "--config", str(path)]
@@ -164,7 +166,7 @@ class Kafka:
         return addresses
 
 
-def _node(number: int, address: str, controllers: list[str], home: Path) -> dict[str, str]:
+def _node_settings(number: int, address: str, controllers: list[str], home: Path) -> dict[str, str]:
     voters = ",".join(f"{voter}@{endpoint}" for voter, endpoint in enumerate(controllers))
     return {
         "process.roles": "broker,controller",

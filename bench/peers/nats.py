@@ -1,7 +1,7 @@
 """NATS JetStream with three servers, and file-backed streams with three replicas.
 
 `go install` builds it into the cache once, from the module proxy. Each stream has its own leader,
-which need not be the server that received the request to create it. Clients connect to that leader,
+which may differ from the server on which the stream was created. Clients connect to that leader,
 because the results would otherwise include a hop between servers.
 """
 
@@ -20,13 +20,13 @@ from bench.peers.peer import NODES, PeerFailed, PeerMissing, Running, tool, wait
 from dledger_py.cluster.ports import PortReservations
 
 VERSION = "2.15.2"
-"""Go 1.26 can build this version, whereas 2.15.4 needs Go 1.27."""
+"""The NATS release. Go 1.26 can build this release, whereas 2.15.4 needs Go 1.27."""
 
 MODULE = f"github.com/nats-io/nats-server/v2@v{VERSION}"
 BUILD_TIMEOUT_S = 600.0
 REQUEST_TIMEOUT_S = 5.0
 
-PROMISES = {
+DURABILITY_GUARANTEES = {
     "default": (
         "in memory (page cache) on two of three nodes; fsync every two minutes (the default "
         "sync_interval)"
@@ -52,7 +52,7 @@ class Nats:
         return "nats" if self.sync == "default" else "nats-sync"
 
     @property
-    def like(self) -> str:
+    def compared_with(self) -> str:
         return "ours-async" if self.sync == "default" else "ours-sync"
 
     @property
@@ -60,15 +60,15 @@ class Nats:
         return self.sync == "default"
 
     @property
-    def promise(self) -> str:
-        return PROMISES[self.sync]
+    def durability(self) -> str:
+        return DURABILITY_GUARANTEES[self.sync]
 
     @property
     def _binary(self) -> Path:
         return self.cache / f"nats-{VERSION}" / "nats-server"
 
     async def prepare(self) -> None:
-        """Build the server, unless the cache has it."""
+        """Build the server, unless it is already cached."""
         if self._binary.exists():
             return
         go = tool("go", install="install Go, 1.26 or newer")
@@ -128,8 +128,8 @@ class Nats:
         routes: dict[str, int],
         monitors: dict[str, int],
     ) -> str:
-        others = ", ".join(f'"nats://127.0.0.1:{port}"' for port in routes.values())
-        always = "sync_interval: always" if self.sync == "always" else ""
+        route_urls = ", ".join(f'"nats://127.0.0.1:{port}"' for port in routes.values())
+        sync_option = "sync_interval: always" if self.sync == "always" else ""
         return f"""
 server_name: {name}
 listen: "127.0.0.1:{clients[name]}"
@@ -138,12 +138,12 @@ jetstream {{
   store_dir: "{scratch / name}"
   max_memory_store: 1GB
   max_file_store: 50GB
-  {always}
+  {sync_option}
 }}
 cluster {{
   name: bench
   listen: "127.0.0.1:{routes[name]}"
-  routes: [{others}]
+  routes: [{route_urls}]
 }}
 """
 
@@ -162,7 +162,7 @@ cluster {{
                 and bool(meta.get("leader"))
             )
 
-        await wait_until(ready, what="nats: all servers healthy", explain=children.tails)
+        await wait_until(ready, what="nats: waiting for all servers", explain=children.tails)
 
 
 async def _stream_leader(monitors: dict[str, int], topic: str) -> str:
@@ -177,7 +177,7 @@ async def _stream_leader(monitors: dict[str, int], topic: str) -> str:
                 leader = stream.get("cluster", {}).get("leader")
                 if leader and topic in (stream["name"], *stream["config"].get("subjects", [])):
                     return str(leader)
-    raise PeerFailed(f"nats: no stream {topic!r} with a leader")
+    raise PeerFailed(f"nats: stream {topic!r} does not exist or has no leader")
 
 
 async def _get_monitoring_page(port: int, path: str) -> dict[str, Any] | None:
@@ -188,8 +188,8 @@ async def _get_monitoring_page(port: int, path: str) -> dict[str, Any] | None:
             with urllib.request.urlopen(
                 f"http://127.0.0.1:{port}{path}", timeout=REQUEST_TIMEOUT_S
             ) as page:
-                found: dict[str, Any] = json.load(page)
-                return found
+                document: dict[str, Any] = json.load(page)
+                return document
         except OSError:  # This includes HTTPError.
             return None
 

@@ -13,17 +13,16 @@ import trio
 from attrs import field, frozen
 
 NODES = 3
-"""The number of servers in each system. This is the smallest group that survives the loss of one.
-"""
+"""The number of servers in each system. Three is the minimum that tolerates a failed server."""
 
 READY_TIMEOUT_S = 90.0
 """The time limit for a cluster to become ready. Three JVMs or Erlang nodes need about 40 s."""
 
-READY_POLL_S = 0.05
+READY_POLL_INTERVAL_S = 0.05
 
 
 class PeerMissing(Exception):
-    """Refused: a system is missing, so nothing was started. The message says what to install."""
+    """A system is not installed, so nothing was started. The message says what to install."""
 
 
 class PeerFailed(Exception):
@@ -40,8 +39,8 @@ class Running:
     pids: Mapping[str, int]
     """The process id of each server, keyed by its client address."""
     find_entry: Callable[[], Awaitable[str]]
-    """Returns the address at which a client should create its topics and send to them, so that the
-    results do not include a hop between servers.
+    """Returns the address that a client should use to create topics and send messages. Using this
+    address avoids an extra hop between servers.
     """
     find_leader: Callable[[str], Awaitable[str]]
     """Returns the address of the leader of an existing topic."""
@@ -50,14 +49,14 @@ class Running:
     settings: Mapping[str, str] = field(factory=dict)
     """The settings to record in the report."""
     cold_sends: int = 0
-    """The number of sequential sends at the start of the warm-up. It is not scaled, because a JVM
-    compiles a method after a number of calls rather than after some time.
+    """The number of sequential sends at the start of the warm-up. `--scale` does not affect it,
+    because JIT compilation depends on the number of calls rather than on the elapsed time.
     """
     one_producer_only: bool = False
     """Whether the system only supports send workloads with one connection."""
     gap_extra_s: float = 0.0
-    """The extra time for which the load runs after the leader is killed. This is for systems that
-    detect the failure so slowly that the gap would outlast the workload.
+    """The time by which the leader-kill workload is extended. Some systems detect the failure so
+    slowly that the workload would otherwise end before writes resume.
     """
 
 
@@ -73,7 +72,7 @@ class Peer(Protocol):
         """Whether this configuration uses the system's default sync policy."""
 
     @property
-    def promise(self) -> str:
+    def durability(self) -> str:
         """The durability guarantee for a message at the time that its send is acknowledged."""
 
     @property
@@ -85,15 +84,15 @@ class Peer(Protocol):
         """Whether one request can carry several messages. If not, a batch is one large message."""
 
     @property
-    def like(self) -> str:
-        """The name of our flush policy with the closest durability, used for comparison."""
+    def compared_with(self) -> str:
+        """The name of our configuration that has the most similar durability guarantee."""
 
     @property
     def topics_max(self) -> int:
         """The maximum number of topics in the many-topics workload.
 
-        If each topic is a Raft group, creating and removing a thousand takes minutes, which is far
-        longer than the measurement itself.
+        If each topic is a Raft group, creating and removing a thousand topics takes minutes, which
+        is far longer than the measurement itself.
         """
 
     async def prepare(self) -> None:
@@ -114,10 +113,10 @@ def tool(name: str, *, install: str) -> str:
 
     **Raises** PeerMissing, with `install` as the instructions, if it is not on the PATH.
     """
-    found = shutil.which(name)
-    if found is None:
+    path = shutil.which(name)
+    if path is None:
         raise PeerMissing(f"{name} is not installed: {install}")
-    return found
+    return path
 
 
 async def wait_until(
@@ -135,5 +134,5 @@ async def wait_until(
         while True:
             if await fn():
                 return
-            await trio.sleep(READY_POLL_S)
+            await trio.sleep(READY_POLL_INTERVAL_S)
     raise PeerFailed(f"{what}: timed out after {timeout_s:g} s\n{explain()}")
