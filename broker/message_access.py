@@ -5,7 +5,7 @@ are not inspected. This module checks each message individually if the topic con
 other topics (`original_topics`), or if the request identifies a message by its log position.
 
 See also: `access.permissions.MESSAGE_RULES` lists the requests that need this check, and
-docs/decisions/messages-keep-their-topics-permissions.md explains the design.
+docs/decisions/original-topic-permissions.md explains the design.
 """
 
 from collections.abc import Iterable

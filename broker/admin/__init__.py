@@ -1,4 +1,4 @@
 """Handlers for administrative requests about topics, groups, messages, settings and members.
 
-See also: "Add an admin command" in docs/development/architecture.md.
+See also: docs/development/admin-commands.md explains how to add an admin command.
 """

@@ -7,7 +7,7 @@ Invariants:
 - Before each step, all due work has been applied, and clients have had time to react (see
   `reactions`).
 
-See also: docs/decisions/virtual-time-moves-the-wall-clock.md.
+See also: docs/decisions/virtual-time.md.
 """
 
 import time

@@ -2,7 +2,7 @@
 
 `components` gives them to each embedded broker, and `Clock` controls them.
 
-See also: docs/decisions/virtual-time-moves-the-wall-clock.md.
+See also: docs/decisions/virtual-time.md.
 """
 
 from functools import partial

@@ -4,7 +4,7 @@ Receipt handles and delivery times refer to a broker group's clock. The proxy st
 between that clock and its own monotonic clock, so it works even if its wall clock is wrong or
 jumps.
 
-See also: docs/decisions/proxies-use-the-brokers-time.md.
+See also: docs/decisions/proxy-clock.md.
 """
 
 import time

@@ -9,7 +9,7 @@ Invariants:
 There is one budget per event loop. It is unlimited until a program calls `reserve`, because in a
 process that only embeds a server, the descriptors belong to the application.
 
-See also: docs/decisions/descriptors-are-reserved.md.
+See also: docs/decisions/reserved-file-descriptors.md.
 """
 
 import resource

@@ -51,9 +51,9 @@ class Absent:
 
     name: str
     missing: bool
-    promise: str = "nothing"
+    durability: str = "nothing"
     dialect: str = "remoting"
-    like: str = "ours-sync"
+    compared_with: str = "ours-sync"
     batches: bool = False
     at_defaults: bool = True
     topics_max: int = 1

@@ -125,7 +125,7 @@ def test_markdown_shows_results_durability_and_losses() -> None:
 
     assert "| rabbitmq | 1.2 | what rabbitmq promises | ours-sync |" in text
     assert "| rabbitmq | 100 | 2.00 | 1.00 | 1.00 |" in text
-    assert "| system | longest gap | ratio |\n|---|---:|---:|" in text
+    assert "| System | Longest pause | Ratio |\n|---|---:|---:|" in text
     assert "| rabbitmq | 50 ms | 2.00 |" in text
     glance = text.partition("### At equal durability")[2].partition("###")[0]
     assert "| the load 1k-64 | rabbitmq | **2.00** | 1.00 |" in glance
@@ -142,7 +142,7 @@ def test_one_table_compares_defaults_and_another_equal_durability() -> None:
 
     _, defaults, equal, *_ = report.markdown(rows).split("### ")
 
-    assert "| throughput | p50 | p99 | p99.9 |" in defaults
+    assert "| Throughput | p50 | p99 | p99.9 |" in defaults
     assert "| kafka | *0.50* | 1.00 | 1.00 | *2.00* |" in defaults
     assert "kafka-sync" not in defaults
     assert "ours-async" not in defaults
@@ -153,7 +153,7 @@ def test_one_table_compares_defaults_and_another_equal_durability() -> None:
 def test_defaults_are_not_compared_if_our_default_was_not_measured() -> None:
     rows = [row("ours-async", 1, at_defaults=False), row("nats", 1, at_defaults=True)]
 
-    assert "no such pair of systems" in report.markdown(rows).split("### ")[1]
+    assert "did not include the systems" in report.markdown(rows).split("### ")[1]
 
 
 def test_the_topic_count_is_shown_next_to_each_system() -> None:
@@ -168,7 +168,9 @@ def test_the_topic_count_is_shown_next_to_each_system() -> None:
 def test_an_unfinished_gap_is_marked() -> None:
     rows = [gap("nats", 1, 15_000.0, ended=False), gap("nats", 2, 100.0), gap("nats", 3, 14_500.0)]
 
-    assert "| nats | 14,500 ms (1 still ongoing when the run ended) |" in report.markdown(rows)
+    assert "| nats | 14,500 ms (writes did not resume in 1 of the rounds) |" in report.markdown(
+        rows
+    )
 
 
 def test_skipped_and_failed_measurements_are_listed() -> None:
@@ -178,10 +180,10 @@ def test_skipped_and_failed_measurements_are_listed() -> None:
         row("rocketmq", 2) | {"failed": "busy\nand more"},
     ]
 
-    missing = report.markdown(rows).partition("### Not measured")[2]
+    missing = report.markdown(rows).partition("### Skipped or failed measurements")[2]
 
     assert "- nats skipped: go is not installed: apt install golang" in missing
-    assert "- rocketmq failed in round 2 at “the load 1k-64”: busy\n" in missing
+    assert "- rocketmq failed in round 2 during “the load 1k-64”: busy\n" in missing
 
 
 def test_the_terminal_table_shows_every_system() -> None:

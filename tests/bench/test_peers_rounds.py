@@ -30,7 +30,9 @@ async def one_round(folder, workloads, **traits):
         kill=AsyncMock(),
         **traits,
     )
-    peer = SimpleNamespace(name="a", like="ours-sync", promise="", dialect="", at_defaults=True)
+    peer = SimpleNamespace(
+        name="a", compared_with="ours-sync", durability="", dialect="", at_defaults=True
+    )
     peer.prepare, peer.running = AsyncMock(), lambda _scratch: nullcontext(running)
     plan = Plan(
         rounds=1,

@@ -6,7 +6,7 @@ Invariants:
 - Receives for the same messages share one wait list. A wait list has at most one outstanding
   notification request per broker group, however many receives join and leave it.
 
-See also: docs/decisions/receives-wait-by-notifications.md.
+See also: docs/decisions/grpc-receive-notifications.md.
 """
 
 import math
