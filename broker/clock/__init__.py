@@ -1,7 +1,7 @@
-"""Maintains the group time: a clock shared by a broker group, which tolerates one wrong wall clock.
+"""Maintains the group time: a shared clock that tolerates one member's wall clock being wrong.
 
 `group_clock` computes the group time, `channel` reads the clocks of the other members, `saved_time`
-preserves the time across a restart, and `monitor` contains the task that connects them.
+preserves the time across a restart, and `monitor` contains the task that keeps the time up to date.
 
 See also: docs/decisions/group-time.md.
 """

@@ -1,8 +1,8 @@
 """Reads the clocks of the other members over the "clock" channel of their peer ports.
 
 The channel uses the frames of `ledger.peer_frames`. The request is the array [1]. The response is
-[2, wall clock, group time, agreed], where `agreed` is 1 if the group time is agreed and 0
-otherwise. Times are in nanoseconds since 1970.
+[2, wall clock, group time, agreed], where `agreed` is 1 if the member has synchronised with a
+majority and 0 otherwise. Times are in nanoseconds since 1970.
 
 The peer port is used because it is reachable whenever a leader can be elected, and because it opens
 before the client port does.

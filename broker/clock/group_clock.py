@@ -1,16 +1,16 @@
 """Computes the group time, which a member uses to timestamp entries and to schedule work.
 
 The group time is the machine's uptime plus an offset, so setting the wall clock does not affect it.
-The offset changes only in `review`, and only as far as the wall clocks of a majority require. For
-example, if a majority reports that it is at least 10:00, and a majority reports that it is at most
-10:02, then any time between the two is acceptable and the clock is not adjusted. When all three
-members respond, both bounds are the median of their clocks.
+The offset changes only in `review`, and only by as much as is needed to agree with the wall clocks
+of a majority. For example, if a majority reports that it is at least 10:00, and a majority reports
+that it is at most 10:02, then any time between the two is acceptable and the clock is not adjusted.
+When all three members respond, both bounds are the median of their clocks.
 
 Invariants:
-- Once the time is agreed, a minority of wrong clocks cannot move it outside the range of the
-  correct clocks, regardless of which members are down.
-- A forward step is *supported* if a majority of a group with several members confirms it. An
-  unsupported step does not increase the age of stored data (see `age_limit_ms`).
+- Once a member has synchronised with a majority, a minority of wrong clocks cannot move its time
+  outside the range of the correct clocks, regardless of which members are down.
+- A forward step is *confirmed* if a majority agrees with it. A single-member group never confirms a
+  step. An unconfirmed step does not increase the age of stored data (see `age_limit_ms`).
 """
 
 from collections.abc import Sequence
@@ -25,12 +25,12 @@ NS_PER_MS: Final = 1_000_000
 
 SKEW_MAX_MS: Final = 5_000
 """The largest acceptable difference between a wall clock and the group time. The value is far above
-the error of NTP, and well below the safety margin of a queue lock, which is 30 s.
+the error of NTP, and well below the 30 s safety margin of a queue lock.
 """
 
 GROUP_PATIENCE_MS: Final = 3_000
-"""How long a majority must call for a large step before the step is taken. A single round is not
-enough, because it may combine two brief faults.
+"""How long a large difference from the majority must persist before the clock is stepped. A single
+round of readings is not enough, because two members may briefly be wrong at once.
 """
 
 SINGLE_NODE_PATIENCE_MS: Final = 300_000
@@ -39,7 +39,7 @@ a correction, so it assumes that a fault would have been fixed within this time.
 """
 
 STEPS_MAX: Final = 64
-"""The maximum number of unsupported steps that are recorded separately. Older steps are merged."""
+"""The maximum number of unconfirmed steps that are recorded separately. Older steps are merged."""
 
 _SKEW_MAX_NS: Final = SKEW_MAX_MS * NS_PER_MS
 _WALL_SAMPLES: Final = 3  # The process may be descheduled between two system calls.
@@ -51,9 +51,9 @@ class ClockReading:
 
     wall_min_ns: int
     wall_max_ns: int
-    """The lower and upper bounds of the wall clock. They differ by the duration of the reading."""
+    """The lower and upper bounds of the wall clock. They differ by the time it took to read it."""
     agreed_ns: int | None = None
-    """The member's group time, or None if its time is not agreed yet."""
+    """The member's group time, or None if the member has not yet synchronised with a majority."""
 
 
 @define(eq=False)
@@ -62,16 +62,16 @@ class GroupClock:
 
     host: Host
     chosen: bool = field(default=False, init=False)
-    """Whether the time may be used. A leader is not ready until the time has been chosen."""
+    """Whether the initial time has been set. A leader does not serve clients until then."""
     agreed: bool = field(default=False, init=False)
-    """Whether the wall clocks of a majority have agreed on this time at some point."""
+    """Whether this clock has ever been synchronised with the wall clocks of a majority."""
     _offset_ns: int = field(init=False)
     _restored: bool = field(default=False, init=False)
     _reached_ns: int | None = field(default=None, init=False)
-    """The offset that the wall clocks of a majority had reached at the last review."""
+    """The lower bound on the majority's wall-clock offset in the last round."""
     _disputed_since_ns: int | None = field(default=None, init=False)
     _corrected_at_ms: int = field(init=False)
-    """The time at which the group time was chosen or last stepped back."""
+    """The time at which the clock was initialised or last stepped backwards."""
     _steps: list[ClockStep] = field(factory=list, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -111,11 +111,11 @@ class GroupClock:
         return abs(self.skew_ms(reading)) > SKEW_MAX_MS
 
     def age_limit_ms(self, age_ms: int) -> int:
-        """Return how old a timestamp must be to prove that its data is at least `age_ms` old.
+        """Return `age_ms` plus a safety margin for clock error.
 
-        Decisions that delete data use this limit instead of `age_ms`. It adds two margins: the
-        amount by which the group time is ahead of the wall clocks of a majority, and the
-        unsupported steps that were taken during the period.
+        Code that deletes data by age uses this limit instead of `age_ms`. The margin has two parts:
+        the amount by which the group time is ahead of the majority's wall clocks, and the
+        unconfirmed steps that occurred within that period.
         """
         now_ms = self.now_ms()
         if self._reached_ns is None:
@@ -126,15 +126,16 @@ class GroupClock:
                 limit_ms += step.size_ms
         return limit_ms
 
-    def clamp_timestamp(self, stamp_ms: int) -> int:
-        """Return the timestamp or, if it is in the future, the latest time at which it was possibly
-        taken.
+    def clamp_timestamp(self, timestamp_ms: int) -> int:
+        """Return the timestamp, or the time of the last clock correction if it is in the future.
 
-        A timestamp in the future was taken before the time was corrected. Work scheduled by it
-        would be delayed by the full size of the correction, and would block the work queued after
-        it.
+        A timestamp can be in the future only if it was taken before the clock was corrected. A task
+        scheduled from such a timestamp would be delayed by the full size of the correction, and
+        would block later tasks.
         """
-        return stamp_ms if stamp_ms <= self.now_ms() + SKEW_MAX_MS else self._corrected_at_ms
+        return (
+            timestamp_ms if timestamp_ms <= self.now_ms() + SKEW_MAX_MS else self._corrected_at_ms
+        )
 
     def review(self, readings: Sequence[ClockReading], voters: int) -> int:
         """Adjust the time to the wall clocks of the voters that responded in one round.
@@ -148,8 +149,9 @@ class GroupClock:
         lower_ns = sorted(reading.wall_min_ns for reading in readings)[-quorum]
         upper_ns = sorted(reading.wall_max_ns for reading in readings)[quorum - 1]
         self._reached_ns = lower_ns
-        # Entries may have been timestamped with a time that was never agreed.
-        supported = voters > 1 and (self.agreed or not self.chosen)
+        # If the clock was initialised without a majority, entries may already have timestamps from
+        # it, so the step does not count as confirmed.
+        confirmed = voters > 1 and (self.agreed or not self.chosen)
         target_ns = _clamp(self._offset_ns, lower_ns, upper_ns)
         if voters > 1 and not self.agreed:
             target_ns = _clamp(self._propose(readings, lower_ns, upper_ns), lower_ns, upper_ns)
@@ -157,14 +159,14 @@ class GroupClock:
             self.agreed = True
         else:
             target_ns = self._offset_ns
-        step_ms = self._move_to(target_ns, supported=supported)
+        step_ms = self._move_to(target_ns, supported=confirmed)
         if not self.chosen or step_ms < -SKEW_MAX_MS:
             self._corrected_at_ms = self.now_ms()
         self.chosen = True
         return step_ms
 
     def choose_without_majority(self) -> None:
-        """Choose this member's wall clock as the time, or the restored time if that is later.
+        """Initialise the clock from the local wall clock, or from the restored time if later.
 
         No data expires by age until the clocks of a majority have been read.
         """
@@ -178,7 +180,7 @@ class GroupClock:
         saved_offset_ns = (saved.time_ms - saved.uptime_ms) * NS_PER_MS
         is_same_boot = saved.boot_id != "" and saved.boot_id == self.host.boot_id()
         if abs(saved_offset_ns - self._offset_ns) <= _SKEW_MAX_NS:
-            self.agreed = saved.agreed  # The wall clock and the uptime confirm each other.
+            self.agreed = saved.agreed  # The wall clock and the uptime are consistent.
         elif is_same_boot and uptime_ns >= saved.uptime_ms * NS_PER_MS:
             self._offset_ns, self.agreed = saved_offset_ns, saved.agreed
         else:  # The length of the downtime is unknown.
@@ -195,7 +197,7 @@ class GroupClock:
         )
 
     def _propose(self, readings: Sequence[ClockReading], lower_ns: int, upper_ns: int) -> int:
-        """Return the offset that this member should use while its time is not agreed yet."""
+        """Return the offset to use while this member has not yet synchronised with a majority."""
         if upper_ns - lower_ns <= _SKEW_MAX_NS:
             self.agreed = True
             return self.read_wall().wall_min_ns
@@ -205,29 +207,29 @@ class GroupClock:
                 return reading.agreed_ns
         if self.chosen:
             return self._offset_ns
-        # The clocks contradict each other. With the earlier clock, no message is delivered early.
-        # However, its timestamps would later make messages appear expired, so it is chosen only if
-        # it is consistent with the restored time.
-        is_possible = self._restored and lower_ns >= self._offset_ns - _SKEW_MAX_NS
-        return lower_ns if is_possible else upper_ns
+        # The wall clocks disagree. Using the slower one ensures that no message is delivered early.
+        # But messages timestamped by a slow clock would expire early, so use that clock only if it
+        # is consistent with the restored time.
+        is_plausible = self._restored and lower_ns >= self._offset_ns - _SKEW_MAX_NS
+        return lower_ns if is_plausible else upper_ns
 
     def _accepts(self, step_ns: int, voters: int) -> bool:
-        """Decide whether to take a step that the wall clocks call for."""
-        catches_up = step_ns > 0 and not self.agreed
-        if abs(step_ns) <= _SKEW_MAX_NS or catches_up or self._undoes_recent_step(step_ns):
+        """Decide whether to apply a proposed clock step."""
+        is_catching_up = step_ns > 0 and not self.agreed
+        if abs(step_ns) <= _SKEW_MAX_NS or is_catching_up or self._undoes_recent_step(step_ns):
             self._disputed_since_ns = None
             return True
         uptime_ns = self.host.uptime_ns()
         if self._disputed_since_ns is None:
             self._disputed_since_ns = uptime_ns
-        patience_ms = GROUP_PATIENCE_MS if voters > 1 else SINGLE_NODE_PATIENCE_MS
-        if uptime_ns - self._disputed_since_ns < patience_ms * NS_PER_MS:
+        delay_ms = GROUP_PATIENCE_MS if voters > 1 else SINGLE_NODE_PATIENCE_MS
+        if uptime_ns - self._disputed_since_ns < delay_ms * NS_PER_MS:
             return False
         self._disputed_since_ns = None
         return True
 
     def _undoes_recent_step(self, step_ns: int) -> bool:
-        """Check whether the step reverses a recent unsupported step.
+        """Check whether the step reverses a recent unconfirmed step.
 
         This happens when NTP corrects the wall clock after a boot with a wrong hardware clock.
         """
@@ -253,7 +255,7 @@ class GroupClock:
             ]
 
     def _undo_steps(self) -> None:
-        """After a backward step, discard the parts of forward steps that are in the future."""
+        """Reduce the recorded forward steps by the amount that a backward step has undone."""
         now_ms = self.now_ms()
         self._steps = [
             ClockStep(to_ms=min(step.to_ms, now_ms), size_ms=size_ms)

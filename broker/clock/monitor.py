@@ -1,9 +1,8 @@
-"""Compares the members' clocks once per second, and transfers leadership if the local clock is
-wrong.
+"""Compares the members' clocks, and transfers leadership if the local clock is wrong.
 
-A member with a wrong wall clock still stands for election, because it may have the only complete
-log. It is safe as a leader, since it uses the group time. However, it transfers leadership to a
-member with a correct clock when it can.
+The clocks are compared once per second. A member with a wrong wall clock still stands for election,
+because it may have the only complete log. Such a member can safely be the leader, since it uses the
+group time, but it transfers leadership to a member with a correct clock when possible.
 """
 
 from collections.abc import Callable
@@ -26,12 +25,16 @@ log = structlog.get_logger()
 ROUND_S: Final = 1.0
 
 FIRST_ROUNDS_S: Final = 0.1
-"""The pause between rounds until the time is chosen. It is short because a new leader must wait."""
+"""The pause between rounds until the clock is initialised. It is short because a new leader cannot
+serve clients until then.
+"""
 
 SAVE_S: Final = 60.0
 
 HANDOVER_PAUSE_S: Final = 30.0
-"""The pause after a failed leadership transfer, which blocks writes for an election timeout."""
+"""The pause after a failed leadership transfer. Each failed transfer blocks writes for one election
+timeout.
+"""
 
 
 @define(eq=False)
@@ -40,7 +43,7 @@ class ClockMonitor(SupervisedTask):
 
     broker: BrokerContext
     on_chosen: Callable[[], None]
-    """Called when the time has been chosen and may be used."""
+    """Called once the clock has been initialised and may be used."""
     on_step: Callable[[int], None]
     """Called after each large step of the group time, with the size of the step in milliseconds."""
     _peers: dict[str, PeerClock] = field(factory=dict, init=False)
@@ -52,7 +55,7 @@ class ClockMonitor(SupervisedTask):
     _handover_at: float = field(default=0.0, init=False)
 
     def role_changed(self) -> None:
-        """Start the next round immediately if the time is not chosen yet."""
+        """Start the next round immediately if the clock has not been initialised yet."""
         if not self.broker.clock.chosen:
             self._woken.set()
 
@@ -89,15 +92,15 @@ class ClockMonitor(SupervisedTask):
         broker = self.broker
         if saved := load_time(broker.environment.files, str(broker.config.data_dir)):
             return saved
-        stamp_ms = newest_timestamp(broker.ledger.log)
-        return None if stamp_ms is None else SavedTime(time_ms=stamp_ms, uptime_ms=0)
+        timestamp_ms = newest_timestamp(broker.ledger.log)
+        return None if timestamp_ms is None else SavedTime(time_ms=timestamp_ms, uptime_ms=0)
 
     async def _review(self) -> None:
         broker, clock = self.broker, self.broker.clock
         await self._read_peers()
         voters = broker.ledger.members.voters
         readings = self._readings | {broker.config.node: clock.read_wall()}
-        was_chosen = clock.chosen
+        was_initialised = clock.chosen
         step_ms = clock.review([readings[name] for name in voters if name in readings], len(voters))
         earlier_releases = sum(peer.unsupported for peer in self._peers.values())
         if not clock.chosen and (
@@ -105,7 +108,7 @@ class ClockMonitor(SupervisedTask):
         ):
             log.warning("clock.not_compared", voters=len(voters), earlier_releases=earlier_releases)
             clock.choose_without_majority()
-        if not was_chosen and clock.chosen:
+        if not was_initialised and clock.chosen:
             self.on_chosen()
         elif abs(step_ms) > SKEW_MAX_MS:
             self._save_at = 0.0
@@ -113,8 +116,8 @@ class ClockMonitor(SupervisedTask):
 
     async def _read_peers(self) -> None:
         broker, ledger = self.broker, self.broker.ledger
-        others = [name for name in ledger.members.voters if name != broker.config.node]
-        for name in [name for name in self._peers if name not in others]:
+        other_voters = [name for name in ledger.members.voters if name != broker.config.node]
+        for name in [name for name in self._peers if name not in other_voters]:
             self._peers.pop(name).close()
         readings: dict[str, ClockReading] = {}
 
@@ -123,7 +126,7 @@ class ClockMonitor(SupervisedTask):
                 readings[peer.peer] = reading
 
         async with trio.open_nursery() as nursery:
-            for name in others:
+            for name in other_voters:
                 peer = self._peers.setdefault(name, PeerClock(name, ledger, broker.clock))
                 if ledger.is_connected_to(name):
                     nursery.start_soon(read, peer)

@@ -21,12 +21,12 @@ log = structlog.get_logger()
 
 FILE_NAME: Final = "clock.json"
 FILE_BYTES_MAX: Final = 64 * 1024  # The largest valid file is about 4 KiB.
-ENTRIES_MAX: Final = 64  # Only entries for elections and membership changes have no timestamp.
+ENTRIES_MAX: Final = 64  # The number of entries to search for a timestamp. Few have none.
 
 
 @frozen(kw_only=True)
 class ClockStep:
-    """An unsupported forward step of the group time, as defined in `group_clock`."""
+    """A forward step of the group time that no majority confirmed (see `group_clock`)."""
 
     to_ms: int
     size_ms: int
@@ -59,12 +59,12 @@ def load_time(files: FileSystem, directory: str) -> SavedTime | None:
 
 
 def newest_timestamp(entries: Log) -> int | None:
-    """Return the timestamp of the last command in the log, or None if no command is near its end.
+    """Return the timestamp of the last command, or None if the newest entries have no command.
 
     This function blocks.
     """
     first_index = max(entries.first_index, entries.last_index - ENTRIES_MAX)
-    # Other readers of the log report these errors.
+    # These errors can be ignored here, because other readers of the log report them.
     with suppress(LookupError, Corrupt, OSError, Unappliable):
         for index in range(entries.last_index, first_index - 1, -1):
             entry = entries.read(index, 1)[0]

@@ -1,14 +1,14 @@
 """The leader's task that moves delayed messages to their destination topics when they are due.
 
-Delayed messages are stored like any other message, in the queues of the waiting topics. Only the
+Delayed messages are stored like any other message, in the queues of the delay topics. Only the
 due time of the first message in each of these queues is kept in memory. When that time arrives, the
 task reads the first messages of the queue, encodes them for their destination topics, and proposes
 them as one `MoveMessages` command. Each queue has at most one entry in flight. A queue uses a few
 hundred bytes of memory, even if millions of messages are waiting in it.
 
-A message that has to wait longer moves to its next waiting queue (see `state.timer_wheel`). A
-message is dropped if it was recalled, if it has no destination topic, or if that topic was deleted
-after the message was sent (even if the topic has since been re-created).
+A message whose delivery time is still in the future moves to another delay queue (see
+`state.timer_wheel`). A message is dropped if it was recalled, if it has no destination topic, or if
+that topic was deleted after the message was sent (even if the topic has since been re-created).
 
 Invariants:
 
@@ -16,8 +16,8 @@ Invariants:
   If a move is declined or its outcome is unknown, the task computes a new move instead of repeating
   the old one.
 - Messages with an explicit delivery time are delivered in the order of those times, however slow
-  the log or the disk is. A queue waits while a queue with earlier messages is being read or has
-  more to move.
+  the log or the disk is. A queue is not processed while another queue still has earlier messages to
+  read or move.
 
 See also: `state.moves` explains why no message is moved twice. `retention` calls
 `first_needed_position` to keep waiting messages in the log.
@@ -52,7 +52,7 @@ MESSAGES_MAX: Final = 512
 BYTES_MAX: Final = 256 * 1024
 
 PAUSE_MS: Final = 100
-"""How long all moves are paused after one is rejected, because the others would be rejected for the
+"""How long all moves are paused after a move is rejected. Other moves would be rejected for the
 same reason.
 """
 
@@ -71,7 +71,7 @@ class DeliveryStatistics:
 
 @frozen
 class _Due:
-    """The messages of a waiting queue that are due."""
+    """The messages of a delay queue that are due."""
 
     queue: Queue
     first_offset: int
@@ -81,7 +81,7 @@ class _Due:
 
 @define(eq=False)
 class Deliveries(Scheduler[Queue]):
-    """Schedules each waiting queue for the due time of its first message."""
+    """Schedules each delay queue for the due time of its first message."""
 
     delivered: int = field(default=0, init=False)
     moved_on: int = field(default=0, init=False)
@@ -91,9 +91,9 @@ class Deliveries(Scheduler[Queue]):
     _paused_until_ms: int = field(default=0, init=False)
 
     def all_keys(self) -> Iterable[Queue]:
-        written = self.broker.state.queues.written
+        queue_ids = self.broker.state.queues.written
         return [
-            (topic, queue_id) for topic in sorted(WAITING_TOPICS) for queue_id in written(topic)
+            (topic, queue_id) for topic in sorted(WAITING_TOPICS) for queue_id in queue_ids(topic)
         ]
 
     def due_ms(self, key: Queue) -> int | None:
@@ -104,7 +104,7 @@ class Deliveries(Scheduler[Queue]):
         super().role_changed()
 
     def indexed(self, topic: str, queue_id: int) -> None:
-        """Schedule a waiting queue that has received a message, unless it is already scheduled."""
+        """Schedule a delay queue that has received a message, unless it is already scheduled."""
         if (topic, queue_id) not in self.due:
             self.schedule((topic, queue_id))
 
@@ -130,10 +130,10 @@ class Deliveries(Scheduler[Queue]):
         )
 
     def may_start(self) -> bool:
-        """Check whether the next queue can start.
+        """Check whether the next queue may be processed.
 
-        It cannot start during a pause, or while a queue with a move in flight has an earlier
-        message.
+        It may not be processed during a pause, or while another queue with a move in flight has an
+        earlier message.
         """
         if not super().may_start() or self._pause_left_ms():
             return False
@@ -152,7 +152,7 @@ class Deliveries(Scheduler[Queue]):
 
     def _pause_left_ms(self) -> int:
         left_ms = self._paused_until_ms - self.broker.now_ms()
-        # A larger value means the clock went back.
+        # A larger value means that the clock was set back.
         return left_ms if 0 < left_ms <= PAUSE_MS else 0
 
     def _due_ms_at(self, queue: Queue, offset: int) -> int | None:
@@ -180,7 +180,7 @@ class Deliveries(Scheduler[Queue]):
             if not is_due or (count and size > BYTES_MAX):
                 break
             count += 1
-        if not count:  # The clock went back, or this member moved them in an earlier term.
+        if not count:  # The clock was set back, or the messages were already moved.
             self.finish(queue)
             return
         due = _Due(queue, first, units[: count * UNIT.size], first + count)
@@ -198,13 +198,13 @@ class Deliveries(Scheduler[Queue]):
 
         **Raises** `FailStop` if the log is corrupt or cannot be read.
         """
-        chosen = range(len(due.units) // UNIT.size)
+        indexes = range(len(due.units) // UNIT.size)
         try:
             fetched = self.broker.reader.read(
                 due.units,
                 due.first_offset,
-                chosen,
-                messages_max=len(chosen),
+                indexes,
+                messages_max=len(indexes),
                 bytes_max=1 << 62,
                 nowait=nowait,
             )
@@ -233,13 +233,13 @@ class Deliveries(Scheduler[Queue]):
             latest_ms=max(copies.times_ms, default=0),
             recalls_seen=broker.state.moves.recalls_count,
         )
-        copied, moved_on = len(copies.messages), copies.moved_on
+        copy_count, moved_on = len(copies.messages), copies.moved_on
 
         def complete(outcome: object) -> None:
             if not isinstance(outcome, Declined):
-                self.delivered += copied - moved_on
+                self.delivered += copy_count - moved_on
                 self.moved_on += moved_on
-                self.dropped += due.next_offset - due.first_offset - copied
+                self.dropped += due.next_offset - due.first_offset - copy_count
             self._finish(due.queue)
 
         def failed(_error: Exception) -> None:
@@ -291,9 +291,15 @@ class _Copies:
         ):
             return
         if deliver_ms is not None and int(deliver_ms) > self.now_ms:
-            waiting = until(int(deliver_ms), self.now_ms)
+            delay_queue = until(int(deliver_ms), self.now_ms)
             self.moved_on += 1
-            self._put(record, waiting.topic, waiting.queue_id, waiting.due_ms, record.properties)
+            self._put(
+                record,
+                delay_queue.topic,
+                delay_queue.queue_id,
+                delay_queue.due_ms,
+                record.properties,
+            )
             return
         record = unpacked(record, parsed)
         properties = record.properties
@@ -311,7 +317,7 @@ class _Copies:
         )
 
     def _with_times(self, record: Record) -> str:
-        """Return the properties plus the start and end times of the last wait, for consumers."""
+        """Return the properties with the start and end times of the last delay added."""
         text = props.append(
             record.properties, props.TIMER_ENQUEUE_MS, str(record.store_timestamp_ms)
         )

@@ -1,8 +1,8 @@
 """The recall handler, which lets a producer cancel a timed message before it is delivered.
 
 The broker responds once the recall is in the log, so no later leader will deliver the message. Like
-RocketMQ, the broker does not check that the message exists. It only checks that no message with
-that delivery time has been delivered. Recalls are enabled here, whereas RocketMQ disables them by
+RocketMQ, the broker does not check that the message exists. It checks only that delivery has not
+yet reached the message's delivery time. Recalls are enabled here, whereas RocketMQ disables them by
 default.
 
 Source: docs/development/protocol/transactions-delays-pop.md; RecallMessageProcessor.java.
@@ -67,7 +67,7 @@ class RecallHandler:
             )
         if handle.deliver_ms <= broker.now_ms():
             raise IllegalOperation("too late: the message's delivery time has passed")
-        if handle.deliver_ms - broker.now_ms() > FURTHEST_MS:  # It would be stored forever.
+        if handle.deliver_ms - broker.now_ms() > FURTHEST_MS:  # The recall would never expire.
             raise IllegalOperation(
                 f"the recall handle's delivery time {handle.deliver_ms} is too far in the future"
             )

@@ -69,21 +69,23 @@ def delay_of(
     """
     level = level_of(properties)
     if level:
-        added = {props.DELAY: str(len(levels_ms))} if level > len(levels_ms) else {}
+        added_properties = {props.DELAY: str(len(levels_ms))} if level > len(levels_ms) else {}
         level = min(level, len(levels_ms))
         custom_ms = custom_level_delay_ms(level, levels_ms)
         if not custom_ms:
-            return Delay(waiting=at_level(level, now_ms), added=added, deliver_ms=None)
+            return Delay(waiting=at_level(level, now_ms), added=added_properties, deliver_ms=None)
         deliver_ms = now_ms + custom_ms
-        added[props.TIMER_OUT_MS] = str(deliver_ms)
-        return Delay(waiting=until(deliver_ms, now_ms), added=added, deliver_ms=deliver_ms)
-    for key, unit_ms, is_time in DELAYS:
+        added_properties[props.TIMER_OUT_MS] = str(deliver_ms)
+        return Delay(
+            waiting=until(deliver_ms, now_ms), added=added_properties, deliver_ms=deliver_ms
+        )
+    for key, unit_ms, is_absolute in DELAYS:
         text = properties.get(key)
         if text is None:
             continue
         if not NUMBER.fullmatch(text):
             raise IllegalMessage(f"property {key} must be an integer, not {text[:40]!r}")
-        deliver_ms = int(text) * unit_ms + (0 if is_time else now_ms)
+        deliver_ms = int(text) * unit_ms + (0 if is_absolute else now_ms)
         if deliver_ms - now_ms > FURTHEST_MS:
             raise IllegalMessage(
                 f"property {key} is {text}, but a message can be delayed by at most "
@@ -102,11 +104,12 @@ def delay_of(
 def custom_level_delay_ms(level: int, levels_ms: Sequence[int]) -> int:
     """Return a level's delay in milliseconds if it differs from RocketMQ's default, or else 0.
 
-    All messages in a level's queue must have the same delay, on every member and across restarts. A
-    message whose level has been changed by an operator therefore waits in the timer wheel instead.
+    All messages in a level's queue must have the same delay, on every member and across restarts.
+    If an operator has changed a level's delay, messages with that level therefore wait in the timer
+    wheel instead.
     """
-    pause_ms = levels_ms[level - 1]
-    return 0 if pause_ms in LEVELS_MS[level - 1 : level] else pause_ms
+    delay_ms = levels_ms[level - 1]
+    return 0 if delay_ms in LEVELS_MS[level - 1 : level] else delay_ms
 
 
 def delay_for(
@@ -121,14 +124,13 @@ def delay_for(
     if names.is_dead_letter_topic(topic):
         return None
     if names.is_retry_topic(topic):
-        # The message's original delivery time passed before it was first delivered, so only the
-        # delay level applies to a retry.
+        # A retry is already past its original delivery time, so only the delay level applies.
         properties = {k: v for k, v in properties.items() if not k.startswith("TIMER_")}
     return delay_of(properties, now_ms, levels_ms)
 
 
 def adopt_start_time(properties: dict[str, str]) -> bool:
-    """Convert the delivery time property of Alibaba Cloud's clients to RocketMQ's property.
+    """Convert the delivery time property that Alibaba Cloud's clients set to RocketMQ's form.
 
     Return whether the properties were changed.
     """
@@ -147,7 +149,7 @@ def level_of(properties: Mapping[str, str]) -> int:
 
 @frozen(kw_only=True)
 class RecallHandle:
-    """The token that the producer of a timed message receives and can use to recall it."""
+    """The token with which a producer can recall a timed message."""
 
     topic: str
     broker_name: str

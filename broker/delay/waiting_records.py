@@ -1,8 +1,8 @@
-"""Fits a delayed message and its destination into the record that is stored while it waits.
+"""Builds the record that stores a delayed message until it is due.
 
-A waiting record names its destination in its properties, but the properties of a stored message may
-already be at the size limit. Such a message is *packed*: its properties are moved to the start of
-the body, and the record's properties contain only the destination.
+The record needs additional properties for the message's destination, but the existing properties
+may already be at the size limit. In that case, the message is *packed*: its properties are moved to
+the start of the body, and the record's properties contain only the destination.
 
 Invariant: Records are not packed until every member is able to unpack them.
 
@@ -41,15 +41,15 @@ class Content(NamedTuple):
 def waiting_content(
     properties: Mapping[str, str], body: bytes, level: FeatureLevel
 ) -> Content | None:
-    """Return the content of the waiting record for a message.
+    """Return the properties and the body to store for a delayed message.
 
     `properties` must include the destination. Return None if the message needs to be packed but the
     feature level does not allow that yet.
     """
     properties = {key: value for key, value in properties.items() if key != PACKED}
-    plain = fit_properties(properties, required=_NEEDED)
-    if plain is not None:
-        return Content(plain, body)
+    encoded = fit_properties(properties, required=_NEEDED)
+    if encoded is not None:
+        return Content(encoded, body)
     if not level.has(PACKED_PROPERTIES):
         return None
     inner = fit_properties(properties)
@@ -62,8 +62,8 @@ def waiting_content(
 
 
 def unpacked(record: Record, properties: Mapping[str, str]) -> Record:
-    """Return the original message of a waiting record, given the record's decoded properties."""
-    # A producer could also set this property, but the broker would then have added others too.
+    """Return the original message of a possibly packed record, given its decoded properties."""
+    # A producer could also set `PACKED`, but its record would then have other properties too.
     if PACKED not in properties or properties.keys() - _FOR_DELIVERY != {PACKED}:
         return record
     size = int(properties[PACKED])

@@ -2,10 +2,11 @@
 
 A condition evaluates to True, False or None (null), and can be compared like any other value.
 Operands are evaluated from left to right until the result is known, so an error in a later operand
-has no effect. Expressions that RocketMQ rejects are also rejected here, with a line and a column.
+has no effect. Expressions that RocketMQ rejects are also rejected here, and the error gives the
+line and column.
 
-Invariants: Parts are immutable, so any thread may evaluate them. A part is at most `DEPTH_MAX`
-levels deep, so evaluation cannot exhaust the stack, and it consists of at most `PARTS_MAX` parts. A
+Invariants: Parts are immutable, so any thread may evaluate them. An expression is nested at most
+`DEPTH_MAX` levels deep, so evaluation cannot exhaust the stack. It has at most `PARTS_MAX` parts. A
 chain of AND or OR operators counts as one part, regardless of its length.
 
 Source: docs/development/protocol/consuming.md, and RocketMQ's ComparisonExpression, LogicExpression
@@ -203,11 +204,11 @@ class ExpressionBuilder:
 
     def between(self, children: list[Any]) -> Part:
         part, token, low, _, high = children
-        above, below = _order(part, low, operator.ge), _order(part, high, operator.le)
+        at_least_low, at_most_high = _order(part, low, operator.ge), _order(part, high, operator.le)
         # `_order` has checked that literals are numbers.
         if low.is_literal and high.is_literal and compare(low.value, high.value) > 0:
             raise _error(low, "the lower bound of BETWEEN is greater than the upper bound")
-        evaluate = _junction((above, below), decisive=False)
+        evaluate = _junction((at_least_low, at_most_high), decisive=False)
         return _combined(token, evaluate, (part, low, high))
 
     def not_between(self, children: list[Any]) -> Part:
@@ -264,8 +265,9 @@ def _chain(children: list[Any], *, decisive: bool) -> Part:
 
 
 def _junction(conditions: Sequence[Evaluate], *, decisive: bool) -> Evaluate:
-    """Build an OR, which stops at the first true operand, or an AND, which stops at the first false
-    one.
+    """Build an OR if `decisive` is true, and an AND otherwise.
+
+    Evaluation stops at the first operand whose value equals `decisive`.
     """
 
     def evaluate(properties: Properties) -> bool | None:
@@ -297,7 +299,7 @@ def _equality(left: Part, right: Part) -> Evaluate:
     if left.is_literal and right.is_literal and left.is_condition and not right.is_condition:
         raise _error(right, "a boolean cannot be compared with a literal of another type")
     if left.name is not None and isinstance(right.value, str):
-        return _same_text(left.name, right.value)
+        return _equals_string(left.name, right.value)
     evaluate_left, evaluate_right = left.evaluate, right.evaluate
 
     def evaluate(properties: Properties) -> bool | None:
@@ -309,10 +311,8 @@ def _equality(left: Part, right: Part) -> Evaluate:
     return evaluate
 
 
-def _same_text(name: str, text: str) -> Evaluate:
-    """Build the fast path for `property = 'text'`, the most common comparison. It is three times
-    faster.
-    """
+def _equals_string(name: str, text: str) -> Evaluate:
+    """Build a test for `property = 'text'`, which is three times faster than the general case."""
 
     def evaluate(properties: Properties) -> bool | None:
         value = properties.get(name)

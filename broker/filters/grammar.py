@@ -74,15 +74,16 @@ BLOCK_COMMENT.2: /\/\*([^*]|\*(?!\/))*\*\//
 """
 
 
-def read(text: str, meanings: Any) -> Any:
-    """Parse the text and return the result of `meanings`, which is a Lark transformer.
+def read(text: str, transformer: Any) -> Any:
+    """Parse the text and return the result of the Lark transformer.
 
-    **Raises** `FilterError` at the first syntax error. Exceptions from `meanings` are propagated.
+    **Raises** `FilterError` at the first syntax error. Exceptions from the transformer are
+    propagated.
     """
     from lark.exceptions import UnexpectedCharacters, UnexpectedToken
 
     try:
-        return _parser(meanings).parse(text)
+        return _parser(transformer).parse(text)
     except UnexpectedCharacters as error:
         raise FilterError(
             _invalid_token_reason(text, error.pos_in_stream or 0), error.line, error.column
@@ -92,7 +93,7 @@ def read(text: str, meanings: Any) -> Any:
 
 
 @cache
-def _parser(meanings: Any) -> "Lark":
+def _parser(transformer: Any) -> "Lark":
     """Return the parser. It is cached, so that its tables are built only once."""
     from lark import Lark
 
@@ -100,7 +101,7 @@ def _parser(meanings: Any) -> "Lark":
         _GRAMMAR,
         parser="lalr",
         lexer="basic",
-        transformer=meanings,
+        transformer=transformer,
         lexer_callbacks={"NAME": _classify_keyword},
         maybe_placeholders=False,
     )
@@ -115,10 +116,10 @@ def _unexpected_token_error(text: str, token: "Token") -> FilterError:
     if token.type == "$END":
         line = text.count("\n") + 1
         return FilterError("unexpected end of the expression", line, len(text) - text.rfind("\n"))
-    shown = token if len(token) <= 40 else f"{token[:40]}…"
+    excerpt = token if len(token) <= 40 else f"{token[:40]}…"
     assert token.line is not None
     assert token.column is not None
-    return FilterError(f"{shown!s} is not expected here", token.line, token.column)
+    return FilterError(f"{excerpt!s} is not expected here", token.line, token.column)
 
 
 def _invalid_token_reason(text: str, position: int) -> str:

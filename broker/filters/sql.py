@@ -1,9 +1,9 @@
 """Compiles SQL92 expressions into filters that match messages by their properties.
 
 Invariants: Compiling raises no exception other than `FilterError`, and `LENGTH_MAX` bounds the time
-it takes. Matching never raises. The filters and errors of recently used expressions are cached, up
-to a total of `CACHE_CHARACTERS_MAX` characters, so identical expressions share a filter and an
-invalid expression is not parsed repeatedly. Only one thread may compile, but any thread may match.
+it takes. Matching never raises. The results for recently used expressions are cached, up to a total
+of `CACHE_CHARACTERS_MAX` characters. Identical expressions therefore share a filter and an invalid
+expression is not parsed repeatedly. Only one thread may compile, but any thread may match.
 
 Source: docs/development/protocol/consuming.md, SqlFilter.java and ConsumerFilterManager.java.
 """
@@ -18,9 +18,7 @@ from dledger_py.broker.filters.grammar import read
 from dledger_py.broker.filters.values import Incomparable
 
 LENGTH_MAX: Final = 8_192  # In the worst case, parsing this many characters takes 0.1 s.
-CACHE_CHARACTERS_MAX: Final = (
-    512 * 1024
-)  # This counts characters. A filter uses up to 100 bytes per character.
+CACHE_CHARACTERS_MAX: Final = 512 * 1024  # A filter uses up to 100 bytes per character.
 _OVERHEAD: Final = 64  # A cache entry counts as this many characters in addition to its text.
 
 _MEANINGS: Final = ExpressionBuilder()

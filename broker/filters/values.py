@@ -2,9 +2,9 @@
 
 A value is null (None), a bool, a str, or a number of one of Java's types: `Integer`, `Long` or
 float. Properties are always strings, and numbers are always literals. When a property is compared
-with a literal, the type of the literal determines how the property is parsed. For example, `3`
-parses it as an Integer, so the property value `3.5` is an error, whereas `3.0` parses it as a
-double.
+with a literal, the type of the literal determines how the property is parsed. For example, a
+comparison with `3` parses the property as an Integer, so the property value `3.5` is an error. A
+comparison with `3.0` parses it as a double.
 
 Source: docs/development/protocol/consuming.md, ComparisonExpression.java, and java.lang for the
 syntax of numbers.
@@ -114,10 +114,10 @@ def _rank(number: float) -> int:
 
 
 def compare(left: Any, right: Any) -> int:
-    """Return a negative number, 0 or a positive number if `left` is less, equal or greater.
+    """Return a negative number if `left < right`, 0 if they are equal, or a positive number.
 
-    Neither value may be null. If the types are unrelated, `left` counts as less, as in Java. For
-    two strings, only equality is meaningful.
+    Neither value may be null. If the types are unrelated, `left` counts as the smaller value, as in
+    Java. For two strings, only equality is meaningful.
 
     **Raises** `Incomparable` if a string cannot be converted to the type of the other value.
     """

@@ -6,8 +6,9 @@ persisted.
 
 Invariants:
 
-- The cache contains the newest `count` messages. It can exceed that number by a third, plus one log
-  entry or one loading step. If two messages have the same identity, it contains the newer one.
+- The cache contains the newest `count` messages. It may contain up to a third more, plus the
+  messages of one log entry or one loading step. If two messages have the same identity, the cache
+  keeps the newer message.
 - Work is done per entry, not per message. The messages of an entry share one `Place`, and eviction
   drops the oldest of four tables as a whole. Each message uses about 60 bytes.
 
@@ -36,7 +37,7 @@ from dledger_py.ledger.log_commands import Payload
 from dledger_py.ledger.machine import Applied, Committed
 from dledger_py.storage.formats import PAYLOAD_MAX_BYTES
 
-_TABLES: Final = 4  # A quarter of the memory is for messages in excess of `count`.
+_TABLES: Final = 4  # Three tables hold `count` messages while the fourth fills.
 
 _SLOTS: Final = 1 << 20
 _SLOT_MASK: Final = _SLOTS - 1
@@ -47,7 +48,7 @@ _SIZE_MASK: Final = (1 << _SIZE_BITS) - 1
 
 _STEP_ENTRIES: Final = 64  # log entries in the first loading step
 _STEP_ENTRIES_MAX: Final = 4096
-_STEP_BYTES: Final = 4 * 1024 * 1024  # The target size of a step, as each has a fixed cost.
+_STEP_BYTES: Final = 4 * 1024 * 1024  # the target size of a loading step
 _STEP_BYTES_MAX: Final = 2 * _STEP_BYTES  # A larger step is repeated with fewer entries.
 
 _GAP_MAX_MS: Final = 5_000  # A longer gap between two entries may be a clock adjustment.
@@ -83,18 +84,19 @@ class DeduplicationCache:
     enabled: bool = field(default=False, init=False)
     """Whether the cache is enabled, so that applied entries are added to it."""
     oldest_position: int = field(default=0, init=False)
-    """The log position before which messages are too old to be returned."""
+    """Messages before this log position are too old to be used for deduplication."""
     _newest: dict[int, int] = field(factory=dict, init=False)
-    """The newest table, which maps identities to places. Each place is packed into an integer,
-    because the garbage collector skips dicts that contain only numbers. Scanning dicts of this size
-    would cost more than all the other work in this class.
+    """The newest table, which maps identities to payload locations. Each location is packed into an
+    integer, because the garbage collector skips dicts that contain only numbers. Scanning dicts of
+    this size would cost more than all the other work in this class.
     """
     _second: dict[int, int] = field(factory=dict, init=False)
     _third: dict[int, int] = field(factory=dict, init=False)
     _oldest: dict[int, int] = field(factory=dict, init=False)
     _slots: bytearray = field(factory=partial(bytearray, _SLOTS), init=False)
-    """The generation of the newest table that has a matching identity, indexed by the identity's
-    low bits. Most messages are new, and one lookup here shows that without a lookup in every table.
+    """A filter that shows with a single lookup that most messages are new. It is indexed by the low
+    bits of an identity. Each slot contains the generation of the newest table that has an identity
+    with those bits.
     """
     _generation: int = field(default=_TABLES, init=False)
     """The generation of the newest table. The other tables have the preceding generations."""
@@ -117,9 +119,9 @@ class DeduplicationCache:
         )
 
     def filter(self) -> tuple[bytearray, int]:
-        """Return the slots and a generation threshold, for use by the compiled code.
+        """Return the filter slots and a generation threshold, for use by the compiled code.
 
-        An identity is new if the slot for its low bits is at most the threshold. The result is
+        An identity is new if the value in its slot does not exceed the threshold. The result is
         valid until the next entry is applied.
         """
         if self._unread is not None:
@@ -127,7 +129,7 @@ class DeduplicationCache:
         return self._slots, self._generation - _TABLES
 
     def find(self, identity: int) -> Place | None:
-        """Return the place of the newest entry that may contain a message with this identity."""
+        """Return the location of the newest entry that may contain a message with this identity."""
         self.read_entry()
         for table in (self._newest, self._second, self._third, self._oldest):
             packed = table.get(identity)
@@ -193,16 +195,16 @@ class DeduplicationCache:
         if unread is None:
             return
         committed = unread.committed
-        place = pack_place(committed.position, len(committed.payload))
+        location = pack_place(committed.position, len(committed.payload))
         if unread.identities is not None:
-            self._put_entry(unread.identities, place)
+            self._put_entry(unread.identities, location)
             return
         payload, position = bytes(committed.payload), committed.position
         for effect in unread.outcome.effects:
             if type(effect) is IndexMessages:
                 records = list(UNIT_PLACE.iter_unpack(effect.units))
                 identities = self._reader.stored(effect.topic, records, payload, position)
-                self._put_entry(identities, place)
+                self._put_entry(identities, location)
 
     def identities_of(self, topic: str, records: Sequence[bytes]) -> list[int]:
         """Return the identities of records about to be stored in their destination topic."""
@@ -225,12 +227,12 @@ class DeduplicationCache:
         `payloads` returns the commands in a range of entries. If it raises `LookupError`, retention
         has removed those entries and loading stops. Any other exception propagates.
 
-        The age of an entry is the sum of the gaps between the timestamps that follow it, with each
-        gap capped. Leaders' clocks may differ, and a jump between two entries must not make
-        messages appear old.
+        An entry's age is computed by adding up the gaps between the timestamps of all later
+        entries. Each gap is capped, because leaders' clocks may differ, and a clock jump between
+        two entries must not make messages appear old.
         """
         assert not len(self), "only an empty cache can be loaded"
-        newer: list[dict[int, int]] = []
+        step_results: list[dict[int, int]] = []
         count = size = age_ms = 0
         next_ms = None
         step = _STEP_ENTRIES
@@ -243,32 +245,35 @@ class DeduplicationCache:
         ):
             step_start = max(first_index, last_index - step + 1)
             try:
-                found, stamps_ms, step_size = self._read_step(payloads(step_start, last_index))
+                locations, timestamps_ms, step_size = self._read_step(
+                    payloads(step_start, last_index)
+                )
             except LookupError:
                 break
             if step_size > _STEP_BYTES_MAX and step_start < last_index:
                 step = max(1, (last_index - step_start + 1) // 8)
                 continue
-            newer.append(found)
-            count += len(found)
+            step_results.append(locations)
+            count += len(locations)
             size += step_size
-            if stamps_ms:
-                age_ms += _elapsed_ms([*stamps_ms, next_ms or stamps_ms[-1]])
-                next_ms = stamps_ms[0]
+            if timestamps_ms:
+                age_ms += _elapsed_ms([*timestamps_ms, next_ms or timestamps_ms[-1]])
+                next_ms = timestamps_ms[0]
             last_index = step_start - 1
             step = max(1, min(step * _STEP_BYTES // max(1, step_size), 2 * step, _STEP_ENTRIES_MAX))
-        for found in reversed(newer):
+        for locations in reversed(step_results):
             self._rotate_if_full()
-            self._add(found)
+            self._add(locations)
 
     def _read_step(self, payloads: Iterable[Payload]) -> tuple[dict[int, int], list[int], int]:
-        """Return the places by identity, the timestamps of the puts, and the number of bytes read.
+        """Read one loading step, and stop early if it exceeds `_STEP_BYTES_MAX`.
 
-        Reading stops once it exceeds `_STEP_BYTES_MAX`.
+        Return the locations keyed by identity, the timestamps of the `PutMessages` commands, and
+        the number of bytes read.
         """
-        found: dict[int, int] = {}
+        locations: dict[int, int] = {}
         hashes: dict[bytes, int | None] = {}
-        stamps_ms: list[int] = []
+        timestamps_ms: list[int] = []
         read_bytes = 0
         for data, start, end, position in payloads:
             if read_bytes > _STEP_BYTES_MAX:
@@ -278,27 +283,29 @@ class DeduplicationCache:
             if data[start] != put_messages.TAG:
                 continue
             _tag, _version, stamped_ms, queues, messages = HEAD.unpack_from(data, start)
-            stamps_ms.append(stamped_ms)
-            place = pack_place(position, size)
+            timestamps_ms.append(stamped_ms)
+            location = pack_place(position, size)
             if messages < 2 * queues:
                 scattered = scattered_identities(data, start + HEAD.size, queues, messages, hashes)
                 if scattered is not None:
-                    found.update(dict.fromkeys(scattered, place))
+                    locations.update(dict.fromkeys(scattered, location))
                     continue
             payload = bytes(data[start:end])
             for name, records in _by_topic(payload, position).items():
                 identities = self._reader.stored(name, records, payload, position)
-                found.update(dict.fromkeys(identities, place))
-        return found, stamps_ms, read_bytes
+                locations.update(dict.fromkeys(identities, location))
+        return locations, timestamps_ms, read_bytes
 
     # --- tables --------------------------------------------------------------------------------
 
-    def _put_entry(self, identities: list[int], place: int) -> None:
+    def _put_entry(self, identities: list[int], location: int) -> None:
         self._rotate_if_full()
         if compiled := native.compiled:
-            compiled.add_identities(self._newest, self._slots, self._generation, identities, place)
+            compiled.add_identities(
+                self._newest, self._slots, self._generation, identities, location
+            )
         else:
-            self._add(dict.fromkeys(identities, place))
+            self._add(dict.fromkeys(identities, location))
 
     def _rotate_if_full(self) -> None:
         """If the newest table is full, start a new table and drop the oldest."""
@@ -309,10 +316,10 @@ class DeduplicationCache:
             if self._generation > _GENERATIONS:
                 self._restart_generations()
 
-    def _add(self, found: Mapping[int, int]) -> None:
-        """Add places to the newest table, even if it is full."""
-        self._newest.update(found)
-        _mark(self._slots, self._generation, found)
+    def _add(self, locations: Mapping[int, int]) -> None:
+        """Add locations to the newest table, even if it is full."""
+        self._newest.update(locations)
+        _mark(self._slots, self._generation, locations)
 
     def _restart_generations(self) -> None:
         self._slots, self._generation = bytearray(_SLOTS), _TABLES
@@ -321,7 +328,7 @@ class DeduplicationCache:
 
 
 def pack_place(position: int, size: int) -> int:
-    """Pack a place into the integer form that the tables store."""
+    """Pack a payload's position and size into the integer that the tables store."""
     return position << _SIZE_BITS | size
 
 
@@ -336,11 +343,11 @@ def _by_topic(payload: bytes, position: int) -> dict[str, list[tuple[int, int]]]
                 zip(accumulate(sizes, initial=record_position), sizes, strict=False)
             )
         }
-    found: dict[str, list[tuple[int, int]]] = {}
+    records: dict[str, list[tuple[int, int]]] = {}
     for number, size, _tags_code in MESSAGE.iter_unpack(put.table):
-        found.setdefault(put.queues[number][0], []).append((record_position, size))
+        records.setdefault(put.queues[number][0], []).append((record_position, size))
         record_position += size
-    return found
+    return records
 
 
 def _mark(slots: bytearray, generation: int, identities: Iterable[int]) -> None:
@@ -348,7 +355,7 @@ def _mark(slots: bytearray, generation: int, identities: Iterable[int]) -> None:
         slots[identity & _SLOT_MASK] = generation
 
 
-def _elapsed_ms(stamps_ms: Sequence[int]) -> int:
+def _elapsed_ms(timestamps_ms: Sequence[int]) -> int:
     """Return the time from the first timestamp to the last, with each gap capped."""
-    gaps = (later - earlier for earlier, later in pairwise(stamps_ms))
+    gaps = (later - earlier for earlier, later in pairwise(timestamps_ms))
     return sum(gap if 0 <= gap < _GAP_MAX_MS else _GAP_MAX_MS for gap in gaps)

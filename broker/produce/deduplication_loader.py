@@ -8,14 +8,15 @@ Before a planned handover, the successor loads its cache while the old leader is
 
 Invariants:
 
-- The loader reads the entries that were applied before the cache started, and the cache adds those
-  applied afterwards. Both start in the same event-loop step, so no entry is missed.
-- The member is not ready until the two parts have been merged, and requests wait until then.
+- The loader reads the entries that were applied before the cache started, and later entries are
+  added to the cache as they are applied. The switch happens in a single event-loop step, so no
+  entry is missed.
+- Requests wait until the loaded entries have been merged into the cache.
 - If the cache is stopped during loading, the loaded data is discarded.
 - A message's age is measured on this member's clock, because leaders' clocks may differ or be
   adjusted. It is measured from when the message was stored or from the start of the term, whichever
-  is later. The loader samples the end position of the log `SAMPLES` times per maximum age, and
-  messages before the oldest sample are too old.
+  is later. The loader samples the end position of the log `SAMPLES` times per deduplication window.
+  Messages before the oldest sample have expired.
 
 See also: `deduplication_cache` describes the cache's contents, and `duplicate_lookup` queries it.
 """
@@ -42,14 +43,14 @@ from dledger_py.storage import Corrupt
 log = structlog.get_logger()
 
 SAMPLES = 8
-"""The number of times that the end position of the log is sampled per maximum message age."""
+"""The number of log-end samples per deduplication window."""
 
 PREPARED_S = 10.0
-"""How long a member keeps its prepared cache if the expected handover does not happen."""
+"""How long a member keeps a preloaded cache if the expected leadership transfer does not happen."""
 
 POLL_S = 0.005
-"""How often to check whether the applied entries have reached the log files. They nearly always
-have.
+"""How often to check whether the applied entries have been written to the log files. They have
+usually been written already.
 """
 
 
@@ -59,14 +60,13 @@ class DeduplicationLoader:
 
     cache: DeduplicationCache
     age_max_ms: int
-    """How long a stored message can be detected as a duplicate. If the leader does not change, this
-    period can be up to an eighth longer.
+    """The deduplication window: how long after a message is stored its duplicates are detected. If
+    the leader does not change, the window can be up to an eighth longer.
     """
     ledger: Ledger
     host: Host
     on_loaded: Callable[[], None]
-    """A callback that runs when the cache is fully loaded, which makes this member a ready leader.
-    """
+    """Called when the cache is fully loaded, so that this member can start serving as leader."""
     _loaded: trio.Event = field(factory=trio.Event, init=False)
     """An event that is set once the cache is loaded. It is replaced when the cache starts or stops.
     """
@@ -125,7 +125,7 @@ class DeduplicationLoader:
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._load_when_started)
-            nursery.start_soon(self._drop_old)
+            nursery.start_soon(self._expire_old_messages)
             inbox.ready()
             await inbox.wait_closed()
             nursery.cancel_scope.cancel()
@@ -140,7 +140,7 @@ class DeduplicationLoader:
             with trio.move_on_at(self._prepared_until):
                 await self._changed.wait()
 
-    async def _drop_old(self) -> None:
+    async def _expire_old_messages(self) -> None:
         while True:
             await trio.sleep(self.age_max_ms / 1000 / SAMPLES)
             self._ends.append(self.ledger.committed_position)
@@ -150,7 +150,7 @@ class DeduplicationLoader:
     async def _load(self) -> None:
         loaded = self._loaded
         raft_log, last_index, end_position = self.ledger.log, self._last_index, self._end_position
-        while raft_log.readable_position < end_position:  # noqa: ASYNC110 - as `durable_index` elsewhere
+        while raft_log.readable_position < end_position:  # noqa: ASYNC110 - no event to wait on
             await trio.sleep(POLL_S)
         older = DeduplicationCache(self.cache.count)
         load = partial(

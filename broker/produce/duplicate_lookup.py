@@ -1,22 +1,21 @@
 """Detects messages that a producer resends, and gives them the same response as the original.
 
 A client that gets no response resends its message, although the original may already be stored or
-in flight. A ready leader has applied everything that earlier leaders could have written to the log,
-and it knows its own proposals. It therefore only needs to check the deduplication cache and the
-pending messages in the put batch, neither of which is replicated.
+in flight. Before a leader serves clients, it applies every entry from earlier leaders, and it
+tracks its own proposals. It therefore needs to check only two local structures: the deduplication
+cache and the pending messages in the put batch.
 
 Invariants:
 
 - Two messages are the same if they have the same topic, unique id, body, flag and producer-set
-  properties. The queue may differ, because clients retry on another queue. A message that matches
-  only in its identity hash is stored.
-- A message is never a duplicate if it has already passed through a broker (an operator or a
-  consumer is forwarding it), if it is sent to a retry or dead-letter topic, or if its producer gave
-  it no unique id.
+  properties. The queue may differ, because clients retry on another queue. A message whose identity
+  hash matches but whose contents differ is stored as a new message.
+- Three kinds of message are never treated as duplicates: messages that an operator or a consumer is
+  forwarding, messages sent to a retry or dead-letter topic, and messages without a unique id.
 - A batch is a duplicate if all its messages appear consecutively in the log, in the same order.
 - A half message is a duplicate only while the original is pending. Otherwise, its producer would
   continue a transaction that has already ended.
-- A recalled message has no duplicates.
+- If the original was recalled, the resent message is stored as a new message.
 - Messages that were removed by retention or by deleting their topic are not found, even if the
   topic has been re-created.
 
@@ -136,10 +135,10 @@ class DuplicateLookup:
         if _BROKER_ORIGIN_PROPERTIES in sent_properties or props.UNIQ_KEY not in sent_properties:
             return 0
         topic, _queue_id, _code, record = message
-        intended = intended_topic(record, 0, len(record), topic)
-        if intended is None or not self.is_checked(intended):
+        destination = intended_topic(record, 0, len(record), topic)
+        if destination is None or not self.is_checked(destination):
             return 0
-        return identity_of(record, 0, len(record), intended)
+        return identity_of(record, 0, len(record), destination)
 
     def remaining_identities(self, messages: Sequence[Message]) -> Sequence[int]:
         """Return the identities of all but the first message of a deduplicated batch."""
@@ -168,8 +167,8 @@ class DuplicateLookup:
             )
             if originals is not None:
                 broker.rates.put_duplicates.total += len(send.messages)
-                places = [(record.queue_offset, record.physical_offset) for record in originals]
-                send.respond_as_duplicate(places, _original(originals[0]))
+                replies = [(record.queue_offset, record.physical_offset) for record in originals]
+                send.respond_as_duplicate(replies, _original(originals[0]))
             elif not broker.leadership.leads:  # The leader changed during the disk read.
                 send.failed(NoLeader())
             else:
@@ -214,16 +213,16 @@ class DuplicateLookup:
         first = messages[0][3]
         unique_id = unique_id_in(first, 0, len(first))
         candidates = []
-        for record_identity, at in identified_records(payload, unique_id):
+        for record_identity, offset in identified_records(payload, unique_id):
             if record_identity == identity:
                 records = []
-                start = at
+                start = offset
                 for _ in messages:
-                    if at >= size:
+                    if offset >= size:
                         break
-                    end = at + record_size(payload, at)
-                    records.append(bytearray(payload[at:end]))
-                    at = end
+                    end = offset + record_size(payload, offset)
+                    records.append(bytearray(payload[offset:end]))
+                    offset = end
                 candidates.append((position + start, records))
         return candidates[::-1]
 
@@ -277,7 +276,7 @@ def _is_same(original: Record, record: Record) -> bool:
         and original.flag == record.flag
         and original.reconsume_times == record.reconsume_times
         and _topic(original) == _topic(record)
-        and _properties_of_producer(original) == _properties_of_producer(record)
+        and _producer_properties(original) == _producer_properties(record)
     )
 
 
@@ -287,19 +286,19 @@ def _topic(record: Record) -> str | None:
     return record.property(props.REAL_TOPIC)
 
 
-def _properties_of_producer(record: Record) -> dict[str, str]:
+def _producer_properties(record: Record) -> dict[str, str]:
     properties = props.decode(record.properties)
     return {key: value for key, value in properties.items() if key not in _SET_BY_BROKERS}
 
 
 def _original(record: Record) -> Original:
-    queue_id, deliver = record.queue_id, None
+    queue_id, deliver_ms = record.queue_id, None
     if record.topic in STAGING_TOPICS:
         queue_id = int(record.property(props.REAL_QUEUE_ID) or 0)
     if record.topic == names.TIMER_TOPIC:
-        deliver = record.property(props.TIMER_OUT_MS)
+        deliver_ms = record.property(props.TIMER_OUT_MS)
     return Original(
         store_host=record.store_host,
         queue_id=queue_id,
-        deliver_ms=None if deliver is None else int(deliver),
+        deliver_ms=None if deliver_ms is None else int(deliver_ms),
     )

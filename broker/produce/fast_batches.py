@@ -73,12 +73,12 @@ def fast_batch(
                 or len(properties) > props.PROPERTIES_SIZE_MAX
             ):
                 return None
-            at = properties.rfind(_TAG)
+            tag_start = properties.rfind(_TAG)
             code = 0
-            if at >= 0:
-                end = properties.find(_END, at)
-                tag = properties[at + len(_TAG) : end if end >= 0 else None]
-                if not tag or (at and properties[at - 1] != _END):
+            if tag_start >= 0:
+                end = properties.find(_END, tag_start)
+                tag = properties[tag_start + len(_TAG) : end if end >= 0 else None]
+                if not tag or (tag_start and properties[tag_start - 1] != _END):
                     return None
                 code = tags_code(tag.decode())
             crc = crc32(body) & BODY_CRC_MASK

@@ -17,14 +17,16 @@ from dledger_py.remoting.router import ResponseWriter, refusal, render_head
 from dledger_py.remoting.wire.frame import JSON, head_parts, head_renderer
 
 Rendered = tuple[list[tuple[ResponseWriter, int, int, bytes]], list[tuple[TopicConfig, int, int]]]
-"""Two lists. The first has a row for each run of sends from one connection: the connection, the
-number of requests, their total size, and the encoded responses. The second has a row for each run
-of messages stored in one topic: the topic, the number of messages, and their total body size.
+"""The responses to write and the statistics to record, as two lists:
+
+- (connection, number of requests, total request size, encoded responses) for each run of
+  consecutive sends from one connection.
+- (topic, number of messages, total body size) for each run of consecutive messages in one topic.
 """
 
 
 class FastResponses:
-    """Renders the responses to fast-path sends, and writes those for one connection together."""
+    """Encodes the responses to fast-path sends, and combines the writes to each connection."""
 
     def __init__(self, rates: Rates, store_host: bytes) -> None:
         self._rates = rates
@@ -81,9 +83,11 @@ class FastResponses:
                 offset, position = reply
                 ids = f"{position:016X}"
                 if count > 1:  # A batch is stored in one queue, either completely or not at all.
-                    places = cast("Sequence[tuple[int, int]]", replies[index : index + count])
+                    batch_replies = cast(
+                        "Sequence[tuple[int, int]]", replies[index : index + count]
+                    )
                     ids = self._between_ids.join(
-                        [f"{stored_at:016X}" for _offset, stored_at in places]
+                        [f"{stored_at:016X}" for _offset, stored_at in batch_replies]
                     )
                 heads.append(render(ids, queue_id, offset, unique_id, opaque))
                 if by_topic and (last := by_topic[-1])[0] is topic:

@@ -5,17 +5,18 @@ message with short field names (code 310), sent to an existing topic, with a uni
 a tag. The fast path handles exactly these sends, and `SendHandler` handles all others. The rules of
 `SendHandler` apply to both paths.
 
-`try_handle_bulk` runs compiled code. It accepts most of the sends that `try_handle` accepts, the
-same sends with long field names (code 10, which the Go client uses), and batches of such messages.
+`try_handle_bulk` runs compiled code. It accepts most of the sends that `try_handle` accepts. It
+also accepts batches, and sends with long field names (code 10, which the Go client uses).
 
 Invariants:
 
 - The fast path stores the same bytes and sends the same response as `SendHandler.send` would.
-- It has no side effects on a send that it leaves to `SendHandler`, because it makes all its checks
+- It has no side effects when it falls back to `SendHandler`, because it performs all its checks
   before it stores anything.
 - It leaves all possible duplicates to `SendHandler`, because they must be compared with the log.
-- It runs before the guard. When access control is enabled, it accepts only sends with a valid
-  signature from a user who may publish, and it does not cache the guard's decisions between calls.
+- It runs before the access-control guard. When access control is enabled, it accepts only sends
+  with a valid signature from a user who may publish. It does not cache the guard's decisions
+  between calls.
 """
 
 from collections.abc import Callable, Container
@@ -184,15 +185,15 @@ class FastSends:
             self._use_settings()
         fields = frame.fields
         get = fields.get
-        small = _SMALL.get
+        small_int = _SMALL.get
         name = get("b", "")
         topic = self._find_topic(name)
         if topic is None:
             return False
-        queue_id = small(get("e", ""))
-        sys_flag = small(get("f", "0"))
-        flag = small(get("h", "0"))
-        reconsume_times = small(get("j", "0"))
+        queue_id = small_int(get("e", ""))
+        sys_flag = small_int(get("f", "0"))
+        flag = small_int(get("h", "0"))
+        reconsume_times = small_int(get("j", "0"))
         born_ms = get("g", "0")
         body = frame.body
         born_host = connection.packed_remote
@@ -204,8 +205,8 @@ class FastSends:
             or reconsume_times is None
             or not (born_ms.isdecimal() and len(born_ms) <= _NUMBER_TEXT_MAX)
             or "a" not in fields
-            or small(get("d", "4")) is None
-            or small(get("l", "0")) is None
+            or small_int(get("d", "4")) is None
+            or small_int(get("l", "0")) is None
             or get("m", "false") != "false"
             or BORN_HOST in fields
             or frame.flag
@@ -218,10 +219,10 @@ class FastSends:
             return False
 
         text = get("i", "")
-        found = _unique_id_and_tag_code(text)
-        if found is None:
+        extracted = _unique_id_and_tag_code(text)
+        if extracted is None:
             return False
-        unique_id, code = found
+        unique_id, code = extracted
         if text[-1] != "\x02":
             text += "\x02"
         properties = (text + self._added_properties).encode()
@@ -304,18 +305,18 @@ def _unique_id_and_tag_code(text: str) -> tuple[str, int] | None:
     for word in _NOT_FAST:
         if word in text:
             return None
-    at = text.rfind(_UNIQUE_ID)
-    if at < 0 or (at and text[at - 1] != "\x02"):
+    start = text.rfind(_UNIQUE_ID)
+    if start < 0 or (start and text[start - 1] != "\x02"):
         return None
-    end = text.find("\x02", at)
-    unique_id = text[at + len(_UNIQUE_ID) : end] if end >= 0 else text[at + len(_UNIQUE_ID) :]
+    end = text.find("\x02", start)
+    unique_id = text[start + len(_UNIQUE_ID) : end] if end >= 0 else text[start + len(_UNIQUE_ID) :]
     if not (unique_id.isalnum() and unique_id.isascii()):
         return None
-    at = text.rfind(_TAG)
-    if at < 0:
+    start = text.rfind(_TAG)
+    if start < 0:
         return unique_id, 0
-    if at and text[at - 1] != "\x02":
+    if start and text[start - 1] != "\x02":
         return None
-    end = text.find("\x02", at)
-    tag = text[at + len(_TAG) : end] if end >= 0 else text[at + len(_TAG) :]
+    end = text.find("\x02", start)
+    tag = text[start + len(_TAG) : end] if end >= 0 else text[start + len(_TAG) :]
     return (unique_id, tags_code(tag)) if tag else None

@@ -4,8 +4,7 @@ A producer's half message is stored in the half topic, with the transaction bits
 cleared and its destination topic in its properties. As in RocketMQ, a commit stores a second record
 for consumers, which has the same properties plus the number of checks.
 
-See also: `half_messages` tracks how half messages start and end, and `check_back` decides when to
-check with producers.
+See also: `half_messages` proposes the verdicts, and `check_back` decides when to query producers.
 
 Source: docs/development/protocol/transactions-delays-pop.md; TransactionalMessageBridge.java,
 EndTransactionProcessor.java.
@@ -69,7 +68,7 @@ def added_properties(topic: str, queue_id: int, unique_id: str) -> str:
 
 
 def immunity_ms(properties: Mapping[str, str], timeout_ms: int) -> int:
-    """Return how long after it is stored a half message is exempt from checks."""
+    """Return the time in ms that must pass after storing a half message before it is checked."""
     text = properties.get(props.CHECK_IMMUNITY_TIME_S, "")
     if not (text.isascii() and text.isdecimal() and len(text) <= _IMMUNITY_DIGITS_MAX):
         return timeout_ms

@@ -1,7 +1,7 @@
 """Encodes sent messages as stored records, and rejects malformed messages.
 
 Offsets are left blank, because they are not assigned until the entry is applied. A delayed message
-is encoded for its waiting topic, and a half message for the half topic.
+is addressed to a delay topic, and a half message to the half topic.
 
 Source: docs/development/protocol/messages.md and topics-and-groups.md;
 AbstractSendMessageProcessor.java.
@@ -37,7 +37,7 @@ from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 
-REGION: Final = "DefaultRegion"  # Used for client tracing. In Java, TRACE_ON defaults to on.
+REGION: Final = "DefaultRegion"  # Clients use the region for message tracing.
 
 # A batch of tiny messages becomes many times larger when each message is encoded as a record.
 # RocketMQ limits the encoded size to maxMessageSize. Here, the batch must fit in one log entry and
@@ -49,7 +49,7 @@ HALF_MESSAGE_IN_BATCH: Final = "a batch cannot contain transactional messages"
 
 FROM_BROKER: Final = frozenset({props.POP_CK, props.MSG_REGION, props.TRACE_ON, props.CLUSTER})
 """The broker-added properties that are removed when a consumer sends a message back. `POP_CK` is
-the handle of an earlier delivery, and the others are added again.
+the handle of an earlier delivery, and the broker adds the others again.
 """
 
 DELAY_BYTES_MAX: Final = 64
@@ -159,31 +159,35 @@ class MessageEncoder:
             text += props.encode(
                 {props.REAL_TOPIC: topic.name, props.REAL_QUEUE_ID: str(queue_id), **delay.added}
             )
-        stored = text.encode()
-        if len(stored) + spare_bytes > props.PROPERTIES_SIZE_MAX:
+        encoded_properties = text.encode()
+        if len(encoded_properties) + spare_bytes > props.PROPERTIES_SIZE_MAX:
             fitted = self._fit(text, body, topic, delay) if is_resent and not half else None
             if fitted is None:
                 raise IllegalMessage(
-                    f"the properties are {len(stored)} bytes, including those that the broker "
-                    f"adds, but the limit is {props.PROPERTIES_SIZE_MAX - spare_bytes}"
+                    f"the properties are {len(encoded_properties)} bytes, including those that the "
+                    f"broker adds, but the limit is {props.PROPERTIES_SIZE_MAX - spare_bytes}"
                 )
-            (stored, body), delay = fitted
+            (encoded_properties, body), delay = fitted
         if delay is not None:
-            waiting = delay.waiting
-            queue = (waiting.topic, waiting.queue_id)
-            record = self._record(request, topic, queue, request.flag, born_host, body, stored)
+            delay_queue = delay.waiting
+            queue = (delay_queue.topic, delay_queue.queue_id)
+            record = self._record(
+                request, topic, queue, request.flag, born_host, body, encoded_properties
+            )
             handle = None
             if delay.deliver_ms is not None:
                 handle = self.recall_handle(topic.name, delay.deliver_ms, unique_id)
-            return EncodedMessages(unique_id, ((*queue, waiting.due_ms, record),), handle)
+            return EncodedMessages(unique_id, ((*queue, delay_queue.due_ms, record),), handle)
         queue = (topic.name, queue_id)
-        record = self._record(request, topic, queue, request.flag, born_host, body, stored)
+        record = self._record(
+            request, topic, queue, request.flag, born_host, body, encoded_properties
+        )
         return EncodedMessages(unique_id, ((*queue, _tag_code(parsed), record),))
 
     def _fit(
         self, text: str, body: bytes, topic: TopicConfig, delay: Delay | None
     ) -> tuple[Content, Delay | None] | None:
-        """Fit a resent message whose properties have grown too large into a record.
+        """Shrink the properties of a resent message so that they fit in a record.
 
         Return the record's content and delay, or None if the message does not fit.
         """
@@ -230,9 +234,9 @@ class MessageEncoder:
             raise IllegalMessage(HALF_MESSAGE_IN_BATCH)
         check_supported(props.decode(request.properties))
         unique_id = props.find(request.properties, props.UNIQ_KEY) or self.new_unique_id()
-        fast = self._fast_batch(request, target, body, born_host)
-        if fast is not None:
-            return EncodedMessages(unique_id, fast)
+        fast_messages = self._fast_batch(request, target, body, born_host)
+        if fast_messages is not None:
+            return EncodedMessages(unique_id, fast_messages)
         queue = (topic.name, target.queue_id)
         messages: list[Message] = []
         size = 0
@@ -357,5 +361,5 @@ def _tag_code(properties: dict[str, str]) -> int:
 
 def _without(text: str, keys: Collection[str]) -> str:
     """Return the encoded properties without those in `keys`."""
-    pieces = (piece for piece in text.split("\x02") if piece)
-    return "".join(f"{piece}\x02" for piece in pieces if piece.partition("\x01")[0] not in keys)
+    pairs = (piece for piece in text.split("\x02") if piece)
+    return "".join(f"{piece}\x02" for piece in pairs if piece.partition("\x01")[0] not in keys)

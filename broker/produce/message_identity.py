@@ -6,11 +6,11 @@ Invariants:
 
 - Equal identities do not prove that two messages are the same, so the records must still be
   compared.
-- An identity is valid only within one process, like Python's string hashes.
-- Messages without a unique id have no identity. Neither do retries and dead letters, because
+- An identity is based on Python's string hashes, so it is valid only within one process.
+- Messages without a unique id have no identity. Retries and dead letters have none either, because
   consumers resend the same message on purpose.
-- The identity of a delayed or half message uses its destination topic, not the topic in which it
-  waits.
+- The identity of a delayed or half message uses its destination topic, not the internal topic in
+  which it is stored.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -48,16 +48,16 @@ def identity_of(data: bytes, start: int, end: int, topic: str) -> int:
     return _hash_of_id(unique_id) ^ _body_crc(data, start)[0] ^ hash(topic)
 
 
-def unique_id_in(data: _Bytes, at: int, end: int) -> _Bytes:
+def unique_id_in(data: _Bytes, record_start: int, end: int) -> _Bytes:
     """Return the encoded unique id property of a record, or empty bytes if it has none."""
-    start = data.rfind(_UNIQUE_ID, at, end)
+    start = data.rfind(_UNIQUE_ID, record_start, end)
     return data[start : data.find(_END, start, end) + 1 or end] if start >= 0 else data[:0]
 
 
-def intended_topic(data: bytes, at: int, end: int, topic: str) -> str | None:
+def intended_topic(data: bytes, record_start: int, end: int, topic: str) -> str | None:
     """Return the destination of a record stored in `topic`, or None for a retry or dead letter."""
     if topic in STAGING_TOPICS:
-        start = data.rfind(_REAL_TOPIC, at, end)
+        start = data.rfind(_REAL_TOPIC, record_start, end)
         if start < 0:
             return None
         start += len(_REAL_TOPIC)
@@ -137,7 +137,7 @@ class IdentityReader:
     def _search(
         self, topic: str, places: list[tuple[int, int]], payload: bytes, position: int
     ) -> list[int]:
-        """Return identities like `stored`, for unique ids whose lengths or positions vary."""
+        """Return identities like `stored`, but search each record for its unique id."""
         identities = []
         for at, size in places:
             start = at - position
@@ -153,7 +153,7 @@ class IdentityReader:
 def scattered_identities(
     data: bytearray, at: int, queues: int, messages: int, hashes: dict[bytes, int | None]
 ) -> list[int] | None:
-    """Return the identities in a `PutMessages` command whose messages rarely share a queue.
+    """Return the identities in a `PutMessages` command that has few messages per queue.
 
     The command's queue table starts at `at`, and `hashes` caches the hashes of topic names. Return
     None if any record would have to be read to find its destination topic.
@@ -218,9 +218,9 @@ def _identities_by_destination(
     identities = []
     for at, size in places:
         start = at - position
-        intended = intended_topic(payload, start, start + size, topic)
-        if intended is not None:
-            identity = identity_of(payload, start, start + size, intended)
+        destination = intended_topic(payload, start, start + size, topic)
+        if destination is not None:
+            identity = identity_of(payload, start, start + size, destination)
             if identity:
                 identities.append(identity)
     return identities

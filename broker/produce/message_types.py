@@ -1,8 +1,8 @@
 """Determines a message's type from its properties, and checks that the topic accepts that type.
 
 The topic attribute `message.type` specifies the accepted type. A topic without this attribute
-accepts normal messages. In RocketMQ, the proxies perform this check unless
-`enableTopicMessageTypeCheck` is off. Here, the broker performs it if that setting is on.
+accepts normal messages. The setting `enableTopicMessageTypeCheck` controls this check. RocketMQ
+performs the check in its proxies, whereas here the broker performs it.
 
 Source: RocketMQ's `TopicMessageType.java` and `DefaultTopicMessageTypeValidator.java`; its proxy's
 `AbstractRemotingActivity.java` for the response code.
@@ -58,7 +58,7 @@ def accepts_any_type(topic: TopicConfig) -> bool:
 
 
 def check_type(topic: TopicConfig, properties: Mapping[str, str]) -> None:
-    """Check the message's type against the topic's.
+    """Check that the topic accepts the message's type.
 
     **Raises** `IllegalMessage` if the topic does not accept that type.
     """

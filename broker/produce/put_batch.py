@@ -22,8 +22,8 @@ from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import MessageReply
 from dledger_py.broker.statistics.durations import Durations
 
-MESSAGES_MAX: Final = 512  # Per entry. Batches of 64 already reach 80% of peak throughput.
-BYTES_MAX: Final = 512 * 1024  # Per entry. A follower writes one while the leader builds the next.
+MESSAGES_MAX: Final = 512  # per entry; 64 messages already give 80% of peak throughput
+BYTES_MAX: Final = 512 * 1024  # per entry; lets followers write while the leader builds the next
 
 Completed = Callable[[Sequence[MessageReply]], None]
 Failed = Callable[[Exception], None]
@@ -67,8 +67,8 @@ class PutBatch:
     _identities: dict[int, int] = field(factory=dict, init=False)
     """The index of the first message of each send, keyed by identity."""
     _other_identities: list[int] = field(factory=list, init=False)
-    """The identities of all but the first message in each client batch. Duplicates of these
-    messages do not wait for the reply.
+    """The identities of all but the first message in each client batch. A duplicate cannot wait on
+    these identities, because they are not in `pending`.
     """
     _duplicates: dict[int, list[tuple[Completed, Failed]]] = field(factory=dict, init=False)
     """The duplicate sends that are waiting for pending messages, keyed by identity."""

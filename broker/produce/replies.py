@@ -8,8 +8,8 @@ Invariants:
 
 - Success means that the requester has received the reply. The reply is not stored. RocketMQ stores
   replies by default, but no client reads the stored copy, and a late reply is useless.
-- The leader has no special role. Any member can push to a client that it knows, and it asks the
-  other members if it does not know the client.
+- The leader has no special role. Any member can push a reply to a client that it knows. If it does
+  not know the client, it forwards the reply to the other members.
 
 Source: docs/development/protocol/transactions-delays-pop.md; ReplyMessageProcessor.java.
 """
@@ -43,9 +43,9 @@ from dledger_py.remoting.wire.message import unpack_host
 _NOT_STORED: Final = "0"  # Java clients fail if a response has no message id.
 
 RECONNECT_S: Final = 1.0
-"""How long a reply waits for a requester whose member is unreachable. A member that is shutting
-down closes its idle connections within half a second, and the requester then reconnects to the
-stable address.
+"""How long to wait for a requester to reconnect if the member that it was connected to is
+unreachable. A member that is shutting down closes its idle connections within half a second, and
+the requester then reconnects to the stable address.
 """
 
 POLL_S: Final = 0.02
@@ -63,7 +63,7 @@ class ReplyHandler:
         self, request: SendReplyMessage, context: RequestContext
     ) -> Response[SendReply]:
         """Push the reply to the requester, and respond once the requester has received it."""
-        self._admit(request, context)
+        self._validate(request, context)
         client_id = props.find(request.properties, props.REPLY_TO_CLIENT)
         if client_id is None:
             raise Refused(
@@ -73,12 +73,14 @@ class ReplyHandler:
         with self.calls.track_in_flight(context.frame.size):
             client = await self._requester(client_id)
             if client is None:
-                answer: Response[Any] | None = await self.calls.forward_to_members(context)
-                if answer is None:
+                forwarded_response: Response[Any] | None = await self.calls.forward_to_members(
+                    context
+                )
+                if forwarded_response is None:
                     raise ClientUnknown(
                         f"push reply message fail, channel of <{client_id}> not found."
                     )
-                return answer
+                return forwarded_response
             if not self.broker.guard.may_receive_replies(client.connection, client_id):
                 raise NotPermitted(
                     "the reply was not delivered because producers of different users share the "
@@ -105,7 +107,7 @@ class ReplyHandler:
         )
 
     async def _requester(self, client_id: str) -> ConnectedClient | None:
-        """Return the producer with this id, waiting for a reconnect if its member has stopped."""
+        """Return the producer with this id. If its connection is closed, wait for a reconnect."""
         table = self.broker.client_table
         for _ in range(round(RECONNECT_S / POLL_S)):
             client = table.producer(client_id)
@@ -114,7 +116,7 @@ class ReplyHandler:
             await trio.sleep(POLL_S)
         return table.producer(client_id)
 
-    def _admit(self, request: SendReplyMessage, context: RequestContext) -> None:
+    def _validate(self, request: SendReplyMessage, context: RequestContext) -> None:
         """Validate the reply like an ordinary message to the same topic.
 
         **Raises** `Refused` if such a message would be rejected.

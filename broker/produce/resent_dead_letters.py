@@ -1,7 +1,8 @@
 """Chooses the retry topic for a dead letter that an operator resends.
 
 Tools send such a message to `%RETRY%group`, which only pull consumers read. If the consumer group
-pops, as gRPC consumers do, the broker stores the message in the group's pop retry topic instead.
+uses pop mode, as gRPC consumers do, the broker stores the message in the group's pop retry topic
+instead.
 """
 
 from dledger_py.broker.context import BrokerContext
@@ -31,7 +32,7 @@ def is_resent(request: SendMessage) -> bool:
 def pop_retry_topic_for(
     broker: BrokerContext, group: GroupConfig, request: SendMessage
 ) -> TopicConfig | None:
-    """Return the pop retry topic for a resent dead letter, or None if the consumer group pulls.
+    """Return the pop retry topic for a resent dead letter, or None if the group uses pull mode.
 
     The returned topic may not exist yet.
 
@@ -48,8 +49,8 @@ def pop_retry_topic_for(
             f"does not exist on {broker.config.broker_name}. Create the topic there, or send the "
             "message to another topic"
         )
-    consumed = state.offsets.topics_of(group.name)
-    if topic not in consumed and any(map(names.is_dead_letter_topic, consumed)):
+    consumed_topics = state.offsets.topics_of(group.name)
+    if topic not in consumed_topics and any(map(names.is_dead_letter_topic, consumed_topics)):
         raise InvalidParameter(
             f"group {group.name!r} cannot receive this dead letter: it pops dead letters but "
             f"does not pop the original topic {topic!r:.130}. Send the message to a topic that "
@@ -60,10 +61,10 @@ def pop_retry_topic_for(
 
 
 def _uses_pop(broker: BrokerContext, group: GroupConfig, topic: str, *, was_popped: bool) -> bool:
-    """Check whether the consumer group pops this topic.
+    """Check whether the consumer group consumes this topic in pop mode.
 
-    The request mode and the connected consumers take precedence. If no consumer is connected, the
-    result is whether the dead letter was originally popped.
+    The result is based on the configured request mode, and then on the connected consumers. If no
+    consumer is connected, it is true if the dead letter was originally popped.
     """
     state = broker.state
     mode = state.request_modes.get(topic, group.name)

@@ -39,9 +39,9 @@ from dledger_py.remoting.wire import message as records
 _REPLY: Final = send_reply_template(REGION, trace_on=True)
 
 RESENT_BODY_BYTES_MAX: Final = MESSAGE_BYTES_LIMIT + 64 * 1024
-"""The body size limit for a message that a consumer sends back to its retry topic. The configured
-limit may have been higher when the message was first stored. Java consumers also compress the body
-again, which makes an incompressible body slightly larger.
+"""The body size limit for a message that a consumer sends back to its retry topic. It does not
+depend on the configured limit, which may have been higher when the message was first stored. Java
+consumers also compress the body again, which makes an incompressible body slightly larger.
 """
 
 
@@ -143,8 +143,8 @@ class _Send:
     def stored(self, replies: Sequence[MessageReply]) -> None:
         """Respond with the ids and queue offset of the stored messages.
 
-        If the topic is new, wait until the name servers know about it, because consumers will query
-        them next.
+        If the topic is new, wait until it is registered with the name servers, because consumers
+        will request its route next.
         """
         broker, target, encoded = self.handler.broker, self.target, self.encoded
         if isinstance(replies[0], Reason):
@@ -157,13 +157,13 @@ class _Send:
         if names.is_dead_letter_topic(target.topic.name):
             group = target.topic.name.removeprefix(names.DEAD_LETTER_PREFIX)
             rates.dead_letters_by_group.of((names.retry_topic_name(group), group)).total += 1
-        answer = _success_response(
+        response = _success_response(
             replies, broker.store_host, target.queue_id, encoded.unique_id, encoded.recall_handle
         )
         if self.topic_is_new:
-            broker.registrar.when_registered(lambda: self.deferred.respond(answer))
+            broker.registrar.when_registered(lambda: self.deferred.respond(response))
         else:
-            self.deferred.respond(answer)
+            self.deferred.respond(response)
 
     def respond_as_duplicate(self, replies: Sequence[MessageReply], original: Original) -> None:
         """Send the same response as for the original message."""
@@ -198,9 +198,9 @@ def _success_response(
     `transactionId` is set to the unique id, because Java clients read the unique id from that
     field.
     """
-    places = cast("Sequence[tuple[int, int]]", replies)  # All were stored in the same queue.
-    ids = records.offset_message_ids(store_host, [position for _offset, position in places])
-    offset = places[0][0]
+    locations = cast("Sequence[tuple[int, int]]", replies)  # All were stored in the same queue.
+    ids = records.offset_message_ids(store_host, [position for _offset, position in locations])
+    offset = locations[0][0]
     if recall_handle is not None:
         return Response(
             SendReply(

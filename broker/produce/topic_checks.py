@@ -74,7 +74,7 @@ class TopicChecks:
         topic = broker.state.topics.get(name) or self._creating.get(name)
         if topic is not None:
             return SendTarget(topic, self._writable_queue(topic, request.queue_id))
-        topic = self._from_template_or_refuse(request)
+        topic = self._topic_from_template(request)
         creation = EnsureTopics(stamped_ms=broker.now_ms(), topics=(topic,))
         return SendTarget(topic, self._writable_queue(topic, request.queue_id), (creation,))
 
@@ -96,7 +96,7 @@ class TopicChecks:
 
         self.broker.proposer.submit(encode_command(creation), completed, completed)
 
-    def _from_template_or_refuse(self, request: SendMessage) -> TopicConfig:
+    def _topic_from_template(self, request: SendMessage) -> TopicConfig:
         """Return the topic to create from the template that the request names.
 
         **Raises** `TopicNotFound` if the topic may not be created automatically.
@@ -128,10 +128,10 @@ class TopicChecks:
     def _retry_target(self, request: SendMessage, context: RequestContext) -> SendTarget:
         """Return the target of a message that a consumer sends directly to its group's retry topic.
 
-        The target is the dead-letter topic if the message has been retried too often. It is always
-        the dead-letter topic if the consumer group consumes in order, because such consumers retry
-        locally and send back only the messages that they give up on. A dead letter that an operator
-        resends goes to the retry topic that its consumer group reads.
+        The message goes to the dead-letter topic if it has been retried too often. It also goes
+        there if the consumer group consumes in order, because such consumers retry locally and send
+        back only the messages that they give up on. A dead letter that an operator resends goes to
+        the retry topic that its consumer group reads.
         """
         broker = self.broker
         group_name = request.topic.removeprefix(names.RETRY_PREFIX)
@@ -170,7 +170,7 @@ class TopicChecks:
 
 def max_retries(group: GroupConfig, requested: int | None, context: RequestContext) -> int:
     """Return the number of times that a message is retried before it becomes a dead letter."""
-    # Clients before 3.5.9 send a meaningless default value.
+    # Clients older than 3.5.9 send a meaningless default value.
     if requested is not None and context.version >= VERSION_MAX_RECONSUME_TIMES:
         return requested
     return group.retry_max_times

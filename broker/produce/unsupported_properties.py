@@ -1,7 +1,7 @@
 """Rejects messages whose properties request a feature that this broker does not support.
 
-Storing such a message as an ordinary message would report success for something that did not
-happen.
+If the broker stored such a message, the send would succeed although the requested feature had no
+effect.
 
 Source: RocketMQ's MessageConst.java, SendMessageProcessor.java and MultiDispatch.java.
 """

@@ -1,13 +1,13 @@
 """Limits the number of batched log entries that are in flight.
 
 Each entry combines the requests from one event-loop iteration. There is no linger timer. Instead,
-while `ENTRIES_IN_FLIGHT_MAX` entries are in flight, new requests wait for one of them to finish and
-are then combined into one larger entry, so the speed of the disk determines the batch size. An
-entry costs each member the same whether it contains one message or sixty. A busy broker therefore
-gets its throughput from large entries, and an idle broker never waits.
+while `ENTRIES_IN_FLIGHT_MAX` entries are in flight, new requests accumulate until one of those
+entries completes. They are then combined into one larger entry, so the speed of the disk determines
+the batch size. The overhead of an entry is the same whether it contains one message or sixty. Large
+entries therefore give a busy broker its throughput, and an idle broker adds no delay.
 
-See also: the batches of messages (`produce.put_batch`), of pops and acknowledgements (`pop.batch`),
-and of consumer offsets (`consume.offset_commits`).
+See also: `produce.put_batch` batches messages, `pop.batch` batches pops and acknowledgements, and
+`consume.offset_commits` batches consumer offsets.
 """
 
 from collections.abc import Callable
@@ -18,8 +18,8 @@ from attrs import define
 from dledger_py.broker.proposing.proposer import Proposer
 
 ENTRIES_IN_FLIGHT_MAX: Final = 4
-"""This allows for one entry at the leader, one at the followers, one whose acknowledgement is in
-transit, and one spare.
+"""The limit allows for one entry being written by the leader, one being written by the followers,
+one whose acknowledgement is in transit, and one spare.
 """
 
 

@@ -30,8 +30,9 @@ from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire.codes import ResponseCode
 
 CREATING: Final = (EnsureGroups, EnsureTopics, PutTopic)
-"""The commands that may create topics. Their responses wait until the name servers know the topics,
-because the client requests the route next."""
+"""The commands that may create topics. Their responses are delayed until the topics are registered
+with the name servers, because the client will request the route next.
+"""
 
 
 class MessageBatch(Protocol):
@@ -52,7 +53,7 @@ class Proposer:
     _ledger: Ledger
     _registrar: Registrar
     messages: MessageBatch = field(init=False)
-    """The batch of sent messages. It needs the proposer, so it is set after construction."""
+    """The batch of messages from producers. It refers to the proposer, so it is set later."""
 
     def submit(
         self,
@@ -96,7 +97,7 @@ class Proposer:
 
         def complete(reply: Reply) -> None:
             if isinstance(reply, Declined):
-                failed(_declined(reply))
+                failed(_declined_error(reply))
             elif isinstance(command, CREATING):
                 self._registrar.when_registered(lambda: applied(reply))
             else:
@@ -120,7 +121,7 @@ class Proposer:
     def propose_and_complete(
         self, commands: Sequence[Command], deferred: DeferredResponse[Any]
     ) -> None:
-        """Like `propose_and_respond`, for an existing response and at least one command."""
+        """Propose one or more commands like `propose_and_respond`, and respond to `deferred`."""
         errors: list[Exception] = []
         remaining = len(commands)
 
@@ -150,7 +151,7 @@ def _client_error(error: LedgerError) -> Exception:
             return error
 
 
-def _declined(reply: Declined) -> Exception:
+def _declined_error(reply: Declined) -> Exception:
     match reply.reason:
         case Reason.TABLE_FULL | Reason.INVALID_ATTRIBUTE | Reason.EXISTS:
             return Refused(reply.detail)  # RocketMQ has no specific codes for these.

@@ -61,13 +61,13 @@ def parse_changes(text: str) -> tuple[Change, ...]:
     **Raises** `InvalidAttributes` if the string is malformed or contains a key twice.
     """
     changes: dict[str, str | None] = {}
-    for piece in filter(None, (piece.strip() for piece in text.split(","))):
-        sign, rest = piece[0], piece[1:]
+    for change in filter(None, (piece.strip() for piece in text.split(","))):
+        sign, rest = change[0], change[1:]
         key, equals, value = rest.partition("=")
         key, value = key.strip(), value.strip()
         if sign not in "+-" or not key or bool(equals) != (sign == "+") or (equals and not value):
             raise InvalidAttributes(
-                f"invalid attribute change {piece!r}: expected +key=value or -key"
+                f"invalid attribute change {change!r}: expected +key=value or -key"
             )
         if key in changes:
             raise InvalidAttributes(f"attribute {key!r} is specified more than once")
@@ -81,7 +81,7 @@ def apply_changes(current: Attributes | None, changes: Sequence[Change]) -> Attr
     **Raises** `InvalidAttributes` if a key is unknown, if a value is illegal, or if a change would
     modify an immutable attribute or remove an attribute that is not set.
     """
-    after = dict(current or ())
+    updated = dict(current or ())
     if len(changes) > CHANGES_MAX:
         raise InvalidAttributes(
             f"the request has {len(changes)} attribute changes, but at most {CHANGES_MAX} are "
@@ -92,15 +92,15 @@ def apply_changes(current: Attributes | None, changes: Sequence[Change]) -> Attr
         if attribute is None:
             raise InvalidAttributes(f"attribute {key!r} is unknown")
         if value is None:
-            if key not in after:
+            if key not in updated:
                 raise InvalidAttributes(f"attribute {key!r} is not set, so it cannot be removed")
-            _check_change(attribute, key, after.pop(key), attribute.default)
+            _check_change(attribute, key, updated.pop(key), attribute.default)
             continue
         _check_value(attribute, key, value)
         if current is not None:
-            _check_change(attribute, key, after.get(key, attribute.default), value)
-        after[key] = value
-    return tuple(sorted(after.items()))
+            _check_change(attribute, key, updated.get(key, attribute.default), value)
+        updated[key] = value
+    return tuple(sorted(updated.items()))
 
 
 def _check_value(attribute: Attribute, key: str, value: str) -> None:

@@ -1,8 +1,8 @@
 """Converts between typed values and canonical CBOR, the encoding of snapshots and most commands.
 
-A class is encoded as an array of its fields, in the order of their definition. A tuple is also
-encoded as an array, and so is a NamedTuple, whose field names are not stored. The only other values
-are 64-bit integers, strings, booleans and null.
+A class is encoded as an array of its fields, in the order of their definition. Tuples and
+NamedTuples are also encoded as arrays, without field names. The only other values are 64-bit
+integers, strings, booleans and null.
 
 Invariants: Every value has exactly one encoding. The decoder re-encodes its result and compares the
 bytes, so it rejects overlong integers, indefinite lengths, trailing bytes, tags and maps. The
@@ -86,7 +86,7 @@ def _converter(kind: Any) -> Converter[Any]:
     if _is_named_tuple(kind):
         return _row([_converter(hint) for hint in get_type_hints(kind).values()], kind)
     if origin is tuple and arguments[1:] == (...,):
-        return _many(_converter(arguments[0]))
+        return _sequence(_converter(arguments[0]))
     if origin is tuple:
         return _row([_converter(argument) for argument in arguments])
     if origin in (UnionType, Union) and len(arguments) == 2 and arguments[1] is type(None):
@@ -98,7 +98,7 @@ def _is_named_tuple(kind: Any) -> bool:
     return isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
 
 
-def _exactly(kind: type[T]) -> Converter[T]:
+def _exact_type(kind: type[T]) -> Converter[T]:
     """Return a converter that accepts exactly this type, and none of its subclasses."""
 
     def check(value: Primitives) -> T:
@@ -110,8 +110,8 @@ def _exactly(kind: type[T]) -> Converter[T]:
 
 
 def _i64(value: int) -> int:
-    # A larger number in the log would stop every member at every startup. This assertion stops only
-    # the proposer.
+    # A larger number in the log would crash every member each time it replays the entry. Failing
+    # here affects only the proposer.
     assert -(2**63) <= value < 2**63, f"{value} does not fit into 64 bits"
     return value
 
@@ -123,8 +123,8 @@ def _check_i64(value: Primitives) -> int:
 
 
 _SCALARS: Final[dict[Any, Converter[Any]]] = {
-    str: _exactly(str),
-    bool: _exactly(bool),
+    str: _exact_type(str),
+    bool: _exact_type(bool),
     int: Converter(_i64, _check_i64),
 }
 
@@ -136,7 +136,7 @@ def _optional(item: Converter[T]) -> Converter[T | None]:
     )
 
 
-def _many(item: Converter[T]) -> Converter[tuple[T, ...]]:
+def _sequence(item: Converter[T]) -> Converter[tuple[T, ...]]:
     return Converter(
         lambda values: [item.to_primitives(value) for value in values],
         lambda values: tuple(item.from_primitives(value) for value in _array(values)),

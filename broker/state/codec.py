@@ -158,8 +158,8 @@ def first_record_at(payload: bytes | memoryview) -> int | None:
 
     **Raises** the same errors as `decode_command`.
     """
-    carried = messages_in(payload)
-    if carried is None or not carried[1].table:
+    embedded = messages_in(payload)
+    if embedded is None or not embedded[1].table:
         return None
-    messages_at, messages = carried
+    messages_at, messages = embedded
     return messages_at + messages.records_at

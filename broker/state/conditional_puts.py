@@ -3,13 +3,13 @@
     offset  size  field                                    integers are big-endian
     0       1     tag
     1       1     version
-    2       4     size of the head
-    6       ...   the head, as CBOR
+    2       4     size of the header
+    6       ...   the header, as CBOR
     ...     ...   a complete `PutMessages`, up to the end of the payload
 
 As in `PutMessages`, the records are at the end of the payload, so that they can be read in place.
 
-See also: `moves.Move` and `commands.pops.DueMessages` define the heads.
+See also: `moves.Move` and `commands.pops.DueMessages` define the headers.
 """
 
 from collections.abc import Sequence
@@ -27,14 +27,14 @@ _HEAD_AT: Final = 2 + _SIZE_BYTES
 def encode_conditional_put(
     tag: int, version: int, head: Primitives, stamped_ms: int, messages: Sequence[Message]
 ) -> bytes:
-    """Encode the payload of a command from its head and its messages."""
+    """Encode the payload of a command from its header and its messages."""
     encoded = encode(head)
     size = len(encoded).to_bytes(_SIZE_BYTES, "big")
     return bytes((tag, version)) + size + encoded + encode_put_messages(stamped_ms, messages)
 
 
 def split_conditional_put(view: memoryview, version: int, name: str) -> tuple[Primitives, int]:
-    """Return the decoded head of a payload, and the offset at which its `PutMessages` starts.
+    """Return the decoded header of a payload, and the offset at which its `PutMessages` starts.
 
     `name` is the name of the command, which is used in error messages.
 
@@ -47,10 +47,10 @@ def split_conditional_put(view: memoryview, version: int, name: str) -> tuple[Pr
     messages_at = _HEAD_AT + head_bytes
     if messages_at + 2 > len(view):
         raise MalformedCommand(
-            f"{name}: a head of {head_bytes} bytes does not fit in a payload of {len(view)} bytes"
+            f"{name}: a header of {head_bytes} bytes does not fit in a payload of {len(view)} bytes"
         )
     if view[messages_at] != put_messages.TAG:
         raise MalformedCommand(
-            f"{name}: expected a PutMessages after the head, found tag {view[messages_at]}"
+            f"{name}: expected a PutMessages after the header, found tag {view[messages_at]}"
         )
     return decode(bytes(view[_HEAD_AT:messages_at])), messages_at

@@ -1,7 +1,7 @@
 """A table of named configurations, with a data version.
 
 Invariants: Names are unique. Storing an unchanged configuration has no effect. In particular, it
-does not advance the data version, which broker registrations compare.
+does not advance the data version, which broker registration uses to detect changes.
 
 See also: `topics` and `groups` define the contents of the tables.
 """
@@ -14,7 +14,7 @@ from attrs import define, field, frozen
 
 @frozen(kw_only=True)
 class DataVersion:
-    """Counts the changes to a table, so that the holder of a copy can detect that it is stale.
+    """A counter of the changes to a table, which is used to detect stale copies.
 
     The registrar adds RocketMQ's `stateVersion` field.
     """

@@ -13,7 +13,7 @@ from attrs import define, field
 
 @define
 class DeclinedPuts:
-    """The payload positions of the declined commands that are still in the log, ascending."""
+    """The sorted payload positions of the declined commands that are still in the log."""
 
     _positions: list[int] = field(factory=list)
 

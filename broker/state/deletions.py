@@ -1,10 +1,10 @@
-"""Records where the queues of deleted topics ended, so that re-created topics continue from there.
+"""Records the end offsets of deleted topics, so that re-created topics continue from those offsets.
 
-A consumer that keeps running while its topic is deleted and re-created continues with the offsets
-that it has in memory or in local files. Because the new queues start where the old ones ended, such
-an offset is never past a new message, so no message is skipped. Delayed messages, half messages and
-retries for the old topic may still be waiting in other topics. They are recognised by their log
-position, which is lower than the position of the deletion.
+A consumer may keep running while its topic is deleted and re-created. It then continues from the
+offsets that it has in memory or in local files. The new queues start where the old ones ended, so
+such a consumer does not skip any new message. Delayed messages, half messages and retries for the
+old topic may still be waiting in other topics. They are recognised by their log position, which is
+lower than the position of the deletion.
 
 Invariants: A queue starts after the last message of every earlier topic with the same name. The
 table is bounded. When it is full, the oldest deletion is evicted, and a new topic with that name
@@ -22,8 +22,8 @@ from attrs import define, field, frozen
 from dledger_py.broker.state.cbor import Primitives
 
 ROWS_MAX: Final = 200_000
-"""The maximum total number of deletions and their queues, which use about 30 MB. The limit affects
-offsets, so raising it requires a new feature level.
+"""The maximum number of rows, counting one per deletion and one per deleted queue. A full table
+uses about 30 MB. The limit affects offsets, so raising it requires a new feature level.
 """
 
 _NONE: Mapping[int, int] = MappingProxyType({})
@@ -63,9 +63,9 @@ class Deletions:
 
     def put(self, topic: str, deletion: Deletion) -> None:
         """Add a deletion, replacing any earlier deletion of a topic with the same name."""
-        before = self._topics.pop(topic, None)
-        if before is not None:
-            self._rows -= 1 + len(before.ends)
+        previous = self._topics.pop(topic, None)
+        if previous is not None:
+            self._rows -= 1 + len(previous.ends)
         self._topics[topic] = deletion
         self._rows += 1 + len(deletion.ends)
         while self._rows > ROWS_MAX:

@@ -2,7 +2,8 @@
 
 A member repeats effects when it replays the log after a restart, so every effect is idempotent.
 Index writes go to fixed positions, and the other effects only prompt a component to read the
-tables. `IndexMessages` also wakes long polls, which filter by the tag codes in its units.
+tables. `IndexMessages` also wakes the long polls whose filters match the tag codes of the new
+messages.
 """
 
 from enum import Enum
@@ -101,7 +102,7 @@ class OffsetsReset:
 
 @frozen
 class DueTimeAdvanced:
-    """The earliest due time of the group's in-flight messages in this queue has moved earlier."""
+    """The group's next redelivery from this queue is due earlier than before."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str
@@ -111,7 +112,7 @@ class DueTimeAdvanced:
 
 @frozen
 class QueueFreed:
-    """An ordered pop of this queue changed, so the next pop may succeed earlier."""
+    """The queue's ordered in-flight messages changed, so a waiting pop may now succeed."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str

@@ -36,7 +36,8 @@ ordered pop counts an attempt only for the first unacknowledged message.
 """
 
 PACKED_PROPERTIES: Final = 3
-"""A waiting record may carry its message's properties in its body (see `delay.waiting_records`)."""
+"""The record of a delayed message may store properties in its body (see `delay.waiting_records`).
+"""
 
 HIGHEST: Final = 3
 """The highest level that this build supports."""

@@ -12,9 +12,9 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.config_tables import ConfigTable
 
 # This is half of TOPICS_MAX, because each group may have a retry topic. The limit affects the
-# results of commands.
+# results of commands, so all members must use the same value.
 GROUPS_MAX: Final = 50_000
-# This is many times the length of RocketMQ's list of about twenty delays.
+# RocketMQ's default policy lists about twenty delays, which is far below this many characters.
 RETRY_POLICY_LENGTH_MAX: Final = 1024
 RETRY_QUEUES_MAX: Final = 1024
 

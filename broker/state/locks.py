@@ -1,10 +1,10 @@
 """Tracks which consumer owns each queue, for consumer groups that consume in order.
 
 Invariants: A queue has at most one owner per group. The first consumer that requests a free queue
-owns it until it unlocks the queue or fails to renew the lock within `LEASE_MS`. Clients consider
-their lock lost after half of that time, so two consumers never process the same queue. Time is
-measured with command timestamps, so a lease survives a leader change. If the new leader's clock is
-behind, a lock is extended by at most one lease period.
+becomes the owner, and remains so until it releases the lock or fails to renew the lock within
+`LEASE_MS`. Clients consider their lock lost after half of that time, so two consumers never process
+the same queue. Time is measured with command timestamps, so a lease survives a leader change. If
+the new leader's clock is behind, a lock is extended by at most one lease period.
 
 **Source**: RocketMQ's `RebalanceLockManager.java`, which loses all locks when its process exits.
 """
@@ -24,8 +24,8 @@ LEASE_MS: Final = 60_000
 
 LOCKS_MAX: Final = 100_000
 """The maximum number of locks across all groups. It bounds the memory that clients can consume by
-inventing names. Requests for further locks are not granted. The limit affects the results of
-commands, so raising it requires a coordinated upgrade.
+using arbitrary group names. Requests for further locks are not granted. The limit affects the
+results of commands, so raising it requires a coordinated upgrade.
 """
 
 

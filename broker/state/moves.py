@@ -1,14 +1,14 @@
 """Tracks the delivery progress of each queue of delayed messages, and the recalled messages.
 
-A delayed message is stored in a waiting topic, and the tag code field of its consume queue unit
+A delayed message is stored in a delay topic, and the tag code field of its consume queue unit
 holds its due time. When messages are due, one `MoveMessages` command stores them in their target
-topics and advances the cursor of the waiting queue.
+topics and advances the cursor of the delay queue.
 
 Invariants: The messages of a queue are moved in offset order. A move specifies its first offset and
 is declined if the cursor is at another offset, so every message is moved once, even if the move is
-proposed repeatedly. A recalled message is never delivered. If a recall that may affect a move is
-applied after the move was proposed, the move is declined, and the leader proposes it again without
-the recalled message.
+proposed repeatedly. A recalled message is never delivered. A recall may be applied between the
+proposal of a move and its application. If the recall may affect the move, the move is declined, and
+the leader proposes it again without the recalled message.
 
 See also: `commands.delays` defines the commands, `delay.deliveries` decides when messages are due,
 and `timer_wheel` chooses the queue in which a message waits.
@@ -25,19 +25,19 @@ RECALLS_MAX: Final = 100_000
 """The maximum number of recalls that a broker group stores at feature level 1."""
 
 RECALL_KEPT_MS: Final = 3_600_000
-"""How long a recall is kept after the messages for its delivery time were moved. This covers the
-clock difference between two successive leaders. After this period, no message for that delivery
-time can still be waiting.
+"""How long a recall is kept after delivery has passed the message's delivery time. The period
+allows for the clock difference between two successive leaders. After it, no message with that
+delivery time can still be waiting.
 """
 
 
 @frozen(kw_only=True)
 class Move:
-    """Describes the range of messages that is moved out of a waiting queue."""
+    """Describes the range of messages that is moved out of a delay queue."""
 
     stamped_ms: int
     topic: str
-    """The waiting topic."""
+    """The delay topic."""
     queue_id: int
     first_offset: int
     next_offset: int
@@ -45,7 +45,7 @@ class Move:
     soonest_ms: int
     """The earliest delivery time of the messages."""
     latest_ms: int
-    """The latest delivery time of the messages, or 0 if they only move to another waiting queue."""
+    """The latest delivery time of the messages, or 0 if they only move to another delay queue."""
     recalls_seen: int
     """The number of recalls and topic deletions that were applied before the proposal."""
 
@@ -62,25 +62,27 @@ class Recall:
 
 @define
 class Moves:
-    """The cursors of the waiting queues, and the recalls."""
+    """The cursors of the delay queues, and the recalls."""
 
     moved_ms: int = 0
     """The latest delivery time of any message that was moved to its target topic."""
     recalls_count: int = 0
     """The total number of recalls and topic deletions that have been applied."""
     last_deletion: int = 0
-    """The value of `recalls_count` at the last topic deletion. A move that was proposed earlier is
-    declined, because it could store messages for the deleted topic in a new topic with that name.
+    """The value of `recalls_count` at the last topic deletion. A move that was proposed before that
+    deletion is declined, because it could deliver the deleted topic's messages to a new topic with
+    the same name.
     """
     condensed: Recalls = field(factory=Recalls)
     _cursors: dict[tuple[str, int], int] = field(factory=dict)
     _recalls: dict[tuple[str, str, int], Recall] = field(factory=dict)
     """The recalls in sequence order, keyed by (topic, unique id, delivery time in ms). The time is
-    part of the key because a client that resends a message for another time reuses its id.
+    part of the key because a client may resend a message with the same id but a different delivery
+    time.
     """
 
     def cursor(self, topic: str, queue_id: int) -> int:
-        """Return the first offset of a waiting queue that has not been moved yet."""
+        """Return the first offset of a delay queue that has not been moved yet."""
         return self._cursors.get((topic, queue_id), 0)
 
     def recalled(self, topic: str, unique_id: str, deliver_ms: int) -> bool:

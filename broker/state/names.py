@@ -1,5 +1,4 @@
-"""Validates the names of topics and consumer groups, and defines the names that the broker
-reserves.
+"""Validates topic and consumer group names, and defines the names that the broker reserves.
 
 See also: `topics.standard_topics` defines the settings of the reserved topics.
 

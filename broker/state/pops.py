@@ -20,9 +20,9 @@ changed moves to a separate checkpoint.
 
 In a group that consumes in order (see `Order`), a queue has one consumer at a time. While the queue
 has an in-flight message that is not due, other pops receive nothing. An unacknowledged message
-stays at its offset, and the next pop receives it again together with its number of failed attempts.
-Only the first unacknowledged message counts as failed, because a consumer that preserves the order
-has not attempted the later ones.
+stays at its offset. The next pop receives it again, together with the number of failed attempts.
+The failure is counted only for the first unacknowledged message, because a consumer that preserves
+the order has not attempted the later ones.
 
 Invariants: A message is in flight under one handle at a time. A handle has no effect once it has
 been replaced or its message is finished. A pop specifies its first offset and is declined if the
@@ -63,7 +63,7 @@ MESSAGES_MAX: Final = 63
 integer. A pop in RocketMQ returns at most 32 messages.
 """
 
-# A heap is rebuilt when its stale entries outnumber its live entries by more than this.
+# A heap is rebuilt when its stale entries outnumber its live entries by more than this number.
 STALE_MAX: Final = 64
 
 PopKey = tuple[str, str, int]
@@ -241,14 +241,14 @@ class PopQueue:
         return None
 
     def needed_from(self, now_ms: int) -> int | None:
-        """Return the first offset that the log must retain for this queue, or None.
+        """Return the first offset that must be retained for this queue, or None.
 
         The log must retain messages that are in flight or awaiting redelivery. Expired messages of
         ordered pops are excluded. They are not copied to a retry topic, and stay in the queue only
         until retention deletes them.
         """
-        kept = (offset for offset, held in self.order.held.items() if held.until_ms > now_ms)
-        candidates = [*islice(kept, 1)]
+        unexpired = (offset for offset, held in self.order.held.items() if held.until_ms > now_ms)
+        candidates = [*islice(unexpired, 1)]
         if self.checkpoints:
             _progress = self.progress  # Reading the property updates the heap.
             candidates.append(self._by_lowest[0][0])
@@ -389,8 +389,8 @@ class Pops:
                 return Reason.OUTDATED
             if exact_attempts and not is_retry:
                 queue.order.count_failure()
-            added = not exact_attempts and not is_retry
-            counts = tuple(held[offset].count + added for offset in offsets)
+            increment = not exact_attempts and not is_retry
+            counts = tuple(held[offset].count + increment for offset in offsets)
         else:
             queue.next_offset = claim.next_offset
             queue.in_flight = len(offsets)
@@ -444,10 +444,10 @@ class Pops:
             return Reason.TABLE_FULL
         queue.take(handle, offset)
         pop_ms = max(stamped_ms, handle[1] + 1)  # The clock of a new leader may be behind.
-        separate = Checkpoint(
+        new_checkpoint = Checkpoint(
             (offset,), 1, stamped_ms + invisible_ms, changed=True, suspended=suspended
         )
-        queue.add((offset, pop_ms), separate)
+        queue.add((offset, pop_ms), new_checkpoint)
         self.count += splits
         return pop_ms
 

@@ -1,4 +1,4 @@
-"""Defines `PutMessages`, the command that stores messages. Its payload is built with a single join.
+"""Defines `PutMessages`, the command that stores messages.
 
     offset  size  field                                    integers are big-endian
     0       1     tag (1)
@@ -39,10 +39,12 @@ assert MESSAGE.size == 14
 
 QUEUES_MAX: Final = 65_535  # A message refers to its queue with a u16 index.
 MESSAGES_MAX: Final = 65_536
-"""Bounds the memory needed to apply the command. Proposals reach their byte limit first."""
+"""The maximum number of messages per command, which bounds the memory needed to apply it. In
+practice, a proposal reaches its byte limit first.
+"""
 
 Message = tuple[str, int, int, bytes]
-"""(topic, queue id, tag code, record). It is a plain tuple for speed, as each message needs one."""
+"""(topic, queue id, tag code, record). A plain tuple is used because it is fast to create."""
 
 
 class PutMessages(Struct, frozen=True, kw_only=True):
@@ -86,7 +88,7 @@ def encode_put_messages(stamped_ms: int, messages: Sequence[Message]) -> bytes:
 def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
     """Decode the payload of a `PutMessages` command.
 
-    Whether the records fill the payload exactly is checked later, when the command is applied.
+    The record sizes are checked against the payload size later, when the command is applied.
 
     **Raises** `UnknownCommand` if the version is unknown, and `MalformedCommand` if
     `encode_put_messages` could not have produced the payload.
@@ -111,8 +113,8 @@ def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
     records_at = offset + message_count * MESSAGE.size
     if message_count > MESSAGES_MAX or records_at > len(view):
         raise MalformedCommand(
-            f"{message_count} messages exceed the limit or do not fit in a payload of "
-            f"{len(view)} bytes"
+            f"the message count {message_count} exceeds the maximum or is too large for a "
+            f"{len(view)}-byte payload"
         )
     if len(set(queues)) != len(queues):
         raise MalformedCommand("a queue appears twice in the queue table")

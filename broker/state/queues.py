@@ -1,9 +1,9 @@
 """Tracks the offset range of each queue, and assigns offsets to messages.
 
-Invariants: The offsets of a queue are consecutive. They start at 0, or where the queue ended in a
-deleted topic with the same name (see `deletions`). A queue is added to the table with its first
-message, so unused queues cost nothing. The log positions of messages are not stored here. The
-`IndexMessages` effect passes them to the consume queues.
+Invariants: The offsets of a queue are consecutive. They start at 0, except in a re-created topic,
+where they continue from the end of the deleted queue (see `deletions`). A queue is added to the
+table with its first message, so unused queues cost nothing. The log positions of messages are not
+stored here. The `IndexMessages` effect passes them to the consume queues.
 """
 
 import struct
@@ -110,13 +110,13 @@ class Queues:
 
     def trim(self, starts: Iterable[tuple[str, int, int]]) -> tuple[tuple[str, int, int], ...]:
         """Raise the first offsets of queues, and return the first offsets that changed."""
-        moved = []
+        trimmed = []
         for topic, queue_id, first in starts:
             queue = self.by_topic.get(topic, {}).get(queue_id)
             if queue is not None and queue.min_offset < min(first, queue.next_offset):
                 queue.min_offset = min(first, queue.next_offset)
-                moved.append((topic, queue_id, queue.min_offset))
-        return tuple(moved)
+                trimmed.append((topic, queue_id, queue.min_offset))
+        return tuple(trimmed)
 
     def put(self, command: PutMessages, topics: Topics, position: int) -> Applied:
         """Assign each message the next offset of its queue.
@@ -173,10 +173,11 @@ class Queues:
 def _assign_offsets(
     table: memoryview, first_offsets: list[int | Reason], position: int
 ) -> tuple[list[MessageReply], list[bytes], int, int]:
-    """Return (reply per message, units per queue, bytes stored, position after the records).
+    """Assign offsets to the messages in a message table.
 
-    For a queue that cannot accept messages, `first_offsets` contains a `Reason` instead of an
-    offset.
+    Return the reply for each message, the index units for each queue, the number of bytes stored,
+    and the log position after the last record. For a queue that cannot accept messages,
+    `first_offsets` contains a `Reason` instead of an offset.
     """
     offsets = first_offsets.copy()
     units = [bytearray() for _ in offsets]

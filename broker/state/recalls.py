@@ -1,8 +1,8 @@
 """A compact table of recalled messages whose delivery time has not been reached.
 
 A recall is stored as a 64-bit hash of the topic, the unique id and the delivery time. This is small
-enough that producers can recall most of the messages that they send. The probability that two
-recalls for the same minute collide is about 1 in 10^19.
+enough that producers can recall most of the messages that they send. Two given recalls for the same
+minute have the same hash with a probability of about 1 in 10^19.
 
 Invariants: The same recalls always produce the same table. The recalls for a minute are removed
 once delivery has progressed an hour past that minute.
@@ -22,13 +22,13 @@ from dledger_py.broker.state.cbor import Primitives
 MINUTE_MS: Final = 60_000
 
 KEPT_MS: Final = 3_600_000
-"""How long a recall is kept after the messages for its delivery time were delivered. This covers
-the clock difference between two successive leaders.
+"""How long a recall is kept after delivery has passed the message's delivery time. The period
+allows for the clock difference between two successive leaders.
 """
 
 RECALLS_MAX: Final = 4_000_000
-"""The maximum number of stored recalls. They use 32 MB, and correspond to 500 recalls per second
-for two hours. This limit and `MINUTES_MAX` affect the results of commands, so raising either
+"""The maximum number of stored recalls. A full table uses 32 MB, and corresponds to 500 recalls per
+second for two hours. This limit and `MINUTES_MAX` affect the results of commands, so raising either
 requires a new feature level.
 """
 
@@ -64,9 +64,9 @@ class Recalls:
         minute = self._minutes.get(number)
         return minute is not None and key_of(*message) in self._keys(number, minute)
 
-    def latest_between(self, soonest_ms: int, latest_ms: int) -> int:
+    def latest_between(self, earliest_ms: int, latest_ms: int) -> int:
         """Return the sequence number of the latest recall in this time range, or 0 if none."""
-        first, last = soonest_ms // MINUTE_MS, latest_ms // MINUTE_MS
+        first, last = earliest_ms // MINUTE_MS, latest_ms // MINUTE_MS
         if last - first < len(self._minutes):
             minutes = (self._minutes.get(number) for number in range(first, last + 1))
             return max((minute.latest for minute in minutes if minute is not None), default=0)

@@ -28,8 +28,7 @@ class Reason(Enum):
 
 
 Stored = tuple[int, int]
-"""(queue offset, log position of the record). It is a plain tuple for speed, as each message needs
-one.
+"""(queue offset, log position of the record). A plain tuple is used because it is fast to create.
 """
 
 MessageReply = Stored | Reason

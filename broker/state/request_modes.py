@@ -1,4 +1,4 @@
-"""Stores whether each consumer group receives the messages of a topic with pull or with pop.
+"""Stores whether each consumer group consumes a topic in pull mode or in pop mode.
 
 Invariants: The table contains only the modes that operators have set, and the default is pull.
 Modes are deleted together with their topic or group.

@@ -1,4 +1,4 @@
-"""Tracks the offset resets that operators have requested and consumers have not adopted yet.
+"""Tracks pending offset resets, which an operator has requested but no consumer has applied yet.
 
 Invariants: A reset stays pending until a consumer resumes from the new offset. That happens when
 the consumer commits exactly that offset, or when it pulls from that offset and the leader proposes
@@ -6,8 +6,9 @@ the consumer commits exactly that offset, or when it pulls from that offset and 
 that were consumed before the reset. A leader change therefore neither loses nor repeats a reset.
 The latest reset of a queue wins. Resets are deleted together with their topic or group.
 
-**Source**: RocketMQ's `ConsumerOffsetManager.java`. It loses its resets when the process exits, and
-it clears a reset with the first response that reports it, even if that response is lost.
+**Source**: RocketMQ's `ConsumerOffsetManager.java`. RocketMQ loses its resets when the process
+exits. It also clears a reset with the first response that reports it, even if that response is
+lost.
 """
 
 from collections.abc import Iterable
@@ -19,9 +20,9 @@ from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
 
 RESETS_MAX: Final = 100_000
-"""The maximum number of pending resets across all groups. It bounds the memory that resets of
-unused groups can consume. The limit affects the results of commands, so raising it requires a
-coordinated upgrade.
+"""The maximum number of pending resets across all groups. It bounds memory use, because the reset
+of an unused group never completes. The limit affects the results of commands, so raising it
+requires a coordinated upgrade.
 """
 
 Queue = tuple[str, int]

@@ -1,18 +1,19 @@
-"""Encodes and restores snapshots of the replicated state, which avoid replaying the entire log.
+"""Encodes and restores snapshots of the replicated state, so that startup need not replay the log.
 
     header     magic, version, the point in the log that the state represents, header CRC
     section*   kind u8, body length u32, CRC u32, body (one canonical CBOR array)
     end        a section of kind END, containing [number of preceding bytes]; nothing follows
 
 Sections appear in the order of `SectionKind`. A table uses as many sections as it needs, and its
-rows are sorted. The CRC of each section continues the CRC of the previous one, so a missing,
-reordered or foreign section is detected.
+rows are sorted. The CRC of each section is chained to the CRC of the previous section. This detects
+sections that are missing, reordered or taken from another snapshot.
 
 Invariants: Equal states at the same point in the log produce identical bytes, so members can
 compare their snapshots. A snapshot is either restored completely or rejected with a reason. The
 meaning of a version never changes, and earlier versions remain readable. A broker group writes the
-version that belongs to its feature level, which even its oldest members can read. Derived data is
-not included, because the consume queues have separate checkpoints (see `store.checkpoints`).
+snapshot version for its feature level, so that members running an older release can read it.
+Derived data is not included, because the consume queues have separate checkpoints (see
+`store.checkpoints`).
 
 See also: `snapshot_sections` defines the contents of the sections, and `ledger.snapshotter` decides
 when snapshots are taken and where they are stored.
@@ -199,9 +200,7 @@ def _check_end(value: Primitives, length: int, end_at: int) -> None:
 
 @define
 class _Restorer:
-    """Builds the state from the sections. Keys must be strictly ascending, which rejects
-    duplicates.
-    """
+    """Builds the state from the sections, and checks that keys are sorted and unique."""
 
     machine: ReplicatedState = field(factory=ReplicatedState)
     kind: SectionKind = SectionKind.END

@@ -44,7 +44,7 @@ from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.state.transactions import PendingHalfMessage
 
-# This is the limit per section. Encoding this many rows holds the GIL for about a millisecond.
+# The maximum number of rows per section. Encoding them holds the GIL for about a millisecond.
 ROWS_MAX: Final = 1000
 BODY_BYTES_MAX: Final = 256 * 1024  # A larger section is split in half, unless it has only one row.
 
@@ -323,21 +323,21 @@ def _restore_deletion(tables: Tables, row: tuple[int, str, tuple[tuple[int, int]
 def _bodies(rows: Sequence[Primitives]) -> Iterator[bytes]:
     """Encode the rows of a table as bodies, each limited by `ROWS_MAX` and `BODY_BYTES_MAX`."""
     for first in range(0, len(rows), ROWS_MAX):
-        yield from _halved(rows[first : first + ROWS_MAX])
+        yield from _encode_in_halves(rows[first : first + ROWS_MAX])
 
 
-def _halved(rows: Sequence[Primitives]) -> Iterator[bytes]:
+def _encode_in_halves(rows: Sequence[Primitives]) -> Iterator[bytes]:
     """Encode the rows, splitting them in half until each body is small enough or has one row."""
     body = encode(rows)
     if len(body) <= BODY_BYTES_MAX or len(rows) == 1:
         yield body
         return
     middle = len(rows) // 2
-    yield from _halved(rows[:middle])
-    yield from _halved(rows[middle:])
+    yield from _encode_in_halves(rows[:middle])
+    yield from _encode_in_halves(rows[middle:])
 
 
-def _table(
+def _table_section(
     row: Any,
     capture: Callable[[Tables], Sequence[Any]],
     restore: Callable[[Tables, Any], None],
@@ -350,7 +350,7 @@ def _table(
     return Section(capture=capture, bodies=bodies, rows=rows, key=key, restore=restore)
 
 
-def _configs(
+def _config_section(
     kind: Any, capture: Callable[[Tables], Sequence[Any]], restore: Callable[[Tables, Any], None]
 ) -> Section:
     """Define a section of configurations. They are sorted and converted during encoding."""
@@ -359,12 +359,12 @@ def _configs(
     def bodies(configs: Sequence[Any]) -> Iterator[bytes]:
         configs = sorted(configs, key=name)
         for first in range(0, len(configs), ROWS_MAX):
-            yield from _halved([*map(to_primitives, configs[first : first + ROWS_MAX])])
+            yield from _encode_in_halves([*map(to_primitives, configs[first : first + ROWS_MAX])])
 
-    return _table(kind, capture, restore, key=name, bodies=bodies)
+    return _table_section(kind, capture, restore, key=name, bodies=bodies)
 
 
-def _single(
+def _single_value_section(
     kind: Any, capture: Callable[[Tables], Any], restore: Callable[[Tables, Any], None]
 ) -> Section:
     """Define a section that occurs once and contains a single value."""
@@ -379,101 +379,101 @@ def _single(
 
 
 SECTIONS: Final[dict[SectionKind, Section]] = {
-    SectionKind.COUNTERS: _single(Counters, _capture_counters, _restore_counters),
-    SectionKind.TOPICS: _configs(
+    SectionKind.COUNTERS: _single_value_section(Counters, _capture_counters, _restore_counters),
+    SectionKind.TOPICS: _config_section(
         TopicConfig,
         lambda tables: tuple(tables.topics),
         lambda tables, config: tables.topics.restore(config),
     ),
-    SectionKind.GROUPS: _configs(
+    SectionKind.GROUPS: _config_section(
         GroupConfig,
         lambda tables: tuple(tables.groups),
         lambda tables, config: tables.groups.restore(config),
     ),
-    SectionKind.QUEUES: _table(
+    SectionKind.QUEUES: _table_section(
         QueueRow,
         lambda tables: tables.queues.rows(),
         _restore_queue,
         key=itemgetter(0, 1),
     ),
-    SectionKind.OFFSETS: _table(
+    SectionKind.OFFSETS: _table_section(
         tuple[str, str, int, int],  # group, topic, queue id, offset
         lambda tables: tables.offsets.state(),
         _restore_offset,
         key=itemgetter(0, 1, 2),
     ),
-    SectionKind.LOCKS: _table(
+    SectionKind.LOCKS: _table_section(
         LockRow,
         lambda tables: tables.locks.state(),
         _restore_lock,
         key=itemgetter(0, 1, 2),
     ),
-    SectionKind.CURSORS: _table(
+    SectionKind.CURSORS: _table_section(
         tuple[str, int, int],  # topic, queue id, offset
         lambda tables: tables.moves.cursors(),
         _restore_cursor,
         key=itemgetter(0, 1),
     ),
-    SectionKind.RECALLS: _table(
+    SectionKind.RECALLS: _table_section(
         tuple[int, str, str, int],  # number, topic, unique id, deliver ms
         lambda tables: tables.moves.first_level_recalls(),
         _restore_recall,
         key=itemgetter(0),
     ),
-    SectionKind.TRANSACTIONS: _table(
+    SectionKind.TRANSACTIONS: _table_section(
         HalfMessageRow,
         lambda tables: tables.transactions.state(),
         _restore_half,
         key=itemgetter(0),
     ),
-    SectionKind.RESETS: _table(
+    SectionKind.RESETS: _table_section(
         ResetRow,
         lambda tables: tables.resets.state(),
         _restore_reset,
         key=itemgetter(0, 1, 2),
     ),
-    SectionKind.MOVES: _single(
+    SectionKind.MOVES: _single_value_section(
         tuple[int, int],
         lambda tables: (tables.moves.moved_ms, tables.moves.recalls_count),
         _restore_moves,
     ),
-    SectionKind.DECLINED_PUTS: _table(
+    SectionKind.DECLINED_PUTS: _table_section(
         int,  # log position
         lambda tables: tables.declined_puts.state(),
         lambda tables, position: tables.declined_puts.add(position),
         key=int,
     ),
-    SectionKind.POPS: _table(
+    SectionKind.POPS: _table_section(
         PopRow, lambda tables: tables.pops.state(), _restore_pops, key=itemgetter(0, 1, 2)
     ),
-    SectionKind.REQUEST_MODES: _table(
+    SectionKind.REQUEST_MODES: _table_section(
         tuple[str, str, str, int],  # topic, group, mode, pop_share_queues
         lambda tables: tables.request_modes.state(),
         _restore_request_mode,
         key=itemgetter(0, 1),
     ),
-    SectionKind.FEATURE_LEVEL: _single(
+    SectionKind.FEATURE_LEVEL: _single_value_section(
         tuple[int, int],
         lambda tables: (tables.feature_level.number, tables.moves.last_deletion),
         _restore_feature_level,
     ),
-    SectionKind.MINUTES: _table(
+    SectionKind.MINUTES: _table_section(
         tuple[int, int, tuple[int, ...]],  # minute, latest sequence number, recall hashes
         lambda tables: tables.moves.condensed.rows(),
         lambda tables, row: tables.moves.condensed.restore(*row),
         key=itemgetter(0),
         bodies=lambda rows: map(encode, parts_of(rows)),
     ),
-    SectionKind.DELETIONS: _table(
+    SectionKind.DELETIONS: _table_section(
         tuple[int, str, tuple[tuple[int, int], ...]],  # log position, topic, end offsets of queues
         lambda tables: tables.deletions.state(),
         _restore_deletion,
         key=itemgetter(0, 1),
     ),
-    SectionKind.USERS: _configs(
+    SectionKind.USERS: _config_section(
         User, lambda tables: tuple(tables.users), lambda tables, user: tables.users.put(user)
     ),
-    SectionKind.SUSPENSIONS: _table(
+    SectionKind.SUSPENSIONS: _table_section(
         Suspension, lambda tables: tables.pops.suspensions(), _restore_suspension, key=tuple
     ),
 }

@@ -10,11 +10,12 @@ in *Hashed and Hierarchical Timing Wheels* (Varghese and Lauck, 1987). Its slots
     ring 2     32 slots of 30 min    any later time; due after at most 12 h
 
 When a message in ring 1 or 2 is due, it moves to the ring and slot for its remaining delay. A
-message is therefore rewritten once or twice, plus once for every 12 hours of delay.
+long-delayed message is therefore rewritten once or twice, plus once for every 12 hours of delay.
 
-Invariants: No message waits in one slot for more than 12 hours, so the log does not need to be
-retained longer for its sake. A ring is never filled completely. This ensures that, if the clock of
-a new leader is behind, its messages are not queued after those of the next revolution.
+Invariants: No message stays in one slot for more than 12 hours, so a delayed message never holds
+back log retention for longer than that. Some slots of each ring are left unused. If the clock of a
+new leader is behind, this gap keeps its messages from being queued after messages for the ring's
+next revolution.
 
 **Source**: RocketMQ's `MessageStoreConfig.java` for the delay levels, and
 docs/development/protocol/transactions-delays-pop.md.
@@ -58,7 +59,7 @@ _RINGS: Final = (
 WHEEL_QUEUES: Final = sum(ring.slots for ring in _RINGS)
 
 FURTHEST_MS: Final = 100 * 366 * 86_400_000
-"""The maximum delay, which is one century. A later delivery time probably uses the wrong unit."""
+"""The maximum delay, which is one century. A longer delay is probably a mistake in the unit."""
 
 
 @frozen
@@ -76,14 +77,14 @@ def is_exact(topic: str, queue_id: int) -> bool:
 
 
 def longest_wait_ms(topic: str, queue_id: int) -> int:
-    """Return the maximum time from storing a message in this waiting queue until it is due."""
+    """Return the maximum time from storing a message in this delay queue until it is due."""
     if topic == names.SCHEDULE_TOPIC:
         return LEVELS_MS[min(queue_id, len(LEVELS_MS) - 1)]
     return next(ring.ahead_ms for ring in reversed(_RINGS) if queue_id >= ring.first_queue)
 
 
 def at_level(level: int, now_ms: int) -> WaitingQueue:
-    """Return the waiting queue for a delay level.
+    """Return the delay queue for a delay level.
 
     Levels start at 1. A level above the highest one is treated as the highest.
     """
@@ -92,7 +93,7 @@ def at_level(level: int, now_ms: int) -> WaitingQueue:
 
 
 def until(deliver_ms: int, now_ms: int) -> WaitingQueue:
-    """Return the waiting queue for a delivery time. A slot in an outer ring may already be due."""
+    """Return the delay queue for a delivery time. In ring 1 or 2, the due time may have passed."""
     for ring in _RINGS:
         if deliver_ms - now_ms < ring.ahead_ms:
             break

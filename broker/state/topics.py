@@ -27,7 +27,7 @@ QUEUES_MAX: Final = 65_536
 """The maximum number of queues per topic. RocketMQ has no limit, but tools list every queue in a
 single response.
 """
-TOPICS_MAX: Final = 100_000  # This bounds the memory that clients can consume by inventing names.
+TOPICS_MAX: Final = 100_000  # This bounds the memory that clients can use up.
 # Both limits affect the results of commands, so raising either requires a coordinated upgrade.
 
 
@@ -46,9 +46,7 @@ class TopicConfig:
 
     @property
     def queues(self) -> int:
-        """The number of queues that may contain messages. While a topic shrinks, some are
-        read-only.
-        """
+        """The number of queues that may contain messages, including read-only queues."""
         return max(self.read_queues, self.write_queues)
 
     @property
@@ -168,12 +166,12 @@ def standard_topics(
     """Return the topics that every broker group starts with, as RocketMQ's brokers do.
 
     `auto_create` adds the template topic, which lets producers create a topic by sending to it.
-    `trace` adds the topic for message traces, without which Go clients do not send traces. If the
-    cluster and the broker have the same name, the cluster's topic is used for both.
+    `trace` adds the topic for message traces, which must exist before Go clients will send traces.
+    If the cluster and the broker have the same name, the cluster's topic is used for both.
     """
     all_bits = PERM_READ | PERM_WRITE | PERM_INHERIT
     read_write = PERM_READ | PERM_WRITE
-    listed = (
+    configs = (
         *((_topic(names.TEMPLATE_TOPIC, 8, all_bits),) if auto_create else ()),
         _topic(cluster, 16, all_bits),
         _topic(broker, 1, all_bits),
@@ -189,7 +187,7 @@ def standard_topics(
         _topic(names.TIMER_TOPIC, WHEEL_QUEUES, read_write),
         *((_topic(names.TRACE_TOPIC, 1, read_write),) if trace else ()),
     )
-    return tuple({config.name: config for config in reversed(listed)}.values())[::-1]
+    return tuple({config.name: config for config in reversed(configs)}.values())[::-1]
 
 
 def _topic(name: str, queues: int, perm: int) -> TopicConfig:

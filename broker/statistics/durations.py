@@ -47,10 +47,10 @@ class Durations:
     _current: dict[int, int] = field(factory=dict)  # count per duration in ms
     _previous: dict[int, int] = field(factory=dict)
 
-    def add(self, began_ms: int, count: int = 1) -> None:
+    def add(self, started_ms: int, count: int = 1) -> None:
         """Record that `count` operations that started at `began_ms` have just completed."""
         now_ms = self.monotonic_ms()
-        duration_ms = now_ms - began_ms
+        duration_ms = now_ms - started_ms
         self.longest_ms = max(self.longest_ms, duration_ms)
         self.since_start.add(duration_ms, count)
         self._rotate(now_ms)
@@ -60,27 +60,27 @@ class Durations:
     def text(self) -> str:
         """Format the distribution for RocketMQ's tools, as in `[<=0ms]:3 [0~10ms]:12 …`."""
         counts = [0] * len(RANGES)
-        for duration_ms, count in self._counted().items():
+        for duration_ms, count in self._recent_counts().items():
             counts[_range_index(duration_ms)] += count
         return " ".join(
             f"[{name}]:{count}" for (name, _end), count in zip(RANGES, counts, strict=True)
         )
 
-    def percentile(self, share: float) -> int:
+    def percentile(self, fraction: float) -> int:
         """Return the time in ms within which this fraction of the operations completed.
 
         Return 0 if there were no operations.
         """
-        counted = sorted(self._counted().items())
-        threshold = share * sum(count for _duration_ms, count in counted)
+        counts = sorted(self._recent_counts().items())
+        threshold = fraction * sum(count for _duration_ms, count in counts)
         cumulative = 0
-        for duration_ms, count in counted:
+        for duration_ms, count in counts:
             cumulative += count
             if cumulative >= threshold:
                 return duration_ms
         return 0
 
-    def _counted(self) -> dict[int, int]:
+    def _recent_counts(self) -> dict[int, int]:
         """Return the counts of the last full minute, or of the current minute if that was empty."""
         self._rotate(self.monotonic_ms())
         return self._previous or self._current

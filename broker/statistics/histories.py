@@ -1,8 +1,8 @@
 """Counts the messages of each topic and consumer group over the last minute, hour and day.
 
 The counts are stored in slots of ten seconds, ten minutes and one hour. A slot exists only if it
-had traffic, and a key without traffic for a day is removed. The counts cover only this member,
-start when the process starts, and lag by up to one slot.
+had traffic, and a topic or group is removed after a day without traffic. The counts cover only this
+member, start when the process starts, and lag by up to one slot.
 """
 
 from collections.abc import Iterator
@@ -37,7 +37,10 @@ class TrafficWindows:
 
 @define(eq=False)
 class TrafficHistory:
-    """The counts of one key per slot. A slot's number is its start time divided by its length."""
+    """The message counts of one key in each time slot.
+
+    A slot's number is its start time divided by its length.
+    """
 
     _counts: tuple[dict[int, int], ...] = field(factory=lambda: tuple({} for _ in SLOTS))
 

@@ -36,7 +36,7 @@ class Meter:
     total: int = 0
     window_s: int = WINDOWS_S[-1]
     added_to_history: int = 0
-    """The part of the total that has been added to a history."""
+    """The part of the total that has been added to a `TrafficHistory`."""
     added_to_totals: int = 0
     """The part of the total that has been added to the `Totals`."""
     _samples: deque[tuple[int, int]] = field(init=False)
@@ -55,7 +55,7 @@ class Meter:
         self._samples.append((now_s, self.total))
 
     def per_second(self, window_s: int) -> float:
-        """Return the mean rate over the last `window_s` seconds, or 0.0 before two samples."""
+        """Return the mean rate over the last `window_s` seconds, or 0.0 without two samples."""
         if len(self._samples) < 2:
             return 0.0
         end_s, end = self._samples[-1]
@@ -116,7 +116,7 @@ class Tally(Generic[KeyT]):
                 _update_history(self._histories, key, meter, now_s)
                 self.update_totals((key,))
             meter.sample(now_s)
-            if meter.idle:  # It was idle for a full slot, so the history has all its traffic.
+            if meter.idle:  # The history already includes all of this meter's traffic.
                 del self.meters[key]
             yield
         yield from self._histories.sweep_steps(now_s)
@@ -164,13 +164,13 @@ class Rates:
     committed_by_topic: Tally[str] = field(factory=Tally)
     rolled_back_by_topic: Tally[str] = field(factory=Tally)
     sizes: Histogram = field(factory=lambda: Histogram(SIZES_BYTES))
-    """The body sizes. Messages stored together in a topic are counted with their mean size."""
+    """A histogram of body sizes. Messages that are stored together count with their mean size."""
     stored_baselines: DailyBaselines = field(factory=DailyBaselines)
     delivered_baselines: DailyBaselines = field(factory=DailyBaselines)
     expired_unread_by_group: Tally[tuple[str, str]] = field(factory=Tally)
     """Messages that retention deleted before the group had consumed them."""
     longest_read_ms: int = 0
-    """The longest disk read of a pull. Other reads take less than a millisecond."""
+    """The duration of the slowest disk read for a pull. Cached reads take under a millisecond."""
     _histories: TrafficHistories[str] = field(factory=TrafficHistories)
     _now_s: int = 0
     _day: tuple[int, ...] = ()

@@ -1,7 +1,7 @@
 """Counts traffic per topic or consumer group since startup, for metrics.
 
-Invariants: A count never decreases. For this reason, the first keys keep their separate counts
-until they are deleted, and all later keys share a single count.
+Invariants: A count never decreases, so keys are never evicted. The first keys to be seen keep
+separate counts until they are deleted, and all later keys share a single count.
 """
 
 from typing import Generic, TypeVar
@@ -22,8 +22,8 @@ class Totals(Generic[KeyT]):
 
     def add(self, key: KeyT, count: int = 1) -> None:
         counts = self.counts
-        named = key in counts or len(counts) - (None in counts) < self.names_max
-        counted_key = key if named else None
+        has_own_count = key in counts or len(counts) - (None in counts) < self.names_max
+        counted_key = key if has_own_count else None
         counts[counted_key] = counts.get(counted_key, 0) + count
 
     def forget(self, position: int, name: str) -> None:

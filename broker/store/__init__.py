@@ -2,7 +2,7 @@
 
     consume_queues   maps queue offsets to records; see also `queue_files` and `checkpoints`
     key_index        maps keys to records; `key_search` queries it
-    message_reader   reads the records, and their store times, that index units point to
+    message_reader   reads message records and their store times from the log
 
 All files written by this package are derived data. They can be deleted, and replaying the log
 rebuilds them.

@@ -9,11 +9,11 @@
     queues.end_checkpoint()                    on the event loop
 
 Invariants: When `sync` returns, everything that the queues contained at the start of the checkpoint
-is on disk. The files may also contain later units, which are overwritten in place when their
-entries are replayed. The caller's snapshot is written only after `sync`, and determines how much of
-each file can be trusted. The files of topics that were deleted since the last snapshot are set
-aside rather than removed, because a restart from that snapshot needs them. A failed sync raises
-`FailStop` and is never retried.
+is on disk. The files may also contain later index entries (*units*), which are overwritten in place
+when their entries are replayed. The caller's snapshot is written only after `sync`, and determines
+how much of each file can be trusted. When a topic is deleted, its files are *set aside* (moved to a
+separate directory) rather than removed, because a restart from the last snapshot needs them. A
+failed sync raises `FailStop` and is never retried.
 
 Only the event loop writes units, and the worker thread opens its own descriptors for syncing. It
 may sync the files of a topic that is being deleted or re-created. This is harmless, because syncing
@@ -34,7 +34,7 @@ from dledger_py.broker.formats import UNIT, UNIT_PLACE, position_in_file, queue_
 from dledger_py.broker.store.queue_files import ASIDE, Key, QueueFiles, directory_name, remove
 from dledger_py.runtime import system
 
-# A tail takes 0.1 to 0.4 ms if its directory is new, and far less otherwise.
+# Writing a tail takes 0.1 to 0.4 ms if its directory is new, and far less otherwise.
 TAILS_PER_SLICE: Final = 2
 
 FILES_PER_CREATION: Final = 32  # Creating this many files takes about 5 ms.
@@ -66,7 +66,7 @@ class QueueCheckpoint:
     _synced: bool = field(default=False, init=False)
     _written: bool = field(default=False, init=False)
     released: bool = field(default=False, init=False)
-    """Whether this is the oldest checkpoint that a restart may use."""
+    """Whether `release` was called, which means that no restart will use an older checkpoint."""
     _aside_before: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -114,10 +114,10 @@ class QueueCheckpoint:
         **Raises** `FailStop` if a sync fails.
         """
         assert self._written, "the tails have not been written yet"
-        self._sync_each()
-        # Sync the root even if no file is new, because topics may have been removed. The directory
-        # for set-aside topics already exists, so the root does not need another sync when more
-        # topics are set aside later.
+        self._sync_files()
+        # Sync the root directory even if no file is new, because topics may have been removed. The
+        # directory for set-aside topics already exists, so setting more topics aside later does not
+        # require another sync of the root.
         root = self._files.directory
         _sync_directory(root.parent)
         _sync_directory(root)
@@ -168,7 +168,7 @@ class QueueCheckpoint:
             }
         )
 
-    def _sync_each(self) -> None:
+    def _sync_files(self) -> None:
         new_directories: dict[tuple[str, str], None] = {}
         for (topic, queue_id, name), new in self._unsynced.items():
             self._sync(topic, f"{queue_id}/{name}", _sync_file)
@@ -180,14 +180,14 @@ class QueueCheckpoint:
 
     def _sync(self, topic: str, relative_path: str, sync: Callable[[Path], bool]) -> None:
         """Sync a file or directory of a topic, even if the topic has been set aside."""
-        live = self._files.topic_directory(topic) / relative_path
-        found = sync(live)
+        live_path = self._files.topic_directory(topic) / relative_path
+        found = sync(live_path)
         # Read `_moved` after the first attempt. A topic is added to it before its directory is
         # moved.
         for aside_path in self._moved.get(topic, ()):
             found = sync(aside_path / relative_path) or found
         if not found:
-            raise FailStop(f"cannot sync consume queue {live}: it does not exist")
+            raise FailStop(f"cannot sync consume queue {live_path}: it does not exist")
 
 
 def resume(files: QueueFiles, reached: Mapping[tuple[str, int], OffsetRange], below: int) -> None:
@@ -202,50 +202,51 @@ def resume(files: QueueFiles, reached: Mapping[tuple[str, int], OffsetRange], be
     topics: dict[str, dict[int, OffsetRange]] = {}
     for (topic, queue_id), offsets in reached.items():
         topics.setdefault(topic, {})[queue_id] = offsets
-    asides = [
-        folder for _number, folder in sorted(_aside_directories(files.directory), reverse=True)
+    aside_directories = [
+        directory
+        for _number, directory in sorted(_aside_directories(files.directory), reverse=True)
     ]
     to_restore: list[tuple[Path, Path]] = []
     for topic, queues in topics.items():
-        live = files.topic_directory(topic)
-        error = _topic_error(live, queues, below)
+        live_path = files.topic_directory(topic)
+        error = _topic_error(live_path, queues, below)
         if error is None:
             continue
-        # A topic may have been deleted and re-created several times. The snapshot contains the most
-        # recent incarnation whose messages are older than the snapshot.
-        candidates = [folder / live.name for folder in asides]
+        # A topic may have been deleted and re-created several times. The snapshot refers to the
+        # most recent version whose messages all precede the snapshot.
+        candidates = [folder / live_path.name for folder in aside_directories]
         aside_path = next(
             (path for path in candidates if _topic_error(path, queues, below) is None), None
         )
         if aside_path is None:
             raise CannotResume(error)
-        to_restore.append((aside_path, live))
-    for aside_path, live in to_restore:
-        remove(live)
+        to_restore.append((aside_path, live_path))
+    for aside_path, live_path in to_restore:
+        remove(live_path)
         try:
-            aside_path.rename(live)
+            aside_path.rename(live_path)
         except OSError as error:
             raise FailStop(
                 f"cannot restore the consume queues from {aside_path}: {error}"
             ) from error
-    # The directory entries of all remaining files are durable, so later checkpoints need to sync
-    # only those of new files.
-    known = {directory_name(topic): topic for topic in topics}
+    # The directory entries of the remaining files are already durable, so later checkpoints need to
+    # sync directories only for new files.
+    topics_by_directory = {directory_name(topic): topic for topic in topics}
     for directory in _list_directory(files.directory):
-        if directory.name in known:
-            _remove_unneeded_files(directory, topics[known[directory.name]])
+        if directory.name in topics_by_directory:
+            _remove_unneeded_files(directory, topics[topics_by_directory[directory.name]])
         else:
             remove(directory)
 
 
 def _remove_unneeded_files(directory: Path, queues: Mapping[int, OffsetRange]) -> None:
     """Remove a topic's files that are past the checkpoint or before the start of their queue."""
-    known = {str(queue_id): offsets for queue_id, offsets in queues.items()}
+    ranges_by_directory = {str(queue_id): offsets for queue_id, offsets in queues.items()}
     for queue in _list_directory(directory):
-        if queue.name not in known:
+        if queue.name not in ranges_by_directory:
             remove(queue)
             continue
-        expected = {name for name, _size in _expected_files(known[queue.name])}
+        expected = {name for name, _size in _expected_files(ranges_by_directory[queue.name])}
         try:
             for name in os.listdir(queue):
                 if name not in expected:
@@ -263,15 +264,15 @@ def _topic_error(directory: Path, queues: Mapping[int, OffsetRange], below: int)
     return next((error for error in errors if error is not None), None)
 
 
-def _queue_error(directory: str, reached: OffsetRange, below: int) -> str | None:
+def _queue_error(directory: str, offsets: OffsetRange, below: int) -> str | None:
     """Return the reason why a queue's files do not match the checkpoint, or None.
 
     Log positions increase with offsets, so only the last position needs to be compared with the
     position of the snapshot.
     """
-    last = reached.next_offset - 1
+    last = offsets.next_offset - 1
     try:
-        for name, size in _expected_files(reached):
+        for name, size in _expected_files(offsets):
             actual_size = os.stat(f"{directory}/{name}").st_size
             if actual_size < size:
                 return (
@@ -295,12 +296,12 @@ def _queue_error(directory: str, reached: OffsetRange, below: int) -> str | None
     return None
 
 
-def _expected_files(reached: OffsetRange) -> Iterator[tuple[str, int]]:
+def _expected_files(offsets: OffsetRange) -> Iterator[tuple[str, int]]:
     """Yield the name and the minimum size, in bytes, of each file that a queue requires."""
     per_file = formats.UNITS_PER_FILE
-    first = reached.min_offset // per_file * per_file
-    for begin in range(first, reached.next_offset, per_file):
-        last = min(begin + per_file, reached.next_offset) - 1
+    first = offsets.min_offset // per_file * per_file
+    for begin in range(first, offsets.next_offset, per_file):
+        last = min(begin + per_file, offsets.next_offset) - 1
         yield queue_file_name(begin), position_in_file(last) + UNIT.size
 
 

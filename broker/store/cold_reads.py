@@ -35,7 +35,9 @@ class ColdReads:
     """Runs blocking reads, and passes their results to callbacks on the event loop."""
 
     flush: Callable[[], None]
-    """Sends pending responses. It is needed because reads complete outside the server's loop."""
+    """Sends pending responses. Reads complete outside the server's request loop, which would
+    otherwise send them.
+    """
     host: Host
     _jobs: tuple[trio.MemorySendChannel[Job], trio.MemoryReceiveChannel[Job]] = field(
         factory=lambda: trio.open_memory_channel[Job](WAITING_MAX)

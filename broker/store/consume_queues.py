@@ -30,10 +30,10 @@ from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.store.checkpoints import OffsetRange, QueueCheckpoint, resume
 from dledger_py.broker.store.queue_files import QueueFiles
 
-TAIL_UNITS_MAX: Final = 512  # A full tail is one 10 KiB write, or a few ns per message.
+TAIL_UNITS_MAX: Final = 512  # A full tail is written as one 10 KiB block.
 TAILS_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The maximum total size of all tails. Many low-traffic queues can reach it, in which case the
-oldest tail is written.
+"""The maximum total size of all tails. It can be reached if there are many low-traffic queues, in
+which case the oldest tail is written to its file.
 """
 
 FULL_TAILS_PER_ENTRY: Final = 8
@@ -95,8 +95,8 @@ class ConsumeQueues:
     _flushes: int = field(default=0, init=False)
     _checkpoint: QueueCheckpoint | None = field(default=None, init=False)
     _trimmed: dict[tuple[str, int], int] = field(factory=dict, init=False)
-    """The new first offsets of queues trimmed past a file boundary since the last checkpoint
-    started.
+    """The new first offset of each queue that has been trimmed past a file boundary since the last
+    checkpoint started.
     """
     _outgrown: dict[tuple[str, int], int] = field(factory=dict, init=False)
     """Like `_trimmed`, but for the queues trimmed before the current checkpoint started."""
@@ -155,20 +155,20 @@ class ConsumeQueues:
         """
         assert self._checkpoint is None, "a checkpoint is in progress"
         self._covered = True
-        new = [
+        new_files = [
             (topic, queue_id, offset)
             for (topic, queue_id), queue in self._waiting.items()
             if (offset := queue.tail_offset) <= queue.min_offset or not offset % UNITS_PER_FILE
         ]
-        self._checkpoint = QueueCheckpoint(self._files, list(self._waiting), self._flush, new)
+        self._checkpoint = QueueCheckpoint(self._files, list(self._waiting), self._flush, new_files)
         self._outgrown, self._trimmed = self._trimmed, {}
         return self._checkpoint
 
     def end_checkpoint(self) -> None:
         """Finish the current checkpoint.
 
-        If it was not synced, the next checkpoint syncs its files. If it was released, remove the
-        files that contain only units that were trimmed before it started.
+        If the checkpoint was not synced, its files are left for the next checkpoint to sync. If it
+        was released, remove the files whose units had all been trimmed when it started.
 
         **Raises** `FailStop` if a file cannot be removed.
         """
@@ -287,8 +287,8 @@ class ConsumeQueues:
     ) -> int:
         """Find the offset for a point in time with a binary search.
 
-        With LOWER, return the next offset if all messages are older. With UPPER, return the min
-        offset if all messages are newer.
+        With LOWER, return the queue's `next_offset` if all messages are older. With UPPER, return
+        its `min_offset` if all messages are newer.
 
         `stored_ms_of` returns the store time of the record at a log position. It is called about
         twenty times, and its exceptions are propagated.
@@ -316,9 +316,9 @@ class ConsumeQueues:
             for queue_id in self._topics.get(topic, {}):
                 self._flush(topic, queue_id)
         for queue_id in self._topics.pop(topic, {}):
-            waiting = self._waiting.pop((topic, queue_id), None)
-            if waiting is not None:
-                self._tail_bytes -= len(waiting.tail)
+            queue = self._waiting.pop((topic, queue_id), None)
+            if queue is not None:
+                self._tail_bytes -= len(queue.tail)
             for starts in (self._trimmed, self._outgrown):
                 starts.pop((topic, queue_id), None)
         if not self._covered:
@@ -357,11 +357,11 @@ class ConsumeQueues:
         if queue is None:
             # After the log was trimmed, a queue starts at the first unit that remains in the log.
             queue = queues[queue_id] = ConsumeQueue(first_offset, first_offset)
-        known = queue.next_offset - first_offset
-        assert known >= 0, (
-            f"queue {queue_id} of topic {topic!r} would have a gap of {-known} offsets"
+        already_indexed = queue.next_offset - first_offset
+        assert already_indexed >= 0, (
+            f"queue {queue_id} of topic {topic!r} would have a gap of {-already_indexed} offsets"
         )
-        if units := units[known * UNIT.size :]:
+        if units := units[already_indexed * UNIT.size :]:
             if not queue.tail:
                 self._waiting[topic, queue_id] = queue
             queue.tail += units

@@ -1,6 +1,4 @@
-"""Reserves the file descriptors that the members in a process need for storage and peer
-connections.
-"""
+"""Reserves file descriptors for the storage and peer connections of the members in a process."""
 
 from contextvars import ContextVar
 from typing import Final

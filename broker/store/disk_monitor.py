@@ -1,13 +1,13 @@
 """Rejects messages while the disk is nearly full, before a failed write can stop the process.
 
-There are two thresholds. They are in bytes, because a fixed percentage would be too much on a large
-disk and too little on a small one.
+There are two thresholds. They are measured in bytes of free space, because a fixed percentage would
+reserve too much on a large disk and too little on a small one.
 
 - Below `disk_floor_bytes`, the member rejects sends with an explanatory remark. It still serves
   reads, offset commits and administrative changes, so that consumers can catch up.
 - Below half of that value, the member also gives up leadership and does not stand for election.
 
-Each state ends automatically once the free space has risen somewhat above its threshold. If the
+The member recovers automatically once the free space is somewhat above the threshold again. If the
 disk fills up anyway, the member stops at the first failed write.
 """
 
@@ -39,7 +39,7 @@ class DiskStatistics:
 
 @define(eq=False)
 class DiskMonitor:
-    """Compares the free disk space with the thresholds whenever `look` is called."""
+    """Compares the free disk space with the thresholds whenever `check` is called."""
 
     settings: LiveSettings
     files: FileSystem

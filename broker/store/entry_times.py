@@ -1,4 +1,4 @@
-"""Determines the age of a part of the log by reading the entries near it."""
+"""Finds timestamps and messages near a given log entry, to determine the age of the log there."""
 
 from typing import Any, Final, Protocol
 
@@ -8,12 +8,12 @@ from dledger_py.storage import Corrupt
 from dledger_py.storage.formats import KIND_COMMAND
 
 FIRST_MESSAGE_WITHIN_BYTES: Final = 64 * 1024
-"""How far to search from the start of the log for the oldest message. The first entries create
-topics.
+"""How far to search from the start of the log for the oldest message. The first entries contain no
+messages, because they create topics.
 """
 
 STAMP_WITHIN_BYTES: Final = 256 * 1024
-"""How far to search from a boundary for a timestamped entry. Few entries have no timestamp."""
+"""How far to search after a given entry for one with a timestamp. Almost all entries have one."""
 
 
 class EntrySource(Protocol):

@@ -7,8 +7,8 @@
     12      8     index of the first entry
     20      8     index of the last entry
     28      4     CRC of the last entry, copied from the log
-    32      8     first_ms: timestamp of the oldest put, signed
-    40      8     last_ms: timestamp of the newest put, signed
+    32      8     first_ms: timestamp of the oldest PutMessages, signed
+    40      8     last_ms: timestamp of the newest PutMessages, signed
     48      4     number of ranges s
     52      4     number of hashes h
     56      4     CRC of everything after the header

@@ -1,14 +1,14 @@
 """The key index: a background task that reads applied log entries and records their keys.
 
 Sends do not wait for the index. The task reads one range of the log at a time in a worker thread,
-which takes less than a millisecond. It pauses between ranges, so that it uses only a small fraction
-of the time while the log is growing, and a quarter of the time otherwise. The index may therefore
-fall far behind on a busy broker. Searches compensate by scanning the log from `next_index` on (see
-`key_search`).
+which takes less than a millisecond. It pauses between ranges, so that it runs for only a small
+fraction of the time while the log is growing, and for a quarter of the time otherwise. The index
+may therefore fall far behind on a busy broker. Searches compensate by scanning the log from
+`next_index` on (see `key_search`).
 
 Invariants: Only applied entries are indexed, each of them once and in order. Memory use is bounded
-by the size of one file. Files that are corrupt, missing or belong to another log are rebuilt. The
-index never stops the broker. If it cannot write a file or read the log, it retries later, and
+by the size of one file. Files that are corrupt, are missing or belong to another log are rebuilt.
+The index never stops the broker. If it cannot write a file or read the log, it retries later, and
 leaves the detection of corruption to the other log readers and the scrubber. A file is removed once
 its entries have been trimmed from the log.
 
@@ -43,26 +43,27 @@ SHARE_AT_REST: Final = 0.25
 SHARE_IN_USE: Final = 0.05
 SHARE_BUSY: Final = 0.01
 SHARE_FAR_BEHIND: Final = 0.04
-"""The fraction of the time that is spent on indexing in each situation. A low-rate producer waits
-for each response, so most of the time is left free for it. A share of 0.05 indexes about 10 MB/s.
-When the index is far behind, a search cannot scan the entire unindexed part of the log, so a busy
-broker spends slightly more time on indexing.
+"""The fraction of time spent on indexing when the broker is idle, lightly loaded, busy, or busy
+with a large indexing backlog. Under a light load, producers wait for each response, so the fraction
+is kept small to protect latency. A fraction of 0.05 indexes about 10 MB/s. With a large backlog, a
+search cannot scan the entire unindexed part of the log, so a busy broker spends slightly more time
+on indexing.
 """
 
 IN_USE_BYTES_PER_S: Final = 16 * 1024
 BUSY_BYTES_PER_S: Final = 256 * 1024
-"""The growth rates of the log above which the broker counts as in use and as busy."""
+"""The log growth rates above which the broker is considered lightly loaded and busy."""
 
 FAR_BEHIND_BYTES: Final = 256 * 1024 * 1024
 
 FILE_RANGES: Final = 1024
-"""The maximum number of ranges per file. They cover 128 MiB of the log, which is the most that must
+"""The maximum number of ranges per file. They cover 128 MiB of the log, so at most that much has to
 be indexed again after a restart.
 """
 
 FILE_HASHES: Final = 512 * 1024
-"""The maximum number of hashes per file, which is 2 MiB. The hashes stay in memory until the file
-is full, and a search reads the entire file.
+"""The maximum number of hashes per file (2 MiB). The limit is low because the hashes stay in memory
+until the file is full, and because a search reads the entire file.
 """
 
 ERROR_PAUSE_S: Final = 60.0
@@ -95,9 +96,9 @@ class KeyIndex(SupervisedTask):
     next_position: int = field(default=0, init=False)
     """The log position of the entry at `next_index`."""
     last_ms: int = field(default=0, init=False)
-    """The timestamp of the newest put that was indexed since startup."""
+    """The timestamp of the newest `PutMessages` command that was indexed since startup."""
     _changes: int = field(default=0, init=False)
-    """Counts how often indexed ranges were dropped. A read that overlaps a drop is discarded."""
+    """The number of times that ranges were dropped. A read during which it changes is discarded."""
 
     async def work(self) -> None:
         """Keep the index up to date."""
@@ -125,15 +126,19 @@ class KeyIndex(SupervisedTask):
         """
         files = await self._in_thread(key_files, self.directory)
         last_index = self.broker.applied_index_and_position()[0]
-        kept, end = await self._in_thread(
+        valid_files, end = await self._in_thread(
             _matching_files, self.broker.ledger.log, files, last_index
         )
-        for file in files[len(kept) :]:
-            log.info("key_index.removed", file=str(file.path), reason="not of this log")
+        for file in files[len(valid_files) :]:
+            log.info("key_index.removed", file=str(file.path), reason="does not match the log")
             await self._in_thread(remove, file)
         self._restart()
-        if kept:
-            self.files, self.next_index, self.next_position = kept, kept[-1].last_index + 1, end
+        if valid_files:
+            self.files, self.next_index, self.next_position = (
+                valid_files,
+                valid_files[-1].last_index + 1,
+                end,
+            )
 
     def drop_from(self, file: KeyFile) -> None:
         """Remove a corrupt file and all later files, and resume indexing at its first entry."""
@@ -151,7 +156,7 @@ class KeyIndex(SupervisedTask):
             with suppress(OSError):
                 remove(dropped_file)
 
-    # --- pieces ----------------------------------------------------------------------------------
+    # --- indexing --------------------------------------------------------------------------------
 
     async def _keep_up(self) -> None:
         previous_position, previous_s = (
@@ -161,9 +166,12 @@ class KeyIndex(SupervisedTask):
         pause_s = ROUND_S
         while True:
             await trio.sleep(pause_s)
-            applied, now_s = self.broker.applied_index_and_position()[1], trio.current_time()
-            bytes_per_s = (applied - previous_position) / max(now_s - previous_s, 1e-3)
-            previous_position, previous_s = applied, now_s
+            applied_position, now_s = (
+                self.broker.applied_index_and_position()[1],
+                trio.current_time(),
+            )
+            bytes_per_s = (applied_position - previous_position) / max(now_s - previous_s, 1e-3)
+            previous_position, previous_s = applied_position, now_s
             await self._drop_trimmed_files()
             share = share_of_time(bytes_per_s=bytes_per_s, behind_bytes=self._behind_bytes())
             used_s = 0.0

@@ -8,8 +8,8 @@ its records has that key. If it does contain the hash, the range must be searche
 Invariants: No key of a record is missed. A property value ends at the byte 0x02. The last property
 may omit that terminator, in which case the value ends at the first byte of the next record. That
 byte is 0, because every record is smaller than 16 MiB. Keys that contain the byte 0, 1 or 2 cannot
-be found (see `is_key`). The times of a range are the timestamps of its put commands, which differ
-from the timestamps of their records by at most `STAMP_SLACK_MS`.
+be found (see `is_key`). The time interval of a range is based on the timestamps of its commands.
+These differ from the timestamps of the records by at most `STAMP_SLACK_MS`.
 
 See also: `stored_records` searches a range, and `key_files` stores ranges on disk.
 """
@@ -30,8 +30,8 @@ RANGE_BYTES: Final = 128 * 1024
 """The size of a range. Indexing or searching one range takes about 0.3 to 0.7 ms."""
 
 STAMP_SLACK_MS: Final = 5 * 60_000
-"""The maximum difference between the timestamps of a record and of its put command. A record may
-wait for its batch to fill, or for earlier entries to be committed.
+"""The maximum difference between a record's timestamp and that of its command. A record may wait
+for its batch to fill, or for earlier entries to be committed.
 """
 
 NEVER_MS: Final = (1 << 63) - 1
@@ -57,10 +57,12 @@ class KeyRange:
     end_position: int
     """The log position after the last entry."""
     last_crc: int
-    """The CRC of the last entry. It covers all earlier entries, so it identifies the log."""
+    """The CRC of the last entry. It also covers all earlier entries, so it identifies this log."""
     first_ms: int
     last_ms: int
-    """The timestamps of the oldest and the newest put. Without puts, `first_ms` > `last_ms`."""
+    """The timestamps of the oldest and the newest `PutMessages` command in the range. If there is
+    no such command, `first_ms` > `last_ms`.
+    """
     hashes: bytes
     """The CRC-32 of each key as 4 big-endian bytes, unordered and without duplicates."""
 
@@ -87,17 +89,17 @@ def read_range(log: LogEntries, first_index: int, through_index: int) -> KeyRang
     if not entries:
         return None
     payloads = [entry.payload for entry in entries if entry.kind == KIND_COMMAND]
-    carried = [messages_in(payload) for payload in payloads]
-    stamps = [messages[1].stamped_ms for messages in carried if messages is not None]
+    puts = [messages_in(payload) for payload in payloads]
+    timestamps = [messages[1].stamped_ms for messages in puts if messages is not None]
     last = entries[-1]
     return KeyRange(
         first_index=first_index,
         last_index=last.index,
         end_position=last.payload_position + len(last.payload),
         last_crc=entry_crc(last.raw),
-        first_ms=min(stamps, default=NEVER_MS),
-        last_ms=max(stamps, default=-NEVER_MS),
-        hashes=hashes_in(b"\0".join(payloads)) if stamps else b"",
+        first_ms=min(timestamps, default=NEVER_MS),
+        last_ms=max(timestamps, default=-NEVER_MS),
+        hashes=hashes_in(b"\0".join(payloads)) if timestamps else b"",
     )
 
 
@@ -132,7 +134,7 @@ def candidate_ranges(
 
 
 def may_overlap(first_ms: int, last_ms: int, begin_ms: int, end_ms: int) -> bool:
-    """Check whether puts with these timestamps may contain records from the time interval."""
+    """Check whether commands with these timestamps may contain records from the time interval."""
     return first_ms - STAMP_SLACK_MS <= end_ms and begin_ms <= last_ms + STAMP_SLACK_MS
 
 

@@ -4,9 +4,8 @@
              2. search candidate ranges, newest first   1. scan fully
 
 Invariants: A message can be found as soon as it is applied. Every result matches the requested
-topic, key and time interval, and is confirmed by its consume queue. Messages of a deleted topic and
-messages below the first offset of their queue are therefore not returned. A search that had to stop
-early is marked as incomplete.
+topic, key and time interval, and is present in its consume queue. Trimmed messages and messages of
+deleted topics are therefore not returned. A search that had to stop early is marked as incomplete.
 
 Only one search runs at a time, and it occupies a worker thread for at most a few milliseconds at a
 stretch.
@@ -34,28 +33,28 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 MESSAGES_MAX: Final = 64  # RocketMQ's maxMsgsNumBatch
-# This is the limit per response. A larger first message is sent alone.
+# The maximum size of a response. If the first message is larger, it is sent alone.
 BYTES_MAX: Final = 4 * 1024 * 1024
 
 SLICE_BYTES: Final = 256 * 1024
-"""The amount of the log that is searched per call in a worker thread, which takes about 0.5 ms."""
+"""The number of log bytes searched per call in a worker thread. A call takes about 0.5 ms."""
 
 UNINDEXED_BYTES_MAX: Final = 512 * 1024 * 1024
-"""The maximum amount of unindexed log to scan, counted from the newest end. Scanning it takes about
-a second, and clients wait for 5 or 6 seconds.
+"""The maximum number of unindexed log bytes to scan, counted back from the end of the log. The scan
+takes about a second, and clients time out after 5 or 6 seconds.
 """
 
 INDEXED_BYTES_MAX: Final = 512 * 1024 * 1024
-"""The maximum total size of the indexed ranges to search. A limit is needed because every range may
-contain the key in another topic.
+"""The maximum total size of the indexed ranges to search. Without a limit, a key that is common in
+another topic could make every range a candidate.
 """
 
 WAITING_MAX: Final = 32
 """The maximum number of searches that may wait for the running search to finish."""
 
 _NEWEST_MAX: Final = 4 * MESSAGES_MAX
-"""The number of matches that are kept from a scan. It is more than a client can request, because a
-put may have been declined or its topic may have been deleted.
+"""The number of matches that are kept from a scan. It is more than a client can request, because
+some matches may belong to declined commands or deleted topics.
 """
 
 

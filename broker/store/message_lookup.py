@@ -1,9 +1,8 @@
-"""Looks up a message by a log position that a client supplies, such as one from an offset message
-id.
+"""Looks up a message by a client-supplied log position, such as the one in an offset message id.
 
-A client can supply any position in the log, including one inside a message body that looks like a
-record. The bytes at that position are therefore only a candidate. They are accepted as a message
-only if the consume queue that they refer to contains this position.
+A client can supply any position in the log, including a position inside a message body that looks
+like a record. The bytes there are therefore only a candidate. They are accepted as a message only
+if the consume queue named in the record contains this position.
 """
 
 from collections.abc import Awaitable, Callable
@@ -59,7 +58,7 @@ def candidate_at(log: ReadableLog, position: int, *, nowait: bool = False) -> by
 
 
 def confirmed(queues: ConsumeQueues, position: int, candidate: bytearray) -> bytes | None:
-    """Return the record with its offsets filled in, or None if its queue does not confirm it.
+    """Return the record with its offsets filled in, or None if it is not in its consume queue.
 
     **Raises** `Reopen` if the message is corrupt.
     """

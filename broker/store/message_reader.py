@@ -1,10 +1,10 @@
 """Reads message records from the log in the format that consumers receive, and reads store times.
 
 Invariants: A consumer receives only complete records with intact bodies. The queue offset and the
-physical offset are blank in the log, and are filled in here. If any messages are requested, at
-least one is returned. Records that are close together are fetched with a single read. No state is
-kept between calls, so a call that would block the event loop can be repeated unchanged in a worker
-thread.
+physical offset are blank in the log, and are filled in here. At least one message is returned, even
+if it exceeds the size limit. Records that are close together are fetched with a single read. No
+state is kept between calls, so a call that would block the event loop can be repeated unchanged in
+a worker thread.
 
 See also: `consume_queues` finds the units, `dledger_py.remoting.wire.message` parses records, and
 `filters` matches their properties.
@@ -34,21 +34,21 @@ from dledger_py.remoting.wire.message import (
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt
 
-# This is the most that a client can request per pull. RocketMQ returns at most 32.
+# The maximum number of messages per pull. RocketMQ returns at most 32.
 MESSAGES_MAX: Final = 256
-# This is the limit per pull, as in RocketMQ. A larger first message is sent alone.
+# The maximum size of a pull response, as in RocketMQ. A larger first message is sent alone.
 BYTES_MAX: Final = 256 * 1024
 
 # Reading and discarding a gap of this size is cheaper than another system call.
 GAP_BYTES_MAX: Final = 8 * 1024
 READ_BYTES_MAX: Final = 2 * BYTES_MAX  # This limits a single read, including its gaps.
 SELECT_UNITS: Final = 64  # Units are read in batches of this size. A response rarely needs more.
-# This limits the records that one pull examines. Checking that many bytes takes 1 ms.
+# The maximum number of record bytes that one pull examines. Checking them takes 1 ms.
 SELECT_BYTES_MAX: Final = 4 * BYTES_MAX
 
 _SIZE = struct.Struct(">i")
 _unpack_location = UNIT_PLACE.unpack_from  # (log position, size)
-# This reaches the end of the store timestamp, even if the born host is an IPv6 address.
+# This many bytes include the store timestamp, even if the born host is an IPv6 address.
 _TIME_HEAD_BYTES: Final = 76
 
 
@@ -86,9 +86,9 @@ class MessageReader:
         bytes_max: int = BYTES_MAX,
         nowait: bool = False,
     ) -> FetchedRecords:
-        """Read the records of the chosen units, up to the limits.
+        """Read the records of the selected units, up to the limits.
 
-        `chosen` contains indexes into `units`.
+        `selected` contains indexes into `units`.
 
         **Blocks** on disk reads. With `nowait`, it raises `BlockingIOError` instead, and the caller
         should repeat the call without `nowait` in a worker thread.
@@ -314,14 +314,14 @@ def _extract_records(
     return total
 
 
-def _runs(units: bytes, chosen: Sequence[int], messages_max: int, bytes_max: int) -> list[Run]:
-    """Group the chosen units into reads, up to the limits. At least one unit is included."""
+def _runs(units: bytes, selected: Sequence[int], messages_max: int, bytes_max: int) -> list[Run]:
+    """Group the selected units into reads, up to the limits. At least one unit is included."""
     limits = (messages_max, bytes_max, GAP_BYTES_MAX, READ_BYTES_MAX)
-    if native.compiled and (planned := native.compiled.plan_reads(units, chosen, *limits)):
+    if native.compiled and (planned := native.compiled.plan_reads(units, selected, *limits)):
         return planned
     runs: list[Run] = []
     start = end = first = count = total = 0
-    for number in chosen:
+    for number in selected:
         position, size = _unpack_location(units, number * UNIT.size)
         total += size
         if not count:
@@ -329,17 +329,17 @@ def _runs(units: bytes, chosen: Sequence[int], messages_max: int, bytes_max: int
         elif total > bytes_max or count >= messages_max:
             break
         elif not 0 <= position - end <= GAP_BYTES_MAX or position + size - start > READ_BYTES_MAX:
-            runs.append((start, end - start, chosen[first:count]))
+            runs.append((start, end - start, selected[first:count]))
             start, first = position, count
         end = position + size
         count += 1
     if count:
-        runs.append((start, end - start, chosen[first:count]))
+        runs.append((start, end - start, selected[first:count]))
     return runs
 
 
 def _all_runs(units: bytes) -> Iterator[Run]:
-    """Group all units into reads, in small batches, because the first few often fill a response."""
+    """Group all units into reads, one batch at a time, since the first often fills a response."""
     count = len(units) // UNIT.size
     remaining_bytes = SELECT_BYTES_MAX
     for first in range(0, count, SELECT_UNITS):
@@ -356,9 +356,7 @@ def corrupt_record(position: int) -> Reopen:
 
 
 def _corruption_error(position: int, size: int, buffer: bytearray, buffer_offset: int) -> Reopen:
-    """Return the error for a corrupt log or index. Reopening repairs the log and rebuilds the
-    index.
-    """
+    """Return the error for a corrupt log or index. Reopening repairs both."""
     (actual_size,) = _SIZE.unpack_from(buffer, buffer_offset)
     if actual_size == size:
         return corrupt_record(position)

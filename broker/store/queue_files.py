@@ -7,7 +7,7 @@ Invariants: The unit for offset n is at byte 20 * n, so writing it twice is harm
 syncs nothing. `checkpoints` syncs the files that a restart needs, and everything else is rebuilt
 from the log. The number of open files is bounded. All calls block, but writes go only to the page
 cache. All methods except `create` must be called from the same thread. Errors are fatal, because a
-disk that is broken or full for the index is also broken or full for the log.
+broken or full disk also affects the log.
 
 See also: `consume_queues` holds the units that are still in memory.
 """
@@ -28,7 +28,9 @@ from dledger_py.broker.formats import UNIT, UNITS_PER_FILE, position_in_file, qu
 from dledger_py.broker.indexed_dict import IndexedDict
 
 OPEN_FILES_MAX: Final = 256
-"""A process can usually open 1024 files, and sockets and log segments need some of them."""
+"""The maximum number of open queue files. A process can usually open 1024 files, and sockets and
+log segments need some of them.
+"""
 
 # These characters are legal in Linux file names, but not on every system.
 _FILE_NAMES = str.maketrans("%|", "~,")
@@ -63,7 +65,7 @@ class QueueFiles:
 
     @property
     def aside_number(self) -> int:
-        """The sequence number for the next topic that is set aside. It restarts at startup."""
+        """The sequence number for the next topic that is set aside. It is reset at startup."""
         return self._aside_number
 
     def clear(self) -> None:
@@ -125,9 +127,9 @@ class QueueFiles:
         **Raises** `FailStop` if a file cannot be removed.
         """
         directory = self.queue_directory(topic, queue_id)
-        keep = queue_file_name(first_offset)
+        first_needed_name = queue_file_name(first_offset)
         try:
-            trimmed = [name for name in os.listdir(directory) if name < keep]
+            trimmed = [name for name in os.listdir(directory) if name < first_needed_name]
             for name in trimmed:
                 descriptor = self._open.pop((topic, queue_id, name), None)
                 if descriptor is not None:
@@ -179,9 +181,9 @@ class QueueFiles:
     def take_unsynced(self, topic: str | None = None) -> dict[Key, bool]:
         """Return the unsynced files of one topic or of all topics, and mark them as synced."""
         if topic is None:
-            taken = dict(self._unsynced)
+            files = dict(self._unsynced)
             self._unsynced.clear()
-            return taken
+            return files
         return {key: self._unsynced.pop(key) for key in self._unsynced.keys_with(0, topic)}
 
     def mark_unsynced(self, files: Mapping[Key, bool]) -> None:

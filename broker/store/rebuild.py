@@ -6,10 +6,11 @@ minus the number of remaining messages. The first pass counts the messages, and 
 indexes them. If a topic was deleted, only the messages after its last deletion are included.
 
 The log is replayed on a temporary state machine, which determines the messages that each entry
-stored. That state machine is missing two pieces of information. First, it cannot know whether a
+stored. The temporary state machine lacks two pieces of information. First, it cannot know whether a
 conditional put was declined, so this is taken from the snapshot (see `state.declined_puts`).
 Second, the topic settings at the start of the log are unknown, so every queue of every topic is
-assumed to exist. This is safe because a leader checks that a queue exists before it proposes a put.
+assumed to exist. This is safe because a leader checks that a queue exists before it proposes
+messages for it.
 """
 
 from collections import Counter
@@ -48,8 +49,8 @@ def rebuild_queues(
     for (topic, queue_id), end in next_offsets.items():
         count = counts[topic, queue_id]
         base = end - count
-        may_begin_above_0 = topic not in deletions or state.feature_level.has(LIFECYCLES)
-        if base < 0 or (base and not may_begin_above_0):
+        may_start_above_zero = topic not in deletions or state.feature_level.has(LIFECYCLES)
+        if base < 0 or (base and not may_start_above_zero):
             raise FailStop(
                 f"the log has {count} messages for queue {queue_id} of topic {topic!r}, but the "
                 f"snapshot records a total of {end}; replace this member"
@@ -106,8 +107,8 @@ def _effects(
 ) -> Iterable[Effect]:
     if command.payload[0] not in CARRIERS:
         return machine.apply(command).effects
-    carried = messages_in(command.payload)
-    if carried is None or command.position in state.declined_puts:
+    embedded = messages_in(command.payload)
+    if embedded is None or command.position in state.declined_puts:
         return ()
-    messages_at, messages = carried
+    messages_at, messages = embedded
     return machine.queues.put(messages, machine.topics, command.position + messages_at).effects

@@ -1,9 +1,10 @@
 """Connects the broker's replicated state to the ledger, which has no knowledge of messages.
 
-A snapshot contains the tables of the replicated state. The consume queues are made durable together
-with it, so that a restart can resume from both. If the index files do not match the snapshot, the
-member replays the entire log instead, because the queues are derived from the log. If the log has
-been trimmed, the member rebuilds the queues from the snapshot and the remaining log.
+A snapshot contains the tables of the replicated state. The consume queues are synced when the
+snapshot is taken, so that a restart can resume from both. If the index files do not match the
+snapshot, the member replays the entire log instead, because the queues are derived from the log. If
+the log has also been trimmed, the member rebuilds the queues from the snapshot and the remaining
+log.
 """
 
 from collections.abc import Callable, Iterator
@@ -24,12 +25,14 @@ from dledger_py.ledger.machine import Applied, Committed, StatePlace
 log = structlog.get_logger()
 
 SLICE_BYTES: Final = 4096
-"""The amount of a snapshot that is encoded per step: all small sections, or one large section."""
+"""The minimum number of snapshot bytes to encode per step. A step covers either several small
+sections or one large section.
+"""
 
 
 @define(eq=False)
 class BrokerStateMachine:
-    """The state machine to which the ledger applies entries, and of which it takes snapshots."""
+    """The ledger's interface for applying entries to the broker's state and taking snapshots."""
 
     machine: ReplicatedState
     queues: ConsumeQueues
@@ -49,7 +52,7 @@ class BrokerStateMachine:
 
     def restore(self, body: bytes) -> bool:
         restored, place = self._read(body)
-        reached = {
+        ranges = {
             (topic, queue_id): OffsetRange(
                 min_offset=restored.queues.min_offset(topic, queue_id),
                 next_offset=restored.queues.next_offset(topic, queue_id),
@@ -58,7 +61,7 @@ class BrokerStateMachine:
             for queue_id in restored.queues.written(topic)
         }
         try:
-            self.queues.resume(reached, below=place.position)
+            self.queues.resume(ranges, below=place.position)
         except CannotResume as error:
             log.warning("snapshot.not_used", index=place.index, reason=str(error))
             return False
@@ -112,8 +115,8 @@ class PendingSnapshot:
     def _encode_some(self) -> bool:
         """Encode the next slice of the snapshot. Return False when the encoding is complete.
 
-        This runs on the event loop. A worker thread would acquire the GIL at every system call of
-        the event loop, and so would stall one iteration for most of the encoding time.
+        This runs on the event loop. A worker thread would take the GIL each time the event loop
+        made a system call, which would stall one loop iteration for most of the encoding time.
         """
         size = 0
         for chunk in self.unencoded:

@@ -42,7 +42,7 @@ class SearchedEntry(Protocol):
 
 @frozen(kw_only=True)
 class KeyQuery:
-    """A query for the messages of a topic with a key, stored between two times (inclusive)."""
+    """A query for messages by topic and key, within an inclusive range of store times."""
 
     topic: str
     key: str
@@ -77,10 +77,10 @@ def matches(entries: Sequence[SearchedEntry], query: KeyQuery) -> list[int]:
         if entry.kind != KIND_COMMAND:
             continue
         payload = bytes(entry.payload)
-        if key in payload and (carried := messages_in(payload)) is not None:
+        if key in payload and (embedded := messages_in(payload)) is not None:
             positions += [
                 entry.payload_position + offset
-                for offset in _matching_offsets(payload, *carried, query)
+                for offset in _matching_offsets(payload, *embedded, query)
             ]
     return positions
 

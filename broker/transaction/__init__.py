@@ -1,1 +1,1 @@
-"""Transactional messages: committing or rolling back half messages, and checking with producers."""
+"""Transactional messages: committing, rolling back and checking half messages."""

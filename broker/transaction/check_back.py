@@ -7,7 +7,7 @@ check goes to one connected client in the producer group, rotating among the cli
 is connected, the check is postponed and does not count.
 
 A half message expires if it has been checked too often or is too old. It is then copied to the
-topic for expired half messages and stops being pending. A half message is rolled back if its topic
+topic for expired half messages and is no longer pending. A half message is rolled back if its topic
 has been deleted.
 
 Invariants:
@@ -63,8 +63,8 @@ FOUND_MAX: Final = 500  # half messages to check or end per scan
 READ_BYTES_MAX: Final = 4 * 1024 * 1024  # A scan may exceed this by one record.
 
 CHECKS_BEFORE_BACKOFF: Final = 5
-"""The number of checks that are followed by the base interval. After that, the interval doubles
-with each check.
+"""The number of checks that use the base interval. After that, the interval doubles with each
+check.
 """
 PAUSE_GROWTH_MAX: Final = 10
 
@@ -129,9 +129,7 @@ class CheckBack(SupervisedTask):
 
     @property
     def times(self) -> CheckTimes:
-        """The current schedule. A transaction expires only at an age that the broker group
-        confirms.
-        """
+        """The current schedule, with the maximum age extended to allow for clock error."""
         times = CheckTimes.of(self.broker.config)
         return evolve(times, age_max_ms=self.broker.clock.age_limit_ms(times.age_max_ms))
 
@@ -150,7 +148,7 @@ class CheckBack(SupervisedTask):
 
         **Raises** `FailStop` if the log cannot be read.
         """
-        self._forget()  # After a crash, half messages may be missing from the list.
+        self._forget()  # If this task was restarted, its schedule may be incomplete.
         while True:
             await trio.sleep(SCAN_INTERVAL_S)
             await self.scan_if_leader()
@@ -173,9 +171,9 @@ class CheckBack(SupervisedTask):
         self._schedule_new()
         now_ms = self.broker.now_ms()
         to_check: list[tuple[int, Record]] = []
-        found = read_bytes = 0
+        due_count = read_bytes = 0
         for _ in range(SCANNED_MAX):
-            if found >= FOUND_MAX or read_bytes >= READ_BYTES_MAX:
+            if due_count >= FOUND_MAX or read_bytes >= READ_BYTES_MAX:
                 break
             position = self._due.pop_due(now_ms)
             if position is None:
@@ -197,7 +195,7 @@ class CheckBack(SupervisedTask):
                 self._due.add(position, now_ms + self.times.interval_ms)
             else:
                 record = record or await self._read(position, half)
-                found += 1
+                due_count += 1
                 read_bytes += half.size
                 if self._topic_was_deleted(position, record):
                     self._roll_back(position)
@@ -254,7 +252,7 @@ class CheckBack(SupervisedTask):
         for position, record in to_check:
             half = broker.state.transactions.get(position)
             details = self._details.get(position)
-            if half is None or details is None:  # It just ended, or this member stepped down.
+            if half is None or details is None:  # It was just resolved, or the leader changed.
                 self._details.pop(position, None)
                 continue
             self._due.add(position, self._due_ms(half, details.immunity_ms))
@@ -333,7 +331,7 @@ class CheckBack(SupervisedTask):
             return
         if EXPIRED_TOPIC.name not in broker.state.topics:
             command = EnsureTopics(stamped_ms=now_ms, topics=(EXPIRED_TOPIC,))
-            # If this fails, ending the half message fails too, and both are retried.
+            # If the creation fails, the expiry fails too, and both are retried.
             broker.proposer.submit(encode_command(command))
 
         def done(error: Exception | None) -> None:

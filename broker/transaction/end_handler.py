@@ -1,8 +1,8 @@
 """The handler with which a producer commits or rolls back a half message.
 
-The producer's verdict takes effect once it is in the log. For a commit, the same entry stores the
-message in its topic. Producers do not wait for the response. If a verdict is lost, the broker asks
-for it again (see `check_back`).
+The producer's decision (its *verdict*) takes effect once it is in the log. For a commit, the same
+entry stores the message in its topic. Producers do not wait for the response. If a verdict is lost,
+the broker asks for it again (see `check_back`).
 
 Source: docs/development/protocol/transactions-delays-pop.md; EndTransactionProcessor.java.
 """
@@ -61,11 +61,11 @@ class EndTransactionHandler:
         """Commit or roll back a half message, and respond once that has been applied.
 
         Repeating the same verdict succeeds. The request is rejected with code 1 if the transaction
-        ended with a different verdict, or if this member does not remember how it ended.
+        ended with a different verdict, or if this member has no record of how it ended.
         """
         broker = self.broker
         if request.commit_or_rollback == UNKNOWN:
-            return Response()  # The producer does not know yet and will be asked again.
+            return Response()  # The outcome is not known yet, so it will be checked later.
         verdict = VERDICTS.get(request.commit_or_rollback)
         if verdict is None:
             raise InvalidParameter(
@@ -78,7 +78,7 @@ class EndTransactionHandler:
             broker.disk.admit()
         half = self._pending(request)
         if half is None:
-            return self._ended(request.commit_log_offset, verdict)
+            return self._response_if_ended(request.commit_log_offset, verdict)
         deferred = context.deferred()
 
         def found(record: Record) -> None:
@@ -98,11 +98,15 @@ class EndTransactionHandler:
             )
         return half
 
-    def _ended(self, position: int, verdict: Verdict) -> Response[Any]:
-        ended = self.broker.half_messages.ended(position)
-        if ended is verdict:
+    def _response_if_ended(self, position: int, verdict: Verdict) -> Response[Any]:
+        previous_verdict = self.broker.half_messages.ended(position)
+        if previous_verdict is verdict:
             return Response()
-        detail = "" if ended is None else f": it is {ended.name.lower().replace('_', ' ')}"
+        detail = (
+            ""
+            if previous_verdict is None
+            else f": it is {previous_verdict.name.lower().replace('_', ' ')}"
+        )
         raise Refused(f"{NOT_PENDING} {position}{detail}")
 
     def _end(
@@ -124,7 +128,7 @@ class EndTransactionHandler:
             raise NoLeader
         half = self._pending(request)
         if half is None:
-            deferred.respond(self._ended(position, verdict))
+            deferred.respond(self._response_if_ended(position, verdict))
             return
         properties = props.decode(record.properties)
         group = properties.get(props.PRODUCER_GROUP, "")
@@ -160,8 +164,8 @@ class EndTransactionHandler:
     ) -> None:
         """Reject a verdict that arrives after the check immunity time that the producer requested.
 
-        As in RocketMQ, the producer must end the transaction within that time or wait to be
-        checked.
+        As in RocketMQ, the producer must end the transaction within that time or wait for a
+        transaction check.
 
         **Raises** `Refused` if the verdict is too late.
         """
@@ -178,7 +182,7 @@ class EndTransactionHandler:
     def _committed_message(
         self, record: Record, half: PendingHalfMessage, position: int, properties: Mapping[str, str]
     ) -> Message:
-        """Return the committed message, addressed to its topic or, if delayed, to a waiting queue.
+        """Return the committed message, addressed to its topic or, if delayed, to a delay queue.
 
         **Raises** `Refused` if the topic was deleted or has no writable queues.
         """
@@ -206,12 +210,14 @@ class EndTransactionHandler:
         delay = delay_for(name, properties, now_ms, broker.config.delay_levels_ms)
         if delay is not None:
             queue, code = (delay.waiting.topic, delay.waiting.queue_id), delay.waiting.due_ms
-            real = {props.REAL_TOPIC: name, props.REAL_QUEUE_ID: str(queue_id)}
-            kept = {k: v for k, v in properties.items() if k not in DESTINATION}
-            encoded = fit_properties({**kept, **real, **delay.added}, required=DESTINATION)
-            assert encoded is not None  # The half message had more bookkeeping than a delay adds.
+            destination = {props.REAL_TOPIC: name, props.REAL_QUEUE_ID: str(queue_id)}
+            other_properties = {k: v for k, v in properties.items() if k not in DESTINATION}
+            encoded = fit_properties(
+                {**other_properties, **destination, **delay.added}, required=DESTINATION
+            )
+            assert encoded is not None  # The half message already had larger broker properties.
             text = encoded.decode()
-        final = copy_record(
+        committed_record = copy_record(
             record,
             *queue,
             with_checks(text, half).encode(),
@@ -220,4 +226,4 @@ class EndTransactionHandler:
             sys_flag=sys_flag,
             prepared_offset=position,
         )
-        return *queue, code, final
+        return *queue, code, committed_record

@@ -2,8 +2,9 @@
 
 Invariants:
 
-- A verdict is proposed only for a pending half message, and only one is in flight at a time. A
-  verdict that arrives in the meantime either shares the response or is rejected.
+- A verdict is proposed only for a pending half message, and only one is in flight at a time. If
+  another verdict arrives in the meantime, it receives the same response if it is identical, and is
+  rejected otherwise.
 - At most `HALF_MESSAGES_MAX` half messages are pending or about to be stored.
 
 This state is not needed after a leader change, because a new leader has applied all earlier
@@ -82,8 +83,8 @@ class HalfMessages:
 
     def ending(self, position: int) -> Verdict | None:
         """Return the verdict in flight for the half message at this log position, if any."""
-        found = self._ending.get(position)
-        return None if found is None else found[0]
+        in_flight = self._ending.get(position)
+        return None if in_flight is None else in_flight[0]
 
     def ended(self, position: int) -> Verdict | None:
         """Return the verdict that ended the half message at this log position, if it is known."""
@@ -113,11 +114,11 @@ class HalfMessages:
         )
 
         def complete(error: Exception | None) -> None:
-            _verdict, waiting = self._ending.pop(position)
+            _verdict, callbacks = self._ending.pop(position)
             if error is None:
                 self._count(verdict, message, topic)
                 self._remember(position, verdict)
-            for callback in waiting:
+            for callback in callbacks:
                 callback(error)
 
         def applied(reply: object) -> None:

@@ -30,9 +30,9 @@ class TrimLog:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         effects: list[Effect] = []
-        if moved := tables.queues.trim(self.queues):
-            effects.append(TrimQueues(moved))
-            effects += trim_pops(tables, moved)
+        if trimmed_queues := tables.queues.trim(self.queues):
+            effects.append(TrimQueues(trimmed_queues))
+            effects += trim_pops(tables, trimmed_queues)
         if self.index > 0:
             tables.declined_puts.trim(self.position)
             effects.append(DropEntries(self.index))

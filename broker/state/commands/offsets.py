@@ -37,9 +37,9 @@ def _accepts_commit(tables: Tables, group: str, topic: str, queue_id: int, offse
         group not in tables.groups or 0 <= offset < tables.deletions.first_offset(topic, queue_id)
     ):
         return False  # The group, or an earlier topic with this name, has been deleted.
-    # A commit that follows the deletion of its topic must not apply to a later topic with the same
-    # name. A commit that follows the removal of its queue does apply, because the queue reappears
-    # unchanged if the topic grows again.
+    # Ignore a commit for a deleted topic, so that it cannot affect a later topic with the same
+    # name. Accept a commit for a removed queue, because the queue reappears unchanged if the
+    # topic's queue count is increased again.
     if topic not in tables.topics or not 0 <= queue_id < topic_settings.QUEUES_MAX:
         return False
     if tables.resets.count:

@@ -1,8 +1,8 @@
 """Commands that pop, acknowledge, extend, suspend, expire and redeliver messages.
 
-Invariants: When a command changes the in-flight messages of a queue or the group's position in it,
-the same entry also stores the group's progress in the offset table. An operator's offset reset is
-complete when the group pops from the new offset.
+Invariants: Whenever a command changes a group's in-flight messages or its position in a queue, the
+command also stores the group's progress in the offset table. An operator's offset reset is complete
+when the group pops from the new offset.
 
 See also: `state.pops` defines *in flight* and contains the table that these commands change.
 """
@@ -59,7 +59,7 @@ class HandleChange(NamedTuple):
 
 
 class ExpiredPop(NamedTuple):
-    """A handle whose messages become due immediately."""
+    """A handle whose invisible time ends immediately."""
 
     group: str
     topic: str
@@ -80,7 +80,8 @@ class Pop:
 
     group: str
     invisible_ms: int
-    """How long the messages are hidden from the rest of the group, from the command's timestamp."""
+    """How long the messages are hidden from other consumers, measured from the command's timestamp.
+    """
     ordered: bool
     attempt_id: str
     """Identifies an ordered pop. If the response is lost, the client retries with the same id."""
@@ -115,15 +116,19 @@ class AcknowledgeMessages:
     changes: tuple[HandleChange, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        touched: dict[PopKey, _StateBefore] = {}
+        previous_states: dict[PopKey, _StateBefore] = {}
         acked = 0
         for ack in self.acks:
             key, handle = (ack.group, ack.topic, ack.queue_id), (ack.first_offset, ack.pop_ms)
-            touched.setdefault(key, _state_before(tables, key))
+            previous_states.setdefault(key, _state_before(tables, key))
             for offset in _acknowledged_offsets(ack.runs):
                 acked += tables.pops.ack(key, handle, offset)
-        changed = _change(tables, self.changes, self.stamped_ms, touched, suspended=False)
-        return Applied(Completed(acked=acked, changed=changed), _complete_all(tables, touched))
+        changed = _change_invisible_times(
+            tables, self.changes, self.stamped_ms, previous_states, suspended=False
+        )
+        return Applied(
+            Completed(acked=acked, changed=changed), _complete_all(tables, previous_states)
+        )
 
 
 @frozen(kw_only=True)
@@ -134,32 +139,34 @@ class SuspendMessages:
     changes: tuple[HandleChange, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        touched: dict[PopKey, _StateBefore] = {}
+        previous_states: dict[PopKey, _StateBefore] = {}
         # Older snapshot versions cannot store suspensions.
         suspended = tables.feature_level.has(EXACT_ATTEMPTS)
-        changed = _change(tables, self.changes, self.stamped_ms, touched, suspended=suspended)
-        return Applied(Completed(acked=0, changed=changed), _complete_all(tables, touched))
+        changed = _change_invisible_times(
+            tables, self.changes, self.stamped_ms, previous_states, suspended=suspended
+        )
+        return Applied(Completed(acked=0, changed=changed), _complete_all(tables, previous_states))
 
 
 @frozen(kw_only=True)
 class ExpirePops:
-    """Make any messages that are still in flight under these handles due immediately.
+    """End the invisible time of all messages that are still in flight under these handles.
 
-    The leader proposes this command when their consumer has left.
+    The leader proposes this command when the consumer that popped the messages has left.
     """
 
     stamped_ms: int
     pops: tuple[ExpiredPop, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        touched: dict[PopKey, _StateBefore] = {}
+        previous_states: dict[PopKey, _StateBefore] = {}
         for pop in self.pops:
             key, handle = (pop.group, pop.topic, pop.queue_id), (pop.first_offset, pop.pop_ms)
             queue = tables.pops.get(key)
             if queue is not None and queue.has(handle):
-                touched.setdefault(key, _state_before(tables, key))
+                previous_states.setdefault(key, _state_before(tables, key))
                 queue.expire(handle, self.stamped_ms)
-        return Applied(Done(changed=bool(touched)), _complete_all(tables, touched))
+        return Applied(Done(changed=bool(previous_states)), _complete_all(tables, previous_states))
 
 
 @frozen(kw_only=True)
@@ -178,11 +185,11 @@ _DUE: Final = converter(DueMessages)
 
 @frozen(kw_only=True)
 class RedeliverMessages:
-    """Move messages that were not acknowledged in time to the topic from which they are retried.
+    """Move messages that were not acknowledged in time to their retry topic.
 
-    If one of the messages was acknowledged or changed after the proposal, the command has no
-    effect, and the leader proposes the remaining messages again. A message is therefore either
-    acknowledged or moved, but never both.
+    If one of the messages was acknowledged or had its invisible time changed after the proposal,
+    the command has no effect, and the leader proposes the remaining messages again. A message is
+    therefore either acknowledged or moved, but never both.
     """
 
     due: DueMessages
@@ -244,7 +251,7 @@ def decode_redelivery(payload: bytes | memoryview) -> RedeliverMessages:
     head, messages_at = split_conditional_put(view, REDELIVER_VERSION, "RedeliverMessages")
     due = _DUE.from_primitives(head)
     if not due.checkpoints:
-        raise MalformedCommand("RedeliverMessages does not list any checkpoint")
+        raise MalformedCommand("RedeliverMessages contains no checkpoints")
     return RedeliverMessages(
         due=due, messages=decode_put_messages(view[messages_at:]), messages_at=messages_at
     )
@@ -252,7 +259,7 @@ def decode_redelivery(payload: bytes | memoryview) -> RedeliverMessages:
 
 @frozen(kw_only=True)
 class SetRequestMode:
-    """Set whether a consumer group receives the messages of a topic with pull or with pop."""
+    """Set whether a consumer group consumes a topic in pull mode or in pop mode."""
 
     stamped_ms: int
     topic: str
@@ -309,19 +316,19 @@ def _state_before(tables: Tables, key: PopKey) -> _StateBefore:
     return (None, False) if queue is None else (queue.due_ms, bool(queue.order.held))
 
 
-def _change(
+def _change_invisible_times(
     tables: Tables,
     changes: Sequence[HandleChange],
     stamped_ms: int,
-    touched: dict[PopKey, _StateBefore],
+    previous_states: dict[PopKey, _StateBefore],
     *,
     suspended: bool,
 ) -> tuple[Reason | int, ...]:
-    """Change invisible times, add the queues to `touched`, and return the outcomes."""
+    """Change invisible times and return the outcomes. Add each queue to `previous_states`."""
     outcomes = []
     for change in changes:
         key = (change.group, change.topic, change.queue_id)
-        touched.setdefault(key, _state_before(tables, key))
+        previous_states.setdefault(key, _state_before(tables, key))
         outcomes.append(
             tables.pops.change(
                 key,
@@ -335,8 +342,12 @@ def _change(
     return tuple(outcomes)
 
 
-def _complete_all(tables: Tables, touched: dict[PopKey, _StateBefore]) -> list[Effect]:
-    return [effect for key, before in touched.items() for effect in _complete(tables, key, before)]
+def _complete_all(tables: Tables, previous_states: dict[PopKey, _StateBefore]) -> list[Effect]:
+    return [
+        effect
+        for key, before in previous_states.items()
+        for effect in _complete(tables, key, before)
+    ]
 
 
 def _complete(tables: Tables, key: PopKey, before: _StateBefore) -> list[Effect]:

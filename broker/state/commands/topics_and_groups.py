@@ -67,10 +67,10 @@ class PutTopic:
     attribute_changes: tuple[Change, ...] = ()
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        before = tables.topics.get(self.name)
+        existing = tables.topics.get(self.name)
         try:
             attributes = apply_changes(
-                before.attributes if before else None, self.attribute_changes
+                existing.attributes if existing else None, self.attribute_changes
             )
         except InvalidAttributes as error:
             return Applied(Declined(reason=Reason.INVALID_ATTRIBUTE, detail=str(error)))
@@ -88,8 +88,8 @@ class PutTopic:
         if declined is not None:
             return Applied(declined)
         changed = tables.topics.put((config,), self.stamped_ms)
-        created = changed if before is None else ()
-        effects = _begin_queues(tables, created)
+        created = changed if existing is None else ()
+        effects = _start_queues(tables, created)
         if changed:
             effects.append(TopicsChanged(changed))
         return Applied(Done(changed=bool(changed), created=created), effects)
@@ -106,8 +106,7 @@ class DeleteTopic:
         name = self.name
         if not tables.topics.drop(name, self.stamped_ms):
             return Applied(Done(changed=False))
-        # Waiting topics are excluded, because the broker reads them from offset 0 to deliver their
-        # messages.
+        # Delay topics are excluded, because the broker always starts reading them at offset 0.
         if tables.feature_level.has(LIFECYCLES) and name not in WAITING_TOPICS:
             tables.deletions.put(name, Deletion(position, tables.queues.ends(name)))
             tables.moves.topic_deleted()
@@ -119,7 +118,7 @@ class DeleteTopic:
         tables.pops.drop_topic(name)
         tables.request_modes.drop_topic(name)
         if name == names.HALF_TOPIC:
-            tables.transactions.drop()  # The records of the half messages are gone.
+            tables.transactions.drop()  # The half messages were deleted with the topic.
         return Applied(Done(changed=True), [DropQueues(name), TopicsChanged((name,))])
 
 
@@ -191,7 +190,7 @@ def _create(
         return Applied(declined)
     created_topics = tables.topics.put(new_topics.values(), stamped_ms)
     created_groups = tables.groups.put(new_groups.values(), stamped_ms)
-    effects: list[Effect] = _begin_queues(tables, created_topics)
+    effects: list[Effect] = _start_queues(tables, created_topics)
     if created_topics:
         effects.append(TopicsChanged(created_topics))
     if created_groups:
@@ -200,7 +199,7 @@ def _create(
     return Applied(Done(changed=bool(created), created=created), effects)
 
 
-def _begin_queues(tables: Tables, created: Iterable[str]) -> list[Effect]:
+def _start_queues(tables: Tables, created: Iterable[str]) -> list[Effect]:
     """Start the queues of re-created topics at the offsets where the deleted topics ended."""
     effects: list[Effect] = []
     for topic in created:

@@ -105,7 +105,7 @@ def encode_end_transaction(command: EndTransaction) -> bytes:
 def decode_end_transaction(payload: bytes | memoryview) -> EndTransaction:
     """Decode the payload of an `EndTransaction` command.
 
-    Whether the record fills the payload exactly is checked later, when the command is applied.
+    The record's size is checked against the payload size later, when the command is applied.
 
     **Raises** `UnknownCommand` if the version of this command or of its `PutMessages` is unknown,
     and `MalformedCommand` if `encode_end_transaction` could not have produced the payload.
@@ -123,8 +123,8 @@ def decode_end_transaction(payload: bytes | memoryview) -> EndTransaction:
     put = bytes(view[END_HEAD.size :])
     if bool(put) == (verdict is Verdict.ROLLED_BACK):
         raise MalformedCommand(
-            f"EndTransaction: the verdict {verdict.name} is invalid with {len(put)} bytes of "
-            "messages"
+            f"EndTransaction: the verdict {verdict.name} is followed by {len(put)} bytes; expected "
+            "no message for a rollback and one message otherwise"
         )
     command = EndTransaction(
         stamped_ms=stamped_ms, half_position=position, verdict=verdict, put=put

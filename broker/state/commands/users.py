@@ -4,7 +4,7 @@ Only a super user may change a super user. This rule is checked when the command
 the target may have become a super user after the command was proposed.
 
 Every command is idempotent and succeeds when it is repeated. This matters because mqadmin sends the
-request to every member, and would skip the remaining broker groups after an error.
+same request to every member, and an error would make it skip the remaining broker groups.
 """
 
 from abc import ABC, abstractmethod
@@ -65,13 +65,13 @@ class UpdateUser(UserChange):
     enabled: bool | None
 
     def _change(self, tables: Tables, user: User) -> Applied:
-        changed = evolve(
+        updated_user = evolve(
             user,
             encrypted_secret=self.encrypted_secret or user.encrypted_secret,
             is_super=user.is_super if self.is_super is None else self.is_super,
             enabled=user.enabled if self.enabled is None else self.enabled,
         )
-        return _put(tables, changed)
+        return _put(tables, updated_user)
 
 
 @frozen(kw_only=True)
@@ -106,8 +106,8 @@ class DeletePolicies(UserChange):
     key: tuple[str, str] | None
 
     def _change(self, tables: Tables, user: User) -> Applied:
-        kept = tuple(entry for entry in user.entries if self.key not in (None, entry.key))
-        return _put(tables, evolve(user, entries=kept))
+        remaining = tuple(entry for entry in user.entries if self.key not in (None, entry.key))
+        return _put(tables, evolve(user, entries=remaining))
 
 
 def _put(tables: Tables, user: User) -> Applied:
