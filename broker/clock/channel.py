@@ -32,10 +32,10 @@ log = structlog.get_logger()
 
 CLOCK_CHANNEL: Final = "clock"
 
-RESPONSE_S: Final = 1.0
+RESPONSE_TIMEOUT_S: Final = 1.0
 """The timeout of a clock request. A slower response would be too imprecise to be useful."""
 
-IDLE_S: Final = 30.0
+IDLE_TIMEOUT_S: Final = 30.0
 """The time after which an idle connection is closed. Members send one request per second."""
 
 _REQUEST_TAG: Final = 1
@@ -48,14 +48,14 @@ async def serve_clock(clock: GroupClock, hello: Hello, stream: FrameStream) -> N
     **Raises** `PeerFrameError` if a frame is not a clock request, and `OSError` if the connection
     fails.
     """
-    with trio.move_on_after(IDLE_S) as idle:
+    with trio.move_on_after(IDLE_TIMEOUT_S) as idle:
         while (frame := await stream.receive()) is not None:
             header, body = frame
             if body or decode_array(header) != [_REQUEST_TAG]:
                 raise PeerFrameError(f"{hello.sender!r} sent a frame that is not a clock request")
             wall_ns, now_ns = max(0, clock.host.now_ns()), max(0, clock.now_ns())
             await stream.send(encode_array([_RESPONSE_TAG, wall_ns, now_ns, int(clock.agreed)]))
-            idle.relative_deadline = IDLE_S
+            idle.relative_deadline = IDLE_TIMEOUT_S
             await trio.lowlevel.checkpoint()
 
 
@@ -73,7 +73,7 @@ class PeerClock:
     async def read(self) -> ClockReading | None:
         """Read the member's clocks, or return None if it does not respond in time."""
         try:
-            with trio.fail_after(RESPONSE_S):
+            with trio.fail_after(RESPONSE_TIMEOUT_S):
                 return await self._request()
         except (FetchFailed, PeerFrameError, OSError, trio.TooSlowError) as error:
             log.debug("clock.not_read", peer=self.peer, reason=str(error))

@@ -67,9 +67,9 @@ class GroupClock:
     """Whether this clock has ever been synchronised with the wall clocks of a majority."""
     _offset_ns: int = field(init=False)
     _restored: bool = field(default=False, init=False)
-    _reached_ns: int | None = field(default=None, init=False)
+    _majority_offset_ns: int | None = field(default=None, init=False)
     """The lower bound on the majority's wall-clock offset in the last round."""
-    _disputed_since_ns: int | None = field(default=None, init=False)
+    _skewed_since_ns: int | None = field(default=None, init=False)
     _corrected_at_ms: int = field(init=False)
     """The time at which the clock was initialised or last stepped backwards."""
     _steps: list[ClockStep] = field(factory=list, init=False)
@@ -118,9 +118,9 @@ class GroupClock:
         unconfirmed steps that occurred within that period.
         """
         now_ms = self.now_ms()
-        if self._reached_ns is None:
+        if self._majority_offset_ns is None:
             return now_ms + age_ms
-        limit_ms = age_ms + max(0, self._offset_ns - self._reached_ns) // NS_PER_MS
+        limit_ms = age_ms + max(0, self._offset_ns - self._majority_offset_ns) // NS_PER_MS
         for step in reversed(self._steps):
             if step.to_ms > now_ms - limit_ms:
                 limit_ms += step.size_ms
@@ -144,33 +144,35 @@ class GroupClock:
         """
         quorum = voters // 2 + 1
         if len(readings) < quorum:
-            self._disputed_since_ns = None
+            self._skewed_since_ns = None
             return 0
         lower_ns = sorted(reading.wall_min_ns for reading in readings)[-quorum]
         upper_ns = sorted(reading.wall_max_ns for reading in readings)[quorum - 1]
-        self._reached_ns = lower_ns
+        self._majority_offset_ns = lower_ns
         # If the clock was initialised without a majority, entries may already have timestamps from
         # it, so the step does not count as confirmed.
         confirmed = voters > 1 and (self.agreed or not self.chosen)
         target_ns = _clamp(self._offset_ns, lower_ns, upper_ns)
         if voters > 1 and not self.agreed:
-            target_ns = _clamp(self._propose(readings, lower_ns, upper_ns), lower_ns, upper_ns)
-        elif self._accepts(target_ns - self._offset_ns, voters):
+            target_ns = _clamp(
+                self._initial_offset_ns(readings, lower_ns, upper_ns), lower_ns, upper_ns
+            )
+        elif self._should_step(target_ns - self._offset_ns, voters):
             self.agreed = True
         else:
             target_ns = self._offset_ns
-        step_ms = self._move_to(target_ns, supported=confirmed)
+        step_ms = self._move_to(target_ns, confirmed=confirmed)
         if not self.chosen or step_ms < -SKEW_MAX_MS:
             self._corrected_at_ms = self.now_ms()
         self.chosen = True
         return step_ms
 
-    def choose_without_majority(self) -> None:
+    def initialise_without_majority(self) -> None:
         """Initialise the clock from the local wall clock, or from the restored time if later.
 
         No data expires by age until the clocks of a majority have been read.
         """
-        self._move_to(max(self._offset_ns, self.read_wall().wall_min_ns), supported=False)
+        self._move_to(max(self._offset_ns, self.read_wall().wall_min_ns), confirmed=False)
         self._corrected_at_ms, self.chosen = self.now_ms(), True
 
     def restore(self, saved: SavedTime) -> None:
@@ -196,7 +198,9 @@ class GroupClock:
             steps=tuple(self._steps),
         )
 
-    def _propose(self, readings: Sequence[ClockReading], lower_ns: int, upper_ns: int) -> int:
+    def _initial_offset_ns(
+        self, readings: Sequence[ClockReading], lower_ns: int, upper_ns: int
+    ) -> int:
         """Return the offset to use while this member has not yet synchronised with a majority."""
         if upper_ns - lower_ns <= _SKEW_MAX_NS:
             self.agreed = True
@@ -213,19 +217,19 @@ class GroupClock:
         is_plausible = self._restored and lower_ns >= self._offset_ns - _SKEW_MAX_NS
         return lower_ns if is_plausible else upper_ns
 
-    def _accepts(self, step_ns: int, voters: int) -> bool:
+    def _should_step(self, step_ns: int, voters: int) -> bool:
         """Decide whether to apply a proposed clock step."""
         is_catching_up = step_ns > 0 and not self.agreed
         if abs(step_ns) <= _SKEW_MAX_NS or is_catching_up or self._undoes_recent_step(step_ns):
-            self._disputed_since_ns = None
+            self._skewed_since_ns = None
             return True
         uptime_ns = self.host.uptime_ns()
-        if self._disputed_since_ns is None:
-            self._disputed_since_ns = uptime_ns
+        if self._skewed_since_ns is None:
+            self._skewed_since_ns = uptime_ns
         delay_ms = GROUP_PATIENCE_MS if voters > 1 else SINGLE_NODE_PATIENCE_MS
-        if uptime_ns - self._disputed_since_ns < delay_ms * NS_PER_MS:
+        if uptime_ns - self._skewed_since_ns < delay_ms * NS_PER_MS:
             return False
-        self._disputed_since_ns = None
+        self._skewed_since_ns = None
         return True
 
     def _undoes_recent_step(self, step_ns: int) -> bool:
@@ -237,10 +241,10 @@ class GroupClock:
             return False
         return 0 < -step_ns <= self._steps[-1].size_ms * NS_PER_MS + _SKEW_MAX_NS
 
-    def _move_to(self, offset_ns: int, *, supported: bool) -> int:
+    def _move_to(self, offset_ns: int, *, confirmed: bool) -> int:
         step_ms = round((offset_ns - self._offset_ns) / NS_PER_MS)
         self._offset_ns = offset_ns
-        if step_ms > SKEW_MAX_MS and not supported:
+        if step_ms > SKEW_MAX_MS and not confirmed:
             self._remember_step(step_ms)
         elif step_ms < -SKEW_MAX_MS:
             self._undo_steps()

@@ -14,7 +14,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
-from dledger_py.broker.clock.channel import RESPONSE_S, PeerClock
+from dledger_py.broker.clock.channel import RESPONSE_TIMEOUT_S, PeerClock
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS, ClockReading
 from dledger_py.broker.clock.saved_time import SavedTime, load_time, newest_timestamp, save_time
 from dledger_py.broker.context import BrokerContext
@@ -24,12 +24,12 @@ log = structlog.get_logger()
 
 ROUND_S: Final = 1.0
 
-FIRST_ROUNDS_S: Final = 0.1
+INITIAL_ROUND_INTERVAL_S: Final = 0.1
 """The pause between rounds until the clock is initialised. It is short because a new leader cannot
 serve clients until then.
 """
 
-SAVE_S: Final = 60.0
+SAVE_INTERVAL_S: Final = 60.0
 
 HANDOVER_PAUSE_S: Final = 30.0
 """The pause after a failed leadership transfer. Each failed transfer blocks writes for one election
@@ -42,14 +42,14 @@ class ClockMonitor(SupervisedTask):
     """Keeps `broker.clock` up to date."""
 
     broker: BrokerContext
-    on_chosen: Callable[[], None]
+    on_initialised: Callable[[], None]
     """Called once the clock has been initialised and may be used."""
     on_step: Callable[[int], None]
     """Called after each large step of the group time, with the size of the step in milliseconds."""
     _peers: dict[str, PeerClock] = field(factory=dict, init=False)
     _readings: dict[str, ClockReading] = field(factory=dict, init=False)
     """The wall clocks of the other voters in the last round."""
-    _woken: trio.Event = field(factory=trio.Event, init=False)
+    _wakeup: trio.Event = field(factory=trio.Event, init=False)
     _elected_at: float | None = field(default=None, init=False)
     _save_at: float = field(default=0.0, init=False)
     _handover_at: float = field(default=0.0, init=False)
@@ -57,7 +57,7 @@ class ClockMonitor(SupervisedTask):
     def role_changed(self) -> None:
         """Start the next round immediately if the clock has not been initialised yet."""
         if not self.broker.clock.chosen:
-            self._woken.set()
+            self._wakeup.set()
 
     def is_wrong(self, member: str) -> bool:
         """Check whether another member's wall clock was wrong in the last round."""
@@ -71,15 +71,15 @@ class ClockMonitor(SupervisedTask):
             clock.restore(saved)
         try:
             while True:
-                self._woken = trio.Event()
-                await self._review()
+                self._wakeup = trio.Event()
+                await self._run_round()
                 await self._hand_over_if_wrong()
                 if clock.chosen and trio.current_time() >= self._save_at:
-                    self._save_at = trio.current_time() + SAVE_S
+                    self._save_at = trio.current_time() + SAVE_INTERVAL_S
                     save = partial(save_time, files, directory, clock.to_save())
                     await broker.run_in_thread(save, abandon_on_cancel=True)
-                with trio.move_on_after(ROUND_S if clock.chosen else FIRST_ROUNDS_S):
-                    await self._woken.wait()
+                with trio.move_on_after(ROUND_S if clock.chosen else INITIAL_ROUND_INTERVAL_S):
+                    await self._wakeup.wait()
         finally:
             for peer in self._peers.values():
                 peer.close()
@@ -95,7 +95,7 @@ class ClockMonitor(SupervisedTask):
         timestamp_ms = newest_timestamp(broker.ledger.log)
         return None if timestamp_ms is None else SavedTime(time_ms=timestamp_ms, uptime_ms=0)
 
-    async def _review(self) -> None:
+    async def _run_round(self) -> None:
         broker, clock = self.broker, self.broker.clock
         await self._read_peers()
         voters = broker.ledger.members.voters
@@ -104,12 +104,12 @@ class ClockMonitor(SupervisedTask):
         step_ms = clock.review([readings[name] for name in voters if name in readings], len(voters))
         earlier_releases = sum(peer.unsupported for peer in self._peers.values())
         if not clock.chosen and (
-            2 * earlier_releases >= len(voters) or self._has_led_for(RESPONSE_S)
+            2 * earlier_releases >= len(voters) or self._has_been_leader_for(RESPONSE_TIMEOUT_S)
         ):
             log.warning("clock.not_compared", voters=len(voters), earlier_releases=earlier_releases)
-            clock.choose_without_majority()
+            clock.initialise_without_majority()
         if not was_initialised and clock.chosen:
-            self.on_chosen()
+            self.on_initialised()
         elif abs(step_ms) > SKEW_MAX_MS:
             self._save_at = 0.0
             self.on_step(step_ms)
@@ -134,7 +134,7 @@ class ClockMonitor(SupervisedTask):
                     peer.close()
         self._readings = readings
 
-    def _has_led_for(self, duration_s: float) -> bool:
+    def _has_been_leader_for(self, duration_s: float) -> bool:
         """Check whether this member has been the leader for at least `duration_s`.
 
         A leader must serve clients even if it cannot read the clocks of a majority.

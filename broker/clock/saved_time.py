@@ -21,7 +21,7 @@ log = structlog.get_logger()
 
 FILE_NAME: Final = "clock.json"
 FILE_BYTES_MAX: Final = 64 * 1024  # The largest valid file is about 4 KiB.
-ENTRIES_MAX: Final = 64  # The number of entries to search for a timestamp. Few have none.
+SEARCH_ENTRIES_MAX: Final = 64  # Almost every entry has a timestamp.
 
 
 @frozen(kw_only=True)
@@ -63,7 +63,7 @@ def newest_timestamp(entries: Log) -> int | None:
 
     This function blocks.
     """
-    first_index = max(entries.first_index, entries.last_index - ENTRIES_MAX)
+    first_index = max(entries.first_index, entries.last_index - SEARCH_ENTRIES_MAX)
     # These errors can be ignored here, because other readers of the log report them.
     with suppress(LookupError, Corrupt, OSError, Unappliable):
         for index in range(entries.last_index, first_index - 1, -1):

@@ -40,7 +40,12 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import Declined
-from dledger_py.broker.state.timer_wheel import WAITING_TOPICS, is_exact, longest_wait_ms, until
+from dledger_py.broker.state.timer_wheel import (
+    WAITING_TOPICS,
+    is_exact_slot,
+    longest_wait_ms,
+    until,
+)
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_records, tags_code
 
@@ -70,7 +75,7 @@ class DeliveryStatistics:
 
 
 @frozen
-class _Due:
+class _DueRange:
     """The messages of a delay queue that are due."""
 
     queue: Queue
@@ -86,7 +91,7 @@ class Deliveries(Scheduler[Queue]):
     delivered: int = field(default=0, init=False)
     moved_on: int = field(default=0, init=False)
     dropped: int = field(default=0, init=False)
-    _unproposed: dict[Queue, int] = field(factory=dict, init=False)
+    _unproposed_offsets: dict[Queue, int] = field(factory=dict, init=False)
     """For each queue with a move in flight, the first offset that has not been proposed yet."""
     _paused_until_ms: int = field(default=0, init=False)
 
@@ -140,10 +145,10 @@ class Deliveries(Scheduler[Queue]):
         due_ms, queue = self.due.first()
         others_ms = (
             self._due_ms_at(other, offset)
-            for other, offset in self._unproposed.items()
-            if is_exact(*other)
+            for other, offset in self._unproposed_offsets.items()
+            if is_exact_slot(*other)
         )
-        return not is_exact(*queue) or all(
+        return not is_exact_slot(*queue) or all(
             other_ms is None or other_ms >= due_ms for other_ms in others_ms
         )
 
@@ -161,9 +166,9 @@ class Deliveries(Scheduler[Queue]):
         if not unit:
             return None
         due_ms: int = UNIT.unpack(unit)[2]
-        return self._corrected(queue, due_ms)
+        return self._corrected_due_ms(queue, due_ms)
 
-    def _corrected(self, queue: Queue, due_ms: int) -> int:
+    def _corrected_due_ms(self, queue: Queue, due_ms: int) -> int:
         """Return the due time, moved earlier if it was computed by a clock that was ahead."""
         wait_ms = longest_wait_ms(*queue)
         return self.broker.clock.clamp_timestamp(due_ms - wait_ms) + wait_ms
@@ -176,22 +181,22 @@ class Deliveries(Scheduler[Queue]):
         count = size = 0
         for _position, record_size, due_ms in UNIT.iter_unpack(units):
             size += record_size
-            is_due = due_ms <= now_ms or self._corrected(queue, due_ms) <= now_ms
+            is_due = due_ms <= now_ms or self._corrected_due_ms(queue, due_ms) <= now_ms
             if not is_due or (count and size > BYTES_MAX):
                 break
             count += 1
         if not count:  # The clock was set back, or the messages were already moved.
             self.finish(queue)
             return
-        due = _Due(queue, first, units[: count * UNIT.size], first + count)
-        self._unproposed[queue] = first
+        due = _DueRange(queue, first, units[: count * UNIT.size], first + count)
+        self._unproposed_offsets[queue] = first
         broker.cold_reads.read(
             partial(self._read, due),
             partial(self._propose, due),
             lambda _error: self._finish(queue, pause=True),
         )
 
-    def _read(self, due: _Due, *, nowait: bool) -> list[Record]:
+    def _read(self, due: _DueRange, *, nowait: bool) -> list[Record]:
         """Read the records of the due messages.
 
         This method blocks unless `nowait` is set, and it can run in any thread.
@@ -213,13 +218,13 @@ class Deliveries(Scheduler[Queue]):
             return []
         return decode_records(fetched.body)
 
-    def _propose(self, due: _Due, records: list[Record]) -> None:
+    def _propose(self, due: _DueRange, records: list[Record]) -> None:
         broker = self.broker
         if not broker.leadership.leads:
             self._finish(due.queue)
             return
         now_ms = broker.now_ms()
-        copies = _Copies(machine=broker.state, now_ms=now_ms)
+        copies = _MoveBuilder(machine=broker.state, now_ms=now_ms)
         for record in records:
             copies.add(record)
         topic, queue_id = due.queue
@@ -245,18 +250,18 @@ class Deliveries(Scheduler[Queue]):
         def failed(_error: Exception) -> None:
             self._finish(due.queue, pause=True)
 
-        self._unproposed[due.queue] = due.next_offset
+        self._unproposed_offsets[due.queue] = due.next_offset
         broker.proposer.submit(encode_move(move, copies.messages), complete, failed)
 
     def _finish(self, queue: Queue, *, pause: bool = False) -> None:
-        self._unproposed.pop(queue, None)
+        self._unproposed_offsets.pop(queue, None)
         if pause:
             self._paused_until_ms = self.broker.now_ms() + PAUSE_MS
         self.finish(queue)
 
 
 @define(eq=False, kw_only=True)
-class _Copies:
+class _MoveBuilder:
     """Builds the message copies that one move will store."""
 
     machine: ReplicatedState
@@ -305,7 +310,7 @@ class _Copies:
         properties = record.properties
         if deliver_ms is not None:
             self.times_ms.append(int(deliver_ms))
-            properties = self._with_times(record)
+            properties = self._properties_with_delay_times(record)
         tag = record.property(props.TAGS)
         # The topic's queue count may have been reduced since the message was sent.
         self._put(
@@ -316,7 +321,7 @@ class _Copies:
             properties,
         )
 
-    def _with_times(self, record: Record) -> str:
+    def _properties_with_delay_times(self, record: Record) -> str:
         """Return the properties with the start and end times of the last delay added."""
         text = props.append(
             record.properties, props.TIMER_ENQUEUE_MS, str(record.store_timestamp_ms)

@@ -18,7 +18,7 @@ from dledger_py.broker.errors import IllegalOperation, TopicNotFound
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands import delays as commands
 from dledger_py.broker.state.replies import Reply
-from dledger_py.broker.state.timer_wheel import FURTHEST_MS
+from dledger_py.broker.state.timer_wheel import DELAY_MAX_MS
 from dledger_py.remoting.commands.send import RecallMessage, RecallReply
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
@@ -38,10 +38,10 @@ class RecallHandler:
         if request.topic not in broker.state.topics:
             raise TopicNotFound(request.topic)
         handle = decode_handle(request.recall_handle)
-        self._admit(handle, request.topic)
+        self._validate(handle, request.topic)
         deferred = context.deferred()
 
-        def replied(_reply: Reply) -> None:
+        def on_applied(_reply: Reply) -> None:
             deferred.respond(Response(RecallReply(msg_id=handle.unique_id)))
 
         command = commands.RecallMessage(
@@ -50,10 +50,10 @@ class RecallHandler:
             unique_id=handle.unique_id,
             deliver_ms=handle.deliver_ms,
         )
-        broker.proposer.propose(command, replied, deferred.refuse)
+        broker.proposer.propose(command, on_applied, deferred.refuse)
         return deferred
 
-    def _admit(self, handle: RecallHandle, topic: str) -> None:
+    def _validate(self, handle: RecallHandle, topic: str) -> None:
         broker = self.broker
         if names.is_retry_topic(topic):  # A delayed retry must still reach its consumer group.
             raise IllegalOperation("a message in a retry topic cannot be recalled")
@@ -67,7 +67,7 @@ class RecallHandler:
             )
         if handle.deliver_ms <= broker.now_ms():
             raise IllegalOperation("too late: the message's delivery time has passed")
-        if handle.deliver_ms - broker.now_ms() > FURTHEST_MS:  # The recall would never expire.
+        if handle.deliver_ms - broker.now_ms() > DELAY_MAX_MS:  # The recall would never expire.
             raise IllegalOperation(
                 f"the recall handle's delivery time {handle.deliver_ms} is too far in the future"
             )

@@ -25,7 +25,7 @@ from attrs import frozen
 from dledger_py.broker.errors import IllegalMessage, IllegalOperation
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import (
-    FURTHEST_MS,
+    DELAY_MAX_MS,
     LEVELS_MS,
     WaitingQueue,
     at_level,
@@ -33,7 +33,7 @@ from dledger_py.broker.state.timer_wheel import (
 )
 from dledger_py.remoting.wire import properties as props
 
-DELAYS: Final = (
+TIMER_PROPERTIES: Final = (
     (props.TIMER_DELAY_SEC, 1000, False),
     (props.TIMER_DELAY_MS, 1, False),
     (props.TIMER_DELIVER_MS, 1, True),
@@ -58,7 +58,7 @@ class Delay:
     """The explicit delivery time, if any. Only a message that has one can be recalled."""
 
 
-def delay_of(
+def parse_delay(
     properties: Mapping[str, str], now_ms: int, levels_ms: Sequence[int] = LEVELS_MS
 ) -> Delay | None:
     """Return the delay that the properties request, or None for immediate delivery.
@@ -67,7 +67,7 @@ def delay_of(
 
     **Raises** `IllegalMessage` if a timer property is not an integer or is too far in the future.
     """
-    level = level_of(properties)
+    level = parse_delay_level(properties)
     if level:
         added_properties = {props.DELAY: str(len(levels_ms))} if level > len(levels_ms) else {}
         level = min(level, len(levels_ms))
@@ -79,17 +79,17 @@ def delay_of(
         return Delay(
             waiting=until(deliver_ms, now_ms), added=added_properties, deliver_ms=deliver_ms
         )
-    for key, unit_ms, is_absolute in DELAYS:
+    for key, unit_ms, is_absolute in TIMER_PROPERTIES:
         text = properties.get(key)
         if text is None:
             continue
         if not NUMBER.fullmatch(text):
             raise IllegalMessage(f"property {key} must be an integer, not {text[:40]!r}")
         deliver_ms = int(text) * unit_ms + (0 if is_absolute else now_ms)
-        if deliver_ms - now_ms > FURTHEST_MS:
+        if deliver_ms - now_ms > DELAY_MAX_MS:
             raise IllegalMessage(
                 f"property {key} is {text}, but a message can be delayed by at most "
-                f"{FURTHEST_MS} ms"
+                f"{DELAY_MAX_MS} ms"
             )
         if deliver_ms <= now_ms:
             return None
@@ -112,10 +112,10 @@ def custom_level_delay_ms(level: int, levels_ms: Sequence[int]) -> int:
     return 0 if delay_ms in LEVELS_MS[level - 1 : level] else delay_ms
 
 
-def delay_for(
+def parse_delay_for_topic(
     topic: str, properties: Mapping[str, str], now_ms: int, levels_ms: Sequence[int] = LEVELS_MS
 ) -> Delay | None:
-    """Return the delay like `delay_of`, taking the destination topic into account.
+    """Return the delay like `parse_delay`, taking the destination topic into account.
 
     Dead letters are never delayed, and retries are delayed only by delay levels.
 
@@ -126,10 +126,10 @@ def delay_for(
     if names.is_retry_topic(topic):
         # A retry is already past its original delivery time, so only the delay level applies.
         properties = {k: v for k, v in properties.items() if not k.startswith("TIMER_")}
-    return delay_of(properties, now_ms, levels_ms)
+    return parse_delay(properties, now_ms, levels_ms)
 
 
-def adopt_start_time(properties: dict[str, str]) -> bool:
+def convert_start_deliver_time(properties: dict[str, str]) -> bool:
     """Convert the delivery time property that Alibaba Cloud's clients set to RocketMQ's form.
 
     Return whether the properties were changed.
@@ -141,7 +141,7 @@ def adopt_start_time(properties: dict[str, str]) -> bool:
     return True
 
 
-def level_of(properties: Mapping[str, str]) -> int:
+def parse_delay_level(properties: Mapping[str, str]) -> int:
     """Return the requested delay level, or 0 if the property is missing or is not a number."""
     text = properties.get(props.DELAY, "")
     return int(text) if _LEVEL.fullmatch(text) else 0

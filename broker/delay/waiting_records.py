@@ -27,8 +27,8 @@ DESTINATION: Final = frozenset({props.REAL_TOPIC, props.REAL_QUEUE_ID, props.TIM
 and removes any values that the message arrived with.
 """
 
-_FOR_DELIVERY: Final = DESTINATION | {props.RETRY_TOPIC}
-_NEEDED: Final = _FOR_DELIVERY | {props.UNIQ_KEY, props.CLUSTER}
+_DELIVERY_PROPERTIES: Final = DESTINATION | {props.RETRY_TOPIC}
+_REQUIRED_PROPERTIES: Final = _DELIVERY_PROPERTIES | {props.UNIQ_KEY, props.CLUSTER}
 
 
 class Content(NamedTuple):
@@ -47,7 +47,7 @@ def waiting_content(
     feature level does not allow that yet.
     """
     properties = {key: value for key, value in properties.items() if key != PACKED}
-    encoded = fit_properties(properties, required=_NEEDED)
+    encoded = fit_properties(properties, required=_REQUIRED_PROPERTIES)
     if encoded is not None:
         return Content(encoded, body)
     if not level.has(PACKED_PROPERTIES):
@@ -55,7 +55,7 @@ def waiting_content(
     inner = fit_properties(properties)
     if inner is None:
         return None
-    destination = {key: value for key, value in properties.items() if key in _FOR_DELIVERY}
+    destination = {key: value for key, value in properties.items() if key in _DELIVERY_PROPERTIES}
     outer = fit_properties({**destination, PACKED: str(len(inner))}, required=DESTINATION)
     assert outer is not None  # The broker wrote the destination, so it is known to be short.
     return Content(outer, inner + body)
@@ -64,7 +64,7 @@ def waiting_content(
 def unpacked(record: Record, properties: Mapping[str, str]) -> Record:
     """Return the original message of a possibly packed record, given its decoded properties."""
     # A producer could also set `PACKED`, but its record would then have other properties too.
-    if PACKED not in properties or properties.keys() - _FOR_DELIVERY != {PACKED}:
+    if PACKED not in properties or properties.keys() - _DELIVERY_PROPERTIES != {PACKED}:
         return record
     size = int(properties[PACKED])
     return evolve(record, properties=record.body[:size].decode(), body=record.body[size:])

@@ -37,13 +37,13 @@ Properties = Mapping[str, str]
 Evaluate = Callable[[Properties], Any]
 Comparison = Callable[[int, int], bool]
 
-_ORDERS: Final[Mapping[str, Comparison]] = {
+_ORDER_OPERATORS: Final[Mapping[str, Comparison]] = {
     ">": operator.gt,
     ">=": operator.ge,
     "<": operator.lt,
     "<=": operator.le,
 }
-_SEARCHES: Final[Mapping[str, Callable[[str, str], bool]]] = {
+_STRING_OPERATORS: Final[Mapping[str, Callable[[str, str], bool]]] = {
     "CONTAINS": operator.contains,
     "STARTSWITH": str.startswith,
     "ENDSWITH": str.endswith,
@@ -200,7 +200,7 @@ class ExpressionBuilder:
 
     def ordered(self, children: list[Any]) -> Part:
         left, token, right = children
-        return _combined(token, _order(left, right, _ORDERS[token]), (left, right))
+        return _combined(token, _order(left, right, _ORDER_OPERATORS[token]), (left, right))
 
     def between(self, children: list[Any]) -> Part:
         part, token, low, _, high = children
@@ -362,7 +362,7 @@ def _search(part: Part, kind: str, text: str, *, expected: bool) -> Evaluate:
     Even with NOT, the result is false if the value is null or not a string, or if the search string
     is empty.
     """
-    inner, needle, search = part.evaluate, _unquoted(text), _SEARCHES[kind]
+    inner, needle, search = part.evaluate, _unquoted(text), _STRING_OPERATORS[kind]
     if not needle:
         return lambda _: False
 

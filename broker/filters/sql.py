@@ -19,9 +19,11 @@ from dledger_py.broker.filters.values import Incomparable
 
 LENGTH_MAX: Final = 8_192  # In the worst case, parsing this many characters takes 0.1 s.
 CACHE_CHARACTERS_MAX: Final = 512 * 1024  # A filter uses up to 100 bytes per character.
-_OVERHEAD: Final = 64  # A cache entry counts as this many characters in addition to its text.
+_ENTRY_OVERHEAD_CHARACTERS: Final = (
+    64  # A cache entry counts as this many characters in addition to its text.
+)
 
-_MEANINGS: Final = ExpressionBuilder()
+_TRANSFORMER: Final = ExpressionBuilder()
 
 
 @frozen
@@ -71,12 +73,12 @@ class _FilterCache:
         result = self._results.pop(text, None)
         if result is None:
             result = _compile(text)
-            self._size += len(text) + _OVERHEAD
+            self._size += len(text) + _ENTRY_OVERHEAD_CHARACTERS
         self._results[text] = result
         while self._size > CACHE_CHARACTERS_MAX:
             oldest = next(iter(self._results))
             del self._results[oldest]
-            self._size -= len(oldest) + _OVERHEAD
+            self._size -= len(oldest) + _ENTRY_OVERHEAD_CHARACTERS
         return result
 
 
@@ -87,7 +89,7 @@ def _compile(text: str) -> SqlFilter | FilterError:
     if not text.strip():
         return FilterError("the expression is empty", 1, 1)
     try:
-        return SqlFilter(text, read(text, _MEANINGS).evaluate)
+        return SqlFilter(text, read(text, _TRANSFORMER).evaluate)
     except FilterError as error:
         # Create a new error, because the original references the parser's exception and its
         # traceback.

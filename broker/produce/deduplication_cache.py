@@ -208,7 +208,7 @@ class DeduplicationCache:
 
     def identities_of(self, topic: str, records: Sequence[bytes]) -> list[int]:
         """Return the identities of records about to be stored in their destination topic."""
-        return self._reader.unstored(topic, records)
+        return self._reader.for_new_records(topic, records)
 
     # --- loading -------------------------------------------------------------------------------
 

@@ -15,8 +15,8 @@ Invariants:
 - If the cache is stopped during loading, the loaded data is discarded.
 - A message's age is measured on this member's clock, because leaders' clocks may differ or be
   adjusted. It is measured from when the message was stored or from the start of the term, whichever
-  is later. The loader samples the end position of the log `SAMPLES` times per deduplication window.
-  Messages before the oldest sample have expired.
+  is later. The loader samples the end position of the log `SAMPLES_PER_WINDOW` times per
+  deduplication window. Messages before the oldest sample have expired.
 
 See also: `deduplication_cache` describes the cache's contents, and `duplicate_lookup` queries it.
 """
@@ -42,13 +42,13 @@ from dledger_py.storage import Corrupt
 
 log = structlog.get_logger()
 
-SAMPLES = 8
+SAMPLES_PER_WINDOW = 8
 """The number of log-end samples per deduplication window."""
 
 PREPARED_S = 10.0
 """How long a member keeps a preloaded cache if the expected leadership transfer does not happen."""
 
-POLL_S = 0.005
+POLL_INTERVAL_S = 0.005
 """How often to check whether the applied entries have been written to the log files. They have
 usually been written already.
 """
@@ -72,12 +72,14 @@ class DeduplicationLoader:
     """
     _term: int | None = field(default=None, init=False)
     """The term in which this member is the leader, or None if it is not the leader."""
-    _prepared_until: float = field(default=inf, init=False)
+    _preload_deadline: float = field(default=inf, init=False)
     _last_index: int = field(default=0, init=False)
     """The index of the last entry to load. `_end_position` is the log position after that entry."""
     _end_position: int = field(default=0, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
-    _ends: deque[int] = field(factory=lambda: deque(maxlen=SAMPLES + 1), init=False)
+    _end_positions: deque[int] = field(
+        factory=lambda: deque(maxlen=SAMPLES_PER_WINDOW + 1), init=False
+    )
     """The end positions of the log that were sampled in this term."""
 
     @property
@@ -91,8 +93,8 @@ class DeduplicationLoader:
         if term == self._term:
             return
         is_prepared = self._term is None and self.cache.enabled
-        self._term, self._prepared_until = term, inf
-        self._ends.clear()
+        self._term, self._preload_deadline = term, inf
+        self._end_positions.clear()
         if term is None:
             self._stop()
         elif not is_prepared:
@@ -101,7 +103,7 @@ class DeduplicationLoader:
     async def prepare(self) -> None:
         """Load the cache before this member becomes the leader, and wait for loading to finish."""
         if self._term is None:
-            self._prepared_until = trio.current_time() + PREPARED_S
+            self._preload_deadline = trio.current_time() + PREPARED_S
             if not self.cache.enabled:
                 self._start()
         with trio.move_on_after(PREPARED_S):
@@ -115,7 +117,7 @@ class DeduplicationLoader:
         self._changed.set()
 
     def _stop(self) -> None:
-        self._loaded, self._prepared_until = trio.Event(), inf
+        self._loaded, self._preload_deadline = trio.Event(), inf
         self.cache.stop()
 
     async def run(self, inbox: Inbox[Never]) -> None:
@@ -134,24 +136,24 @@ class DeduplicationLoader:
         while True:
             while self.cache.enabled and not self.loaded:
                 await self._load()
-            if trio.current_time() >= self._prepared_until:
+            if trio.current_time() >= self._preload_deadline:
                 self._stop()
             self._changed = trio.Event()
-            with trio.move_on_at(self._prepared_until):
+            with trio.move_on_at(self._preload_deadline):
                 await self._changed.wait()
 
     async def _expire_old_messages(self) -> None:
         while True:
-            await trio.sleep(self.age_max_ms / 1000 / SAMPLES)
-            self._ends.append(self.ledger.committed_position)
-            if self.cache.enabled and len(self._ends) > SAMPLES:
-                self.cache.oldest_position = self._ends[0]
+            await trio.sleep(self.age_max_ms / 1000 / SAMPLES_PER_WINDOW)
+            self._end_positions.append(self.ledger.committed_position)
+            if self.cache.enabled and len(self._end_positions) > SAMPLES_PER_WINDOW:
+                self.cache.oldest_position = self._end_positions[0]
 
     async def _load(self) -> None:
         loaded = self._loaded
         raft_log, last_index, end_position = self.ledger.log, self._last_index, self._end_position
         while raft_log.readable_position < end_position:  # noqa: ASYNC110 - no event to wait on
-            await trio.sleep(POLL_S)
+            await trio.sleep(POLL_INTERVAL_S)
         older = DeduplicationCache(self.cache.count)
         load = partial(
             older.load,

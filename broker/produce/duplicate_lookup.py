@@ -145,10 +145,10 @@ class DuplicateLookup:
         topic = messages[0][0]
         return self.cache.identities_of(topic, [message[3] for message in messages[1:]])
 
-    def look_up(self, identity: int, send: IncomingSend, *, not_in: Place | None = None) -> None:
+    def look_up(self, identity: int, send: IncomingSend, *, skip: Place | None = None) -> None:
         """Check whether the send is a duplicate, and call one of its methods now or later.
 
-        `not_in` is an entry that is already known not to contain the original.
+        `skip` is an entry that is already known not to contain the original.
         """
         broker = self.broker
         pending = broker.put_batch.pending.get(identity)
@@ -156,11 +156,11 @@ class DuplicateLookup:
             self._join_pending(identity, as_messages(pending), send)
             return
         place = self.cache.find(identity)
-        if place is None or place == not_in:
+        if place is None or place == skip:
             send.store(identity)
             return
 
-        def found(candidates: Sequence[Candidate]) -> None:
+        def on_read(candidates: Sequence[Candidate]) -> None:
             originals = next(
                 filter(None, (self._confirm(candidate, send.messages) for candidate in candidates)),
                 None,
@@ -172,16 +172,16 @@ class DuplicateLookup:
             elif not broker.leadership.leads:  # The leader changed during the disk read.
                 send.failed(NoLeader())
             else:
-                self.look_up(identity, send, not_in=place)
+                self.look_up(identity, send, skip=place)
 
         try:
             candidates = self._read(place, identity, send.messages, nowait=True)
         except BlockingIOError:
             broker.cold_reads.submit(
-                lambda: self._read(place, identity, send.messages), found, send.failed
+                lambda: self._read(place, identity, send.messages), on_read, send.failed
             )
         else:
-            found(candidates)
+            on_read(candidates)
 
     def _join_pending(self, identity: int, pending: Sequence[Message], send: IncomingSend) -> None:
         """Make the send wait for the pending messages if it duplicates them, or else store it."""

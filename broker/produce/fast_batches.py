@@ -23,7 +23,7 @@ from dledger_py.remoting.wire.message import (
 )
 
 # The fast path is skipped if any of these strings appears anywhere in the properties.
-_NOT_FAST: Final = tuple(
+_SLOW_PATH_MARKERS: Final = tuple(
     word.encode()
     for word in (
         props.DELAY,
@@ -33,7 +33,7 @@ _NOT_FAST: Final = tuple(
         *UNSUPPORTED,
     )
 )
-_find_slow_word: Final = re.compile(b"|".join(_NOT_FAST)).search
+_find_slow_path_marker: Final = re.compile(b"|".join(_SLOW_PATH_MARKERS)).search
 _TAG: Final = f"{props.TAGS}\x01".encode()
 _END: Final = 2
 
@@ -60,7 +60,9 @@ def fast_batch(
     messages.
     """
     if compiled := native.compiled:
-        return compiled.encode_batch(batch, shared, _NOT_FAST, messages_max, records_bytes_max)
+        return compiled.encode_batch(
+            batch, shared, _SLOW_PATH_MARKERS, messages_max, records_bytes_max
+        )
     topic, queue_id, common_fields = shared.topic, shared.queue_id, shared[2:]
     name = bytes((len(topic.encode()),)) + topic.encode()
     messages: list[Message] = []
@@ -68,7 +70,7 @@ def fast_batch(
     try:
         for flag, body, properties in batch_items(batch):
             if (
-                _find_slow_word(properties)
+                _find_slow_path_marker(properties)
                 or not properties.isascii()
                 or len(properties) > props.PROPERTIES_SIZE_MAX
             ):

@@ -30,9 +30,9 @@ class FastResponses:
 
     def __init__(self, rates: Rates, store_host: bytes) -> None:
         self._rates = rates
-        self._between_ids = f",{store_host.hex().upper()}"
+        self._id_separator = f",{store_host.hex().upper()}"
         fields = send_response_template(REGION, True, store_host)
-        self._answer = head_renderer(fields)
+        self._render_success = head_renderer(fields)
         self._template = head_parts(fields)
 
     def stored(self, sends: Sequence[FastSend], replies: Sequence[MessageReply]) -> None:
@@ -56,7 +56,7 @@ class FastResponses:
             connection.respond_all(1, size, render_head(response, opaque, JSON))
 
     def _render(self, sends: Sequence[FastSend], replies: Sequence[MessageReply]) -> Rendered:
-        render = self._answer
+        render = self._render_success
         by_connection = []
         by_topic: list[tuple[TopicConfig, int, int]] = []
         for connection, run in groupby(sends, itemgetter(2)):
@@ -86,7 +86,7 @@ class FastResponses:
                     batch_replies = cast(
                         "Sequence[tuple[int, int]]", replies[index : index + count]
                     )
-                    ids = self._between_ids.join(
+                    ids = self._id_separator.join(
                         [f"{stored_at:016X}" for _offset, stored_at in batch_replies]
                     )
                 heads.append(render(ids, queue_id, offset, unique_id, opaque))

@@ -52,7 +52,7 @@ from dledger_py.remoting.wire.message import (
 )
 from dledger_py.remoting.wire.signatures import hmac_states
 
-_NOT_FAST: Final = (
+_SLOW_PATH_MARKERS: Final = (
     props.DELAY,
     "TIMER_",
     props.TRANSACTION_PREPARED,
@@ -63,10 +63,10 @@ _NOT_FAST: Final = (
 )
 """A message is left to `SendHandler` if any of these strings appears in its properties."""
 
-_SMALL: Final = {str(number): number for number in range(256)}
-_NOTHING_CACHED: Final = (bytearray(1), 0)
+_SMALL_INTS: Final = {str(number): number for number in range(256)}
+_EMPTY_CACHE_FILTER: Final = (bytearray(1), 0)
 _TOPICS_MAX: Final = 10_000  # The topic cache is cleared when it reaches this size.
-_NUMBER_TEXT_MAX: Final = 18  # A number with this many digits always fits in 64 bits.
+_DIGITS_MAX: Final = 18  # A number with this many digits always fits in 64 bits.
 
 _UNIQUE_ID: Final = f"{props.UNIQ_KEY}\x01"
 _TAG: Final = f"{props.TAGS}\x01"
@@ -143,7 +143,7 @@ class FastSends:
             store_host=self._store_host,
             added_properties=self._added_properties.encode(),
             body_bytes_max=self._config.max_message_bytes,
-            slow_words=tuple(word.encode() for word in _NOT_FAST),
+            slow_words=tuple(word.encode() for word in _SLOW_PATH_MARKERS),
             find_topic=self._find_topic,
             is_cached=self._is_cached,
             hmac_states=hmac_states,
@@ -158,7 +158,7 @@ class FastSends:
             return 0, 0
         if self._settings.config is not self._config:
             self._use_settings()
-        cache_filter = self.duplicates.cache.filter() if self.duplicates else _NOTHING_CACHED
+        cache_filter = self.duplicates.cache.filter() if self.duplicates else _EMPTY_CACHE_FILTER
         guard = self.broker.guard
         requests, used, record_bytes = compiled.read_sends(
             received,
@@ -167,7 +167,7 @@ class FastSends:
             self._now_ms(),
             requests_max,
             self._rules,
-            batch.gathered(),
+            batch.native_view(),
             cache_filter,
             guard.publisher_secret if guard.checks else None,
         )
@@ -185,7 +185,7 @@ class FastSends:
             self._use_settings()
         fields = frame.fields
         get = fields.get
-        small_int = _SMALL.get
+        small_int = _SMALL_INTS.get
         name = get("b", "")
         topic = self._find_topic(name)
         if topic is None:
@@ -203,7 +203,7 @@ class FastSends:
             or (sys_flag != 0 and sys_flag != 1)  # plain or compressed
             or flag is None
             or reconsume_times is None
-            or not (born_ms.isdecimal() and len(born_ms) <= _NUMBER_TEXT_MAX)
+            or not (born_ms.isdecimal() and len(born_ms) <= _DIGITS_MAX)
             or "a" not in fields
             or small_int(get("d", "4")) is None
             or small_int(get("l", "0")) is None
@@ -302,7 +302,7 @@ def _unique_id_and_tag_code(text: str) -> tuple[str, int] | None:
     The result agrees with `properties.decode`. Return None if the message must be left to
     `SendHandler`.
     """
-    for word in _NOT_FAST:
+    for word in _SLOW_PATH_MARKERS:
         if word in text:
             return None
     start = text.rfind(_UNIQUE_ID)

@@ -35,7 +35,7 @@ BROKER_PROPERTIES: Final = frozenset({props.REAL_TOPIC, props.REAL_QUEUE_ID, pro
 _IMMUNITY_DIGITS_MAX: Final = 9  # This allows about thirty years, and keeps parsing fast.
 
 
-def claims_half(properties: Mapping[str, str]) -> bool:
+def is_marked_as_half(properties: Mapping[str, str]) -> bool:
     """Check whether the properties mark the message as a half message."""
     return properties.get(props.TRANSACTION_PREPARED, "").lower() == "true"
 
@@ -49,7 +49,7 @@ def is_half(properties: Mapping[str, str], *, is_retry: bool) -> bool:
     **Raises** `IllegalMessage` if the producer group is missing, because the transaction could then
     never be ended.
     """
-    if not claims_half(properties) or is_retry:
+    if not is_marked_as_half(properties) or is_retry:
         return False
     if props.PRODUCER_GROUP not in properties:
         raise IllegalMessage(
@@ -94,7 +94,7 @@ def read_half(
         raise corrupt_record(position) from error
 
 
-def real_queue(properties: Mapping[str, str]) -> tuple[str, int]:
+def destination_queue(properties: Mapping[str, str]) -> tuple[str, int]:
     """Return the destination topic and queue id of a half message."""
     return properties[props.REAL_TOPIC], int(properties[props.REAL_QUEUE_ID])
 
@@ -104,14 +104,14 @@ def expired_message(
 ) -> Message:
     """Return the copy to store for an expired half message."""
     tag = record.property(props.TAGS)
-    properties = with_checks(record.properties, half)
+    properties = with_check_count(record.properties, half)
     copy = copy_record(
         record, EXPIRED_TOPIC.name, 0, properties.encode(), now_ms=now_ms, store_host=store_host
     )
     return EXPIRED_TOPIC.name, 0, records.tags_code(tag) if tag else 0, copy
 
 
-def with_checks(text: str, half: PendingHalfMessage) -> str:
+def with_check_count(text: str, half: PendingHalfMessage) -> str:
     """Return a half message's properties with the check count added, if it has been checked."""
     if not half.checks:
         return text
@@ -121,12 +121,12 @@ def with_checks(text: str, half: PendingHalfMessage) -> str:
 
 def check_body(record: Record, position: int, half: PendingHalfMessage) -> bytes:
     """Encode the body of a check request: the half message with its destination topic and queue."""
-    topic, queue_id = real_queue(props.decode(record.properties))
+    topic, queue_id = destination_queue(props.decode(record.properties))
     rewritten = evolve(
         record,
         topic=topic,
         queue_id=queue_id,
-        properties=with_checks(record.properties, half),
+        properties=with_check_count(record.properties, half),
         prepared_offset=0,
         queue_offset=half.queue_offset,
         physical_offset=position,

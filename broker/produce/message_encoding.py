@@ -16,10 +16,10 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.requested_delays import (
     Delay,
     RecallHandle,
-    adopt_start_time,
-    delay_for,
-    delay_of,
-    level_of,
+    convert_start_deliver_time,
+    parse_delay,
+    parse_delay_for_topic,
+    parse_delay_level,
 )
 from dledger_py.broker.delay.waiting_records import DESTINATION, Content, waiting_content
 from dledger_py.broker.errors import IllegalMessage
@@ -47,7 +47,9 @@ BATCH_RECORDS_BYTES_MAX: Final = 7 * 1024 * 1024
 
 HALF_MESSAGE_IN_BATCH: Final = "a batch cannot contain transactional messages"
 
-FROM_BROKER: Final = frozenset({props.POP_CK, props.MSG_REGION, props.TRACE_ON, props.CLUSTER})
+STRIPPED_PROPERTIES: Final = frozenset(
+    {props.POP_CK, props.MSG_REGION, props.TRACE_ON, props.CLUSTER}
+)
 """The broker-added properties that are removed when a consumer sends a message back. `POP_CK` is
 the handle of an earlier delivery, and the broker adds the others again.
 """
@@ -102,8 +104,8 @@ class MessageEncoder:
         room for another half message.
         """
         if request.batch:
-            return self._batch(request, target, body, born_host)
-        return self._single(request, target, body, born_host)
+            return self._encode_batch(request, target, body, born_host)
+        return self._encode_single(request, target, body, born_host)
 
     def recall_handle(self, topic: str, deliver_ms: int, unique_id: str) -> str:
         """Return the handle with which a producer can recall a timed message."""
@@ -116,11 +118,11 @@ class MessageEncoder:
 
     def _normalise_delivery_time(self, properties: dict[str, str], *, is_resent: bool) -> bool:
         """Convert a delivery time to the broker's form, and return whether anything changed."""
-        return not is_resent and adopt_start_time(properties)
+        return not is_resent and convert_start_deliver_time(properties)
 
     # --- single messages -----------------------------------------------------------------------
 
-    def _single(
+    def _encode_single(
         self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
     ) -> EncodedMessages:
         broker, config = self.broker, self.broker.config
@@ -135,17 +137,17 @@ class MessageEncoder:
         if config.check_message_types:
             check_type(topic, parsed)
         half = self._is_half(request, parsed)
-        delay = delay_for(topic.name, parsed, broker.now_ms(), config.delay_levels_ms)
+        delay = parse_delay_for_topic(topic.name, parsed, broker.now_ms(), config.delay_levels_ms)
         spare_bytes = 0
         if half:
             if delay is not None:  # The delay is valid, but it does not start until the commit.
                 delay, spare_bytes = None, DELAY_BYTES_MAX
-            text = _without(text, half_records.BROKER_PROPERTIES)
+            text = _without_keys(text, half_records.BROKER_PROPERTIES)
         if delay is not None:
-            text = _without(text, DESTINATION | delay.added.keys())
+            text = _without_keys(text, DESTINATION | delay.added.keys())
         unique_id = parsed.get(props.UNIQ_KEY)
         if props.MSG_REGION in parsed or props.POP_CK in parsed:
-            text = _without(text, FROM_BROKER)
+            text = _without_keys(text, STRIPPED_PROPERTIES)
         if text and not text.endswith("\x02"):
             text += "\x02"
         text += self._added_properties
@@ -161,7 +163,9 @@ class MessageEncoder:
             )
         encoded_properties = text.encode()
         if len(encoded_properties) + spare_bytes > props.PROPERTIES_SIZE_MAX:
-            fitted = self._fit(text, body, topic, delay) if is_resent and not half else None
+            fitted = (
+                self._shrink_to_fit(text, body, topic, delay) if is_resent and not half else None
+            )
             if fitted is None:
                 raise IllegalMessage(
                     f"the properties are {len(encoded_properties)} bytes, including those that the "
@@ -184,7 +188,7 @@ class MessageEncoder:
         )
         return EncodedMessages(unique_id, ((*queue, _tag_code(parsed), record),))
 
-    def _fit(
+    def _shrink_to_fit(
         self, text: str, body: bytes, topic: TopicConfig, delay: Delay | None
     ) -> tuple[Content, Delay | None] | None:
         """Shrink the properties of a resent message so that they fit in a record.
@@ -208,7 +212,7 @@ class MessageEncoder:
         if there is no room for another half message.
         """
         is_retry = names.is_retry_topic(request.topic) or (
-            request.reconsume_times > 0 and level_of(properties) > 0
+            request.reconsume_times > 0 and parse_delay_level(properties) > 0
         )
         half = half_records.is_half(properties, is_retry=is_retry)
         if half:
@@ -222,7 +226,7 @@ class MessageEncoder:
 
     # --- batches -------------------------------------------------------------------------------
 
-    def _batch(
+    def _encode_batch(
         self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
     ) -> EncodedMessages:
         """Encode a batch. The batch has one unique id, and each message keeps its properties."""
@@ -249,12 +253,12 @@ class MessageEncoder:
                     f"UTF-8: {error}"
                 ) from error
             check_supported(parsed)
-            adopt_start_time(parsed)
-            if delay_of(parsed, broker.now_ms()) is not None:
+            convert_start_deliver_time(parsed)
+            if parse_delay(parsed, broker.now_ms()) is not None:
                 raise IllegalMessage(
                     "a batch cannot contain delayed messages; send each delayed message separately"
                 )
-            if half_records.claims_half(parsed):
+            if half_records.is_marked_as_half(parsed):
                 raise IllegalMessage(HALF_MESSAGE_IN_BATCH)
             if config.check_message_types:
                 check_type(topic, parsed)
@@ -359,7 +363,7 @@ def _tag_code(properties: dict[str, str]) -> int:
     return records.tags_code(tag) if tag else 0
 
 
-def _without(text: str, keys: Collection[str]) -> str:
+def _without_keys(text: str, keys: Collection[str]) -> str:
     """Return the encoded properties without those in `keys`."""
     pairs = (piece for piece in text.split("\x02") if piece)
     return "".join(f"{piece}\x02" for piece in pairs if piece.partition("\x01")[0] not in keys)

@@ -120,7 +120,7 @@ class IdentityReader:
         crcs = b"".join([payload[at - crc_at : at - crc_end] for at, _size in places])
         return _combine(topic, joined, crcs, id_bytes)
 
-    def unstored(self, topic: str, records: Sequence[bytes]) -> list[int]:
+    def for_new_records(self, topic: str, records: Sequence[bytes]) -> list[int]:
         """Return the identities of records about to be stored in their destination topic."""
         id_to_end, id_bytes = self._id_to_end, self._id_bytes
         ids = [record[-id_to_end : id_bytes - id_to_end] for record in records]

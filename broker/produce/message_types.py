@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dledger_py.broker.errors import IllegalMessage
-from dledger_py.broker.produce.half_records import claims_half
+from dledger_py.broker.produce.half_records import is_marked_as_half
 from dledger_py.broker.state import names
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.wire import properties as props
@@ -33,12 +33,12 @@ _DELAYS: Final = (
 )
 
 
-def type_of(properties: Mapping[str, str]) -> str:
+def message_type(properties: Mapping[str, str]) -> str:
     """Return the type of a message.
 
     If the properties indicate several types, the order of precedence is transaction, delay, FIFO.
     """
-    if claims_half(properties):
+    if is_marked_as_half(properties):
         return TRANSACTION
     if any(key in properties for key in _DELAYS):
         return DELAY
@@ -65,7 +65,7 @@ def check_type(topic: TopicConfig, properties: Mapping[str, str]) -> None:
     if accepts_any_type(topic):
         return
     expected = dict(topic.attributes).get(ATTRIBUTE, NORMAL)
-    actual = type_of(properties)
+    actual = message_type(properties)
     if actual != expected:
         raise IllegalMessage(
             f"TopicMessageType validate failed, the expected type is {expected}, but actual type"

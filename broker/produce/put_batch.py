@@ -111,10 +111,10 @@ class PutBatch:
         batch.extend(messages)
         self.record_bytes += size
 
-    def add_fast(self, message: Message, identity: int, *answer: object) -> None:
+    def add_fast(self, message: Message, identity: int, *response_fields: object) -> None:
         """Store a message from the fast path.
 
-        The `FastResponder` receives the `answer` values after the message's index and count.
+        The `FastResponder` receives `response_fields` after the message's index and count.
         `identity` has the same meaning as in `add`.
         """
         size = len(message[3])
@@ -125,11 +125,11 @@ class PutBatch:
         if identity:
             self.pending[identity] = message
             self._identities[identity] = len(batch)
-        self._fast_sends.append((len(batch), 1, *answer))
+        self._fast_sends.append((len(batch), 1, *response_fields))
         batch.append(message)
         self.record_bytes += size
 
-    def gathered(self) -> tuple[Any, ...]:
+    def native_view(self) -> tuple[Any, ...]:
         """Return the batch's containers and limits, for the compiled equivalent of `add_fast`.
 
         The limits are the maximum number of messages and the number of bytes that still fit in the

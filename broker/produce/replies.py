@@ -40,7 +40,7 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import unpack_host
 
-_NOT_STORED: Final = "0"  # Java clients fail if a response has no message id.
+_PLACEHOLDER_MESSAGE_ID: Final = "0"  # Java clients fail if a response has no message id.
 
 RECONNECT_S: Final = 1.0
 """How long to wait for a requester to reconnect if the member that it was connected to is
@@ -48,7 +48,7 @@ unreachable. A member that is shutting down closes its idle connections within h
 the requester then reconnects to the stable address.
 """
 
-POLL_S: Final = 0.02
+POLL_INTERVAL_S: Final = 0.02
 
 
 @define(eq=False)
@@ -98,7 +98,7 @@ class ReplyHandler:
             )
         return Response(
             SendReply(
-                msg_id=_NOT_STORED,
+                msg_id=_PLACEHOLDER_MESSAGE_ID,
                 queue_id=max(0, request.queue_id),
                 queue_offset=0,
                 msg_region=REGION,
@@ -109,11 +109,11 @@ class ReplyHandler:
     async def _requester(self, client_id: str) -> ConnectedClient | None:
         """Return the producer with this id. If its connection is closed, wait for a reconnect."""
         table = self.broker.client_table
-        for _ in range(round(RECONNECT_S / POLL_S)):
+        for _ in range(round(RECONNECT_S / POLL_INTERVAL_S)):
             client = table.producer(client_id)
             if client is None or not client.connection.closed:
                 return client
-            await trio.sleep(POLL_S)
+            await trio.sleep(POLL_INTERVAL_S)
         return table.producer(client_id)
 
     def _validate(self, request: SendReplyMessage, context: RequestContext) -> None:

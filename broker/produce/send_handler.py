@@ -134,7 +134,7 @@ class _Send:
         completed: Completed = self.stored
         failed: Failed = self.failed
         if messages[0][0] == names.HALF_TOPIC:
-            completed, failed = broker.half_messages.counted(completed, failed)
+            completed, failed = broker.half_messages.count_until_stored(completed, failed)
         others: Sequence[int] = ()
         if identity and self.is_batch and handler.duplicates is not None:
             others = handler.duplicates.remaining_identities(messages)

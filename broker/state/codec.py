@@ -93,9 +93,9 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
 
 VERSION: Final = 1
 
-Carrier = MoveMessages | EndTransaction | RedeliverMessages
+ConditionalPut = MoveMessages | EndTransaction | RedeliverMessages
 
-CARRIERS: Final[Mapping[int, Callable[[bytes | memoryview], Carrier]]] = {
+CARRIERS: Final[Mapping[int, Callable[[bytes | memoryview], ConditionalPut]]] = {
     MOVE_TAG: decode_move,
     END_TAG: decode_end_transaction,
     REDELIVER_TAG: decode_redelivery,

@@ -125,7 +125,7 @@ class Moves:
         self.recalls_count += error is None
         return error
 
-    def condense(self) -> None:
+    def compact_recalls(self) -> None:
         """Convert the recalls of feature level 1 to the compact form, which uses 8 bytes each."""
         for (topic, unique_id, deliver_ms), recall in self._recalls.items():
             self.condensed.add(topic, unique_id, deliver_ms, recall.number)

@@ -74,7 +74,7 @@ PREDEFINED_GROUPS: Final = (
     "CID_RMQ_SYS_TRANS",
 )
 
-_LEGAL = re.compile(r"[%|A-Za-z0-9_-]+")
+_LEGAL_NAME = re.compile(r"[%|A-Za-z0-9_-]+")
 
 
 def topic_name_error(name: str) -> str | None:
@@ -198,6 +198,6 @@ def _name_error(kind: str, name: str, length_max: int) -> str | None:
             f"the {kind} name {name[:32]!r}... has {len(name)} characters, but at most "
             f"{length_max} are allowed"
         )
-    if not _LEGAL.fullmatch(name):
+    if not _LEGAL_NAME.fullmatch(name):
         return f"the name of {kind} {name!r} may contain only letters, digits and % | _ -"
     return None

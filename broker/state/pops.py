@@ -296,7 +296,7 @@ class PopQueue:
             heapq.heapify(self._by_lowest)
             heapq.heapify(self._by_time)
 
-    def take(self, handle: Handle, offset: int) -> bool:
+    def remove(self, handle: Handle, offset: int) -> bool:
         """Remove a message from its checkpoint. Return False if the handle does not cover it."""
         checkpoint = self.checkpoints.get(handle)
         bit = checkpoint.bit(offset) if checkpoint is not None else 0
@@ -411,7 +411,7 @@ class Pops:
             queue.in_flight -= 1
             self.count -= not queue.order.held
             return True
-        acked = queue.take(handle, offset)
+        acked = queue.remove(handle, offset)
         self.count -= acked and handle not in queue.checkpoints
         return acked
 
@@ -442,7 +442,7 @@ class Pops:
         splits = checkpoint.pending.bit_count() > 1
         if splits and self.count >= CHECKPOINTS_MAX:
             return Reason.TABLE_FULL
-        queue.take(handle, offset)
+        queue.remove(handle, offset)
         pop_ms = max(stamped_ms, handle[1] + 1)  # The clock of a new leader may be behind.
         new_checkpoint = Checkpoint(
             (offset,), 1, stamped_ms + invisible_ms, changed=True, suspended=suspended
@@ -491,7 +491,7 @@ class Pops:
             for handle, checkpoint in list(queue.checkpoints.items()):
                 for offset in checkpoint.in_flight():
                     if offset < first:
-                        queue.take(handle, offset)
+                        queue.remove(handle, offset)
             for offset in [offset for offset in queue.order.held if offset < first]:
                 del queue.order.held[offset]
                 queue.in_flight -= 1

@@ -21,7 +21,7 @@ from dledger_py.broker.state.cbor import Primitives
 
 MINUTE_MS: Final = 60_000
 
-KEPT_MS: Final = 3_600_000
+RETENTION_MS: Final = 3_600_000
 """How long a recall is kept after delivery has passed the message's delivery time. The period
 allows for the clock difference between two successive leaders.
 """
@@ -35,7 +35,7 @@ requires a new feature level.
 MINUTES_MAX: Final = 100_000
 """The maximum number of distinct minutes with recalls, which is about ten consecutive weeks."""
 
-PART_MAX: Final = 20_000  # A snapshot section with this many recalls is about 180 KB.
+SECTION_RECALLS_MAX: Final = 20_000  # A snapshot section with this many recalls is about 180 KB.
 
 Row = tuple[int, int, Sequence[int]]
 """(minute, sequence number of its latest recall, hashes of its recalls)."""
@@ -62,7 +62,7 @@ class Recalls:
     def __contains__(self, message: tuple[str, str, int]) -> bool:
         number = message[2] // MINUTE_MS
         minute = self._minutes.get(number)
-        return minute is not None and key_of(*message) in self._keys(number, minute)
+        return minute is not None and recall_hash(*message) in self._keys(number, minute)
 
     def latest_between(self, earliest_ms: int, latest_ms: int) -> int:
         """Return the sequence number of the latest recall in this time range, or 0 if none."""
@@ -79,7 +79,7 @@ class Recalls:
         """Add a recall. Return an error message if the table is full."""
         minute_number = deliver_ms // MINUTE_MS
         minute = self._minutes.get(minute_number)
-        key = key_of(topic, unique_id, deliver_ms)
+        key = recall_hash(topic, unique_id, deliver_ms)
         if minute is None:
             if len(self._minutes) >= MINUTES_MAX:
                 return (
@@ -100,7 +100,7 @@ class Recalls:
 
     def forget(self, moved_ms: int) -> None:
         """Remove the recalls that are obsolete because delivery has reached `moved_ms`."""
-        cutoff = (moved_ms - KEPT_MS) // MINUTE_MS
+        cutoff = (moved_ms - RETENTION_MS) // MINUTE_MS
         for number in [minute for minute in self._minutes if minute < cutoff]:
             self.count -= len(self._minutes.pop(number).keys)
             self._cached = -1, set()
@@ -114,7 +114,7 @@ class Recalls:
 
     def state(self) -> Primitives:
         """Return all rows as sorted primitives."""
-        return [*map(plain_row, self.rows())]
+        return [*map(row_to_primitives, self.rows())]
 
     def restore(self, number: int, latest: int, keys: Sequence[int]) -> None:
         """Restore a minute from a snapshot."""
@@ -127,26 +127,26 @@ class Recalls:
         return self._cached[1]
 
 
-def key_of(topic: str, unique_id: str, deliver_ms: int) -> int:
+def recall_hash(topic: str, unique_id: str, deliver_ms: int) -> int:
     """Return the hash that identifies a recall."""
     text = f"{topic}\0{unique_id}\0{deliver_ms}".encode(errors="surrogatepass")
     return int.from_bytes(blake2b(text, digest_size=8).digest(), "big", signed=True)
 
 
-def plain_row(row: Row) -> Primitives:
+def row_to_primitives(row: Row) -> Primitives:
     """Convert the row of one minute to primitives."""
     number, latest, keys = row
     return [number, latest, sorted(keys)]
 
 
-def parts_of(rows: Iterable[Row]) -> Iterator[Primitives]:
-    """Yield the rows as primitives, in parts of about `PART_MAX` recalls. Rows are not split."""
+def split_into_sections(rows: Iterable[Row]) -> Iterator[Primitives]:
+    """Group whole rows, as primitives, into sections of about `SECTION_RECALLS_MAX` recalls."""
     part: list[Primitives] = []
     size = 0
     for row in rows:
-        part.append(plain_row(row))
+        part.append(row_to_primitives(row))
         size += 1 + len(row[2])
-        if size >= PART_MAX:
+        if size >= SECTION_RECALLS_MAX:
             yield part
             part, size = [], 0
     if part:

@@ -38,7 +38,7 @@ from dledger_py.broker.state.pops import (
     offsets_of,
 )
 from dledger_py.broker.state.queues import QueueRange
-from dledger_py.broker.state.recalls import parts_of
+from dledger_py.broker.state.recalls import split_into_sections
 from dledger_py.broker.state.request_modes import RequestMode
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
@@ -161,7 +161,7 @@ class CheckpointRow(NamedTuple):
     runs: tuple[Run, ...]
 
 
-HeldRow = tuple[int, int, int, int]
+OrderedMessageRow = tuple[int, int, int, int]
 """(offset, pop timestamp, due time, number of failed attempts) of a message consumed in order."""
 
 
@@ -174,7 +174,7 @@ class PopRow(NamedTuple):
     next_offset: int
     checkpoints: tuple[CheckpointRow, ...]
     attempt_id: str
-    held: tuple[HeldRow, ...]
+    held: tuple[OrderedMessageRow, ...]
 
 
 def _capture_counters(tables: Tables) -> Counters:
@@ -462,7 +462,7 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables: tables.moves.condensed.rows(),
         lambda tables, row: tables.moves.condensed.restore(*row),
         key=itemgetter(0),
-        bodies=lambda rows: map(encode, parts_of(rows)),
+        bodies=lambda rows: map(encode, split_into_sections(rows)),
     ),
     SectionKind.DELETIONS: _table_section(
         tuple[int, str, tuple[tuple[int, int], ...]],  # log position, topic, end offsets of queues

@@ -39,7 +39,7 @@ LEVELS_MS: Final = tuple(
 
 WAITING_TOPICS: Final = frozenset({names.SCHEDULE_TOPIC, names.TIMER_TOPIC})
 
-EARLY_MS: Final = 2_000
+LEAD_TIME_MS: Final = 2_000
 """A message leaves an outer ring this long before its slot starts."""
 
 
@@ -58,7 +58,7 @@ _RINGS: Final = (
 )
 WHEEL_QUEUES: Final = sum(ring.slots for ring in _RINGS)
 
-FURTHEST_MS: Final = 100 * 366 * 86_400_000
+DELAY_MAX_MS: Final = 100 * 366 * 86_400_000
 """The maximum delay, which is one century. A longer delay is probably a mistake in the unit."""
 
 
@@ -71,7 +71,7 @@ class WaitingQueue:
     due_ms: int
 
 
-def is_exact(topic: str, queue_id: int) -> bool:
+def is_exact_slot(topic: str, queue_id: int) -> bool:
     """Check whether the queue is a slot of ring 0, whose messages are due at their exact times."""
     return topic == names.TIMER_TOPIC and queue_id < _RINGS[0].slots
 
@@ -101,5 +101,5 @@ def until(deliver_ms: int, now_ms: int) -> WaitingQueue:
         ring = _RINGS[-1]
         deliver_ms = now_ms + ring.ahead_ms
     slot = deliver_ms // ring.slot_ms
-    due_ms = deliver_ms if ring is _RINGS[0] else slot * ring.slot_ms - EARLY_MS
+    due_ms = deliver_ms if ring is _RINGS[0] else slot * ring.slot_ms - LEAD_TIME_MS
     return WaitingQueue(names.TIMER_TOPIC, ring.first_queue + slot % ring.slots, due_ms)

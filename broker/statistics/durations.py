@@ -31,8 +31,8 @@ RANGES: Final = (
 
 BUCKETS_MS: Final = (1, 3, 5, 7, 10, 100, 1_000, 2_000, 3_000)  # buckets of rocketmq_rpc_latency
 
-KEPT_MS: Final = 60_000
-LONGEST_MS: Final = 20_000
+WINDOW_MS: Final = 60_000
+DURATION_MAX_MS: Final = 20_000
 """Longer durations are counted as this value, which bounds the memory used per minute."""
 
 
@@ -54,7 +54,7 @@ class Durations:
         self.longest_ms = max(self.longest_ms, duration_ms)
         self.since_start.add(duration_ms, count)
         self._rotate(now_ms)
-        duration_ms = min(duration_ms, LONGEST_MS)
+        duration_ms = min(duration_ms, DURATION_MAX_MS)
         self._current[duration_ms] = self._current.get(duration_ms, 0) + count
 
     def text(self) -> str:
@@ -87,8 +87,8 @@ class Durations:
 
     def _rotate(self, now_ms: int) -> None:
         elapsed_ms = now_ms - self._since_ms
-        if elapsed_ms >= KEPT_MS:
-            self._previous = self._current if elapsed_ms < 2 * KEPT_MS else {}
+        if elapsed_ms >= WINDOW_MS:
+            self._previous = self._current if elapsed_ms < 2 * WINDOW_MS else {}
             self._current, self._since_ms = {}, now_ms
 
 

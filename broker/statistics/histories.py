@@ -67,7 +67,7 @@ class TrafficHistories(Generic[KeyT]):
     """The traffic histories of many keys."""
 
     _by_key: IndexedDict[KeyT, TrafficHistory] = field(factory=IndexedDict)
-    _swept: int = 0
+    _last_sweep_hour: int = 0
 
     def add(self, key: KeyT, count: int, now_s: int) -> None:
         """Add `count` messages to the history of a key."""
@@ -86,8 +86,8 @@ class TrafficHistories(Generic[KeyT]):
     def sweep_steps(self, now_s: int) -> Iterator[None]:
         """Once per hour, remove the keys that had no traffic for a day. Yield after each key."""
         hour = now_s // 3600
-        if hour != self._swept:
-            self._swept = hour
+        if hour != self._last_sweep_hour:
+            self._last_sweep_hour = hour
             for key, history in tuple(self._by_key.items()):
                 if not history.recent(now_s).day:
                     self._by_key.pop(key, None)

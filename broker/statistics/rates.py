@@ -26,7 +26,7 @@ KeyT = TypeVar("KeyT")
 
 WINDOWS_S = (10, 60, 600)
 # The bucket bounds of the metric rocketmq_message_size.
-SIZES_BYTES = (1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20)
+SIZE_BUCKETS_BYTES = (1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20)
 
 
 @define(eq=False)
@@ -147,7 +147,7 @@ class Rates:
     put_refused: Meter = field(factory=Meter)
     put_duplicates: Meter = field(factory=Meter)  # resent messages that were not stored again
     got: Meter = field(factory=Meter)  # messages delivered
-    got_bytes: Meter = field(factory=Meter)
+    delivered_bytes: Meter = field(factory=Meter)
     logged_bytes: Meter = field(factory=Meter)  # growth of this member's log
     pulls_found: Meter = field(factory=Meter)
     pulls_missed: Meter = field(factory=Meter)
@@ -163,7 +163,7 @@ class Rates:
     dead_letters_by_group: Tally[tuple[str, str]] = field(factory=Tally)
     committed_by_topic: Tally[str] = field(factory=Tally)
     rolled_back_by_topic: Tally[str] = field(factory=Tally)
-    sizes: Histogram = field(factory=lambda: Histogram(SIZES_BYTES))
+    sizes: Histogram = field(factory=lambda: Histogram(SIZE_BUCKETS_BYTES))
     """A histogram of body sizes. Messages that are stored together count with their mean size."""
     stored_baselines: DailyBaselines = field(factory=DailyBaselines)
     delivered_baselines: DailyBaselines = field(factory=DailyBaselines)
@@ -190,7 +190,7 @@ class Rates:
     def count_delivered(self, topic: str, group: str, messages: int, size: int) -> None:
         """Count messages that were delivered to a group. `size` is the size of the response."""
         self.got.total += messages
-        self.got_bytes.total += size
+        self.delivered_bytes.total += size
         self.got_by_group.of((topic, group)).total += messages
         self.got_bytes_by_group.of((topic, group)).total += size
 
@@ -205,7 +205,7 @@ class Rates:
             self.put_refused,
             self.put_duplicates,
             self.got,
-            self.got_bytes,
+            self.delivered_bytes,
             self.logged_bytes,
             self.pulls_found,
             self.pulls_missed,

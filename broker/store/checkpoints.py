@@ -59,12 +59,12 @@ class QueueCheckpoint:
     _files: QueueFiles
     _tails: list[tuple[str, int]]
     _flush_tail: Callable[[str, int], None]
-    _new: list[tuple[str, int, int]]
+    _new_files: list[tuple[str, int, int]]
     """The (topic, queue id, offset) of each tail that starts a new file."""
-    _moved: dict[str, list[Path]] = field(factory=dict, init=False)
+    _aside_paths: dict[str, list[Path]] = field(factory=dict, init=False)
     _unsynced: dict[Key, bool] = field(factory=dict, init=False)
     _synced: bool = field(default=False, init=False)
-    _written: bool = field(default=False, init=False)
+    _tails_written: bool = field(default=False, init=False)
     released: bool = field(default=False, init=False)
     """Whether `release` was called, which means that no restart will use an older checkpoint."""
     _aside_before: int = field(init=False)
@@ -78,8 +78,8 @@ class QueueCheckpoint:
 
         Return None if there are no more files to create.
         """
-        batch = self._new[:FILES_PER_CREATION]
-        del self._new[:FILES_PER_CREATION]
+        batch = self._new_files[:FILES_PER_CREATION]
+        del self._new_files[:FILES_PER_CREATION]
         keys = [(topic, queue_id, queue_file_name(offset)) for topic, queue_id, offset in batch]
         return partial(self._files.create, keys) if keys else None
 
@@ -92,8 +92,8 @@ class QueueCheckpoint:
         """
         for _ in range(min(tails_max, len(self._tails))):
             self._flush_tail(*self._tails.pop())
-        if not self._tails and not self._written:
-            self._written = True
+        if not self._tails and not self._tails_written:
+            self._tails_written = True
             self._files.prepare_aside()
             # These files belong to topics that were set aside during the checkpoint.
             self._files.mark_unsynced(self._unsynced)
@@ -113,7 +113,7 @@ class QueueCheckpoint:
 
         **Raises** `FailStop` if a sync fails.
         """
-        assert self._written, "the tails have not been written yet"
+        assert self._tails_written, "the tails have not been written yet"
         self._sync_files()
         # Sync the root directory even if no file is new, because topics may have been removed. The
         # directory for set-aside topics already exists, so setting more topics aside later does not
@@ -121,7 +121,7 @@ class QueueCheckpoint:
         root = self._files.directory
         _sync_directory(root.parent)
         _sync_directory(root)
-        for aside_paths in list(self._moved.values()):
+        for aside_paths in list(self._aside_paths.values()):
             for aside_path in aside_paths:
                 _sync_directory(aside_path.parent)
         _sync_directory(root / ASIDE)
@@ -141,14 +141,14 @@ class QueueCheckpoint:
                 remove(directory)
         self.released = True
 
-    def moves(self, topic: str, aside_path: Path, unsynced: Mapping[Key, bool]) -> None:
+    def record_set_aside(self, topic: str, aside_path: Path, unsynced: Mapping[Key, bool]) -> None:
         """Record that a topic with these unsynced files is about to be set aside.
 
         Call this only on the event loop.
         """
         # Create a new list, because the worker thread may be iterating over the old one.
-        self._moved[topic] = [*self._moved.get(topic, ()), aside_path]
-        if not self._written:
+        self._aside_paths[topic] = [*self._aside_paths.get(topic, ()), aside_path]
+        if not self._tails_written:
             self._unsynced.update(unsynced)
 
     def requeue_if_unsynced(self) -> None:
@@ -163,7 +163,7 @@ class QueueCheckpoint:
                 (topic, queue_id, name): new
                 for (topic, queue_id, name), new in self._unsynced.items()
                 # If a topic was set aside, only files created afterwards need a sync.
-                if topic not in self._moved
+                if topic not in self._aside_paths
                 or os.path.exists(f"{self._files.queue_directory(topic, queue_id)}/{name}")
             }
         )
@@ -182,25 +182,25 @@ class QueueCheckpoint:
         """Sync a file or directory of a topic, even if the topic has been set aside."""
         live_path = self._files.topic_directory(topic) / relative_path
         found = sync(live_path)
-        # Read `_moved` after the first attempt. A topic is added to it before its directory is
-        # moved.
-        for aside_path in self._moved.get(topic, ()):
+        # Read `_aside_paths` only after the first attempt, because a topic is added to it before
+        # its directory is moved.
+        for aside_path in self._aside_paths.get(topic, ()):
             found = sync(aside_path / relative_path) or found
         if not found:
             raise FailStop(f"cannot sync consume queue {live_path}: it does not exist")
 
 
-def resume(files: QueueFiles, reached: Mapping[tuple[str, int], OffsetRange], below: int) -> None:
+def resume(files: QueueFiles, ranges: Mapping[tuple[str, int], OffsetRange], below: int) -> None:
     """Restore the files to the state of a checkpoint.
 
     This function first checks all files. It then restores the topics that were deleted after the
-    checkpoint, and removes the files that no queue in `reached` needs. It is safe to run it again
+    checkpoint, and removes the files that no queue in `ranges` needs. It is safe to run it again
     after a crash at any point.
 
     **Raises** `CannotResume` if the files do not match the checkpoint.
     """
     topics: dict[str, dict[int, OffsetRange]] = {}
-    for (topic, queue_id), offsets in reached.items():
+    for (topic, queue_id), offsets in ranges.items():
         topics.setdefault(topic, {})[queue_id] = offsets
     aside_directories = [
         directory

@@ -43,38 +43,40 @@ class ColdReads:
         factory=lambda: trio.open_memory_channel[Job](WAITING_MAX)
     )
 
-    def read(self, read: Read, found: ResultCallback, failed: ErrorCallback) -> None:
+    def read(self, read: Read, on_result: ResultCallback, on_error: ErrorCallback) -> None:
         """Read from the page cache if possible, and in a worker thread otherwise.
 
-        Then call `found` with the result on the event loop. If the read or `found` raises
-        `Refused`, call `failed` with the error.
+        Then call `on_result` with the result on the event loop. If the read or `on_result` raises
+        `Refused`, call `on_error` with the error.
         """
 
         def deliver(result: object) -> None:
             try:
-                found(result)
+                on_result(result)
             except Refused as error:
-                failed(error)
+                on_error(error)
 
         try:
             result = read(nowait=True)
         except BlockingIOError:
-            self.submit(partial(read, nowait=False), deliver, failed)
+            self.submit(partial(read, nowait=False), deliver, on_error)
         except Refused as error:
-            failed(error)
+            on_error(error)
         else:
             deliver(result)
 
-    def submit(self, read: Callable[[], Any], found: ResultCallback, failed: ErrorCallback) -> None:
-        """Run `read` in a worker thread, and then call `found` with its result on the event loop.
+    def submit(
+        self, read: Callable[[], Any], on_result: ResultCallback, on_error: ErrorCallback
+    ) -> None:
+        """Run `read` in a worker thread, and pass its result to `on_result` on the event loop.
 
-        If too many reads are queued, call `failed` immediately instead. If the read raises
-        `Refused`, call `failed` on the event loop.
+        If too many reads are queued, call `on_error` immediately instead. If the read raises
+        `Refused`, call `on_error` on the event loop.
         """
         try:
-            self._jobs[0].send_nowait((read, found, failed))
+            self._jobs[0].send_nowait((read, on_result, on_error))
         except trio.WouldBlock:
-            failed(TooBusy())
+            on_error(TooBusy())
 
     async def run(self, inbox: Inbox[Never]) -> None:
         """Run until the inbox is closed. **Raises** `FailStop` if a read detects corruption."""
@@ -86,12 +88,12 @@ class ColdReads:
             nursery.cancel_scope.cancel()
 
     async def _work(self) -> None:
-        async for read, found, failed in self._jobs[1]:
+        async for read, on_result, on_error in self._jobs[1]:
             try:
                 # A hung disk must not prevent the process from exiting.
                 result = await self.host.run_in_thread(read, abandon_on_cancel=True)
             except Refused as error:
-                failed(error)
+                on_error(error)
             else:
-                found(result)
+                on_result(result)
             self.flush()

@@ -89,7 +89,7 @@ class ConsumeQueues:
     tail_units_max: int = TAIL_UNITS_MAX
     tails_bytes_max: int = TAILS_BYTES_MAX
     _topics: dict[str, dict[int, ConsumeQueue]] = field(factory=dict, init=False)
-    _waiting: dict[tuple[str, int], ConsumeQueue] = field(factory=dict, init=False)
+    _unflushed: dict[tuple[str, int], ConsumeQueue] = field(factory=dict, init=False)
     """The queues that have a tail, ordered by the age of the tail, oldest first."""
     _tail_bytes: int = field(default=0, init=False)
     _flushes: int = field(default=0, init=False)
@@ -98,9 +98,9 @@ class ConsumeQueues:
     """The new first offset of each queue that has been trimmed past a file boundary since the last
     checkpoint started.
     """
-    _outgrown: dict[tuple[str, int], int] = field(factory=dict, init=False)
+    _trimmed_before_checkpoint: dict[tuple[str, int], int] = field(factory=dict, init=False)
     """Like `_trimmed`, but for the queues trimmed before the current checkpoint started."""
-    _covered: bool = field(default=False, init=False)
+    _has_checkpoint: bool = field(default=False, init=False)
     """Whether a restart may need the files of a checkpoint."""
 
     @classmethod
@@ -112,19 +112,19 @@ class ConsumeQueues:
 
     @classmethod
     def open(
-        cls, directory: Path, reached: Mapping[tuple[str, int], OffsetRange], *, below: int
+        cls, directory: Path, ranges: Mapping[tuple[str, int], OffsetRange], *, below: int
     ) -> "ConsumeQueues":
         """Open the queues in the state of a checkpoint. See `resume` for details."""
         queues = cls(QueueFiles(directory))
-        queues.resume(reached, below=below)
+        queues.resume(ranges, below=below)
         return queues
 
-    def resume(self, reached: Mapping[tuple[str, int], OffsetRange], *, below: int) -> None:
+    def resume(self, ranges: Mapping[tuple[str, int], OffsetRange], *, below: int) -> None:
         """Restore the queues from the files of a checkpoint. The queues must be empty.
 
-        `reached` contains the offset range of each queue at the start of the checkpoint, and
-        `below` is the log position after the last entry that had been applied at that time. The
-        caller replays the later entries, which overwrite their units in the files.
+        `ranges` contains the offset range of each queue at the start of the checkpoint, and `below`
+        is the log position after the last entry that had been applied at that time. The caller
+        replays the later entries, which overwrite their units in the files.
 
         **Blocks** for about 30 µs per queue.
 
@@ -132,21 +132,21 @@ class ConsumeQueues:
         case, call `clear` and index the entire log again.
         """
         assert not self._topics, "units have already been indexed"
-        resume(self._files, reached, below)
-        for (topic, queue_id), offsets in reached.items():
+        resume(self._files, ranges, below)
+        for (topic, queue_id), offsets in ranges.items():
             queue = ConsumeQueue(offsets.min_offset, offsets.next_offset)
             self._topics.setdefault(topic, {})[queue_id] = queue
-        self._covered = True
+        self._has_checkpoint = True
 
     def clear(self) -> None:
         """Remove all queues and their files. **Raises** `FailStop` if the removal fails."""
         assert self._checkpoint is None, "a checkpoint is in progress"
         self._files.clear()
         self._topics.clear()
-        self._waiting.clear()
+        self._unflushed.clear()
         self._tail_bytes = 0
         self._trimmed.clear()
-        self._covered = False
+        self._has_checkpoint = False
 
     def checkpoint(self) -> QueueCheckpoint:
         """Start a checkpoint of the units indexed so far. See `checkpoints` for the next steps.
@@ -154,14 +154,16 @@ class ConsumeQueues:
         Only one checkpoint can be in progress, so call `end_checkpoint` before starting another.
         """
         assert self._checkpoint is None, "a checkpoint is in progress"
-        self._covered = True
+        self._has_checkpoint = True
         new_files = [
             (topic, queue_id, offset)
-            for (topic, queue_id), queue in self._waiting.items()
+            for (topic, queue_id), queue in self._unflushed.items()
             if (offset := queue.tail_offset) <= queue.min_offset or not offset % UNITS_PER_FILE
         ]
-        self._checkpoint = QueueCheckpoint(self._files, list(self._waiting), self._flush, new_files)
-        self._outgrown, self._trimmed = self._trimmed, {}
+        self._checkpoint = QueueCheckpoint(
+            self._files, list(self._unflushed), self._flush, new_files
+        )
+        self._trimmed_before_checkpoint, self._trimmed = self._trimmed, {}
         return self._checkpoint
 
     def end_checkpoint(self) -> None:
@@ -175,11 +177,11 @@ class ConsumeQueues:
         assert self._checkpoint is not None
         self._checkpoint.requeue_if_unsynced()
         if self._checkpoint.released:
-            for (topic, queue_id), first in self._outgrown.items():
+            for (topic, queue_id), first in self._trimmed_before_checkpoint.items():
                 self._files.remove_below(topic, queue_id, first)
         else:
-            self._trimmed = self._outgrown | self._trimmed
-        self._outgrown = {}
+            self._trimmed = self._trimmed_before_checkpoint | self._trimmed
+        self._trimmed_before_checkpoint = {}
         self._checkpoint = None
 
     def index(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> None:
@@ -207,7 +209,7 @@ class ConsumeQueues:
                 writes_left -= 1
                 self._flush(effect.topic, effect.queue_id)
         while self._tail_bytes > self.tails_bytes_max:
-            self._flush(*next(iter(self._waiting)))
+            self._flush(*next(iter(self._unflushed)))
 
     def range(self, topic: str, queue_id: int, offset: int, limit: int) -> bytes:
         """Return up to `limit` units starting at `offset`, or none if `offset` is out of range.
@@ -316,17 +318,17 @@ class ConsumeQueues:
             for queue_id in self._topics.get(topic, {}):
                 self._flush(topic, queue_id)
         for queue_id in self._topics.pop(topic, {}):
-            queue = self._waiting.pop((topic, queue_id), None)
+            queue = self._unflushed.pop((topic, queue_id), None)
             if queue is not None:
                 self._tail_bytes -= len(queue.tail)
-            for starts in (self._trimmed, self._outgrown):
+            for starts in (self._trimmed, self._trimmed_before_checkpoint):
                 starts.pop((topic, queue_id), None)
-        if not self._covered:
+        if not self._has_checkpoint:
             self._files.delete(topic)
             return
         unsynced, aside_path = self._files.take_unsynced(topic), self._files.next_aside(topic)
         if self._checkpoint is not None:
-            self._checkpoint.moves(topic, aside_path, unsynced)
+            self._checkpoint.record_set_aside(topic, aside_path, unsynced)
         self._files.set_aside(topic)
 
     def statistics(self) -> ConsumeQueuesStatistics:
@@ -363,7 +365,7 @@ class ConsumeQueues:
         )
         if units := units[already_indexed * UNIT.size :]:
             if not queue.tail:
-                self._waiting[topic, queue_id] = queue
+                self._unflushed[topic, queue_id] = queue
             queue.tail += units
             queue.next_offset += len(units) // UNIT.size
             self._tail_bytes += len(units)
@@ -371,13 +373,13 @@ class ConsumeQueues:
 
     def _flush(self, topic: str, queue_id: int) -> None:
         """Write a queue's tail, if it has one, to the queue's files."""
-        queue = self._waiting.get((topic, queue_id))
+        queue = self._unflushed.get((topic, queue_id))
         if queue is None:
             return
         self._files.write(topic, queue_id, queue.tail_offset, bytes(queue.tail))
         self._tail_bytes -= len(queue.tail)
         queue.tail = bytearray()
-        del self._waiting[topic, queue_id]
+        del self._unflushed[topic, queue_id]
         self._flushes += 1
 
 

@@ -44,7 +44,7 @@ class DiskMonitor:
     settings: LiveSettings
     files: FileSystem
     ledger: Ledger
-    _seen_bytes: int = 0
+    _free_bytes: int = 0
     refusing: bool = False
     _electable: bool = True
 
@@ -56,11 +56,11 @@ class DiskMonitor:
     def admit(self) -> None:
         """Check that messages may be stored. **Raises** `DiskLow` if the disk is nearly full."""
         if self.refusing:
-            raise DiskLow(self._seen_bytes, self.floor_bytes)
+            raise DiskLow(self._free_bytes, self.floor_bytes)
 
     def statistics(self) -> DiskStatistics:
         return DiskStatistics(
-            free_bytes=self._seen_bytes,
+            free_bytes=self._free_bytes,
             floor_bytes=self.floor_bytes,
             refusing=self.refusing,
             electable=self._electable,
@@ -71,7 +71,7 @@ class DiskMonitor:
 
         **Raises** `OSError` if the free space cannot be determined.
         """
-        free = self._seen_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
+        free = self._free_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
         floor_bytes = self.floor_bytes
         percent = RECOVERY_PERCENT if self.refusing else 100
         refusing = free * 100 < floor_bytes * percent

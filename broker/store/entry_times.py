@@ -7,12 +7,12 @@ from dledger_py.ledger.errors import as_fail_stop
 from dledger_py.storage import Corrupt
 from dledger_py.storage.formats import KIND_COMMAND
 
-FIRST_MESSAGE_WITHIN_BYTES: Final = 64 * 1024
+MESSAGE_SEARCH_BYTES: Final = 64 * 1024
 """How far to search from the start of the log for the oldest message. The first entries contain no
 messages, because they create topics.
 """
 
-STAMP_WITHIN_BYTES: Final = 256 * 1024
+TIMESTAMP_SEARCH_BYTES: Final = 256 * 1024
 """How far to search after a given entry for one with a timestamp. Almost all entries have one."""
 
 
@@ -27,7 +27,7 @@ def timestamp_after(log: EntrySource, index: int) -> int | None:
 
     This function blocks. **Raises** `FailStop` if the log cannot be read.
     """
-    for entry in _read(log, index + 1, STAMP_WITHIN_BYTES):
+    for entry in _read(log, index + 1, TIMESTAMP_SEARCH_BYTES):
         if entry.kind == KIND_COMMAND:
             return decode_command(entry.payload).stamped_ms
     return None
@@ -38,7 +38,7 @@ def first_message(log: EntrySource, first_index: int) -> int | None:
 
     This function blocks. **Raises** `FailStop` if the log cannot be read.
     """
-    for entry in _read(log, first_index, FIRST_MESSAGE_WITHIN_BYTES):
+    for entry in _read(log, first_index, MESSAGE_SEARCH_BYTES):
         if (
             entry.kind == KIND_COMMAND
             and (record_offset := first_record_at(entry.payload)) is not None

@@ -47,7 +47,7 @@ assert HEADER.size + _CRC.size == HEADER_BYTES
 RANGE: Final = struct.Struct(">QqqI")
 assert RANGE.size == 28
 
-_UNFINISHED: Final = ".new"
+_TEMPORARY_SUFFIX: Final = ".new"
 
 
 class DamagedFile(Exception):
@@ -101,13 +101,13 @@ def write_key_file(directory: Path, ranges: Sequence[KeyRange]) -> KeyFile:
         body_crc=crc32c(hashes, crc32c(rows)),
     )
     directory.mkdir(parents=True, exist_ok=True)
-    unfinished = file.path.with_suffix(_UNFINISHED)
-    with open(unfinished, "wb") as output:
+    temporary_path = file.path.with_suffix(_TEMPORARY_SUFFIX)
+    with open(temporary_path, "wb") as output:
         output.write(_encode(file) + rows)
         output.write(hashes)
         output.flush()
         system.sync_data(output.fileno())
-    unfinished.rename(file.path)
+    temporary_path.rename(file.path)
     _sync_directory(directory)
     return file
 

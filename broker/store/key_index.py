@@ -39,10 +39,10 @@ ROUND_S: Final = 0.05
 IDLE_S: Final = 0.25
 """The length of a round while there is nothing to index."""
 
-SHARE_AT_REST: Final = 0.25
-SHARE_IN_USE: Final = 0.05
-SHARE_BUSY: Final = 0.01
-SHARE_FAR_BEHIND: Final = 0.04
+IDLE_TIME_SHARE: Final = 0.25
+LIGHT_LOAD_TIME_SHARE: Final = 0.05
+BUSY_TIME_SHARE: Final = 0.01
+BACKLOG_TIME_SHARE: Final = 0.04
 """The fraction of time spent on indexing when the broker is idle, lightly loaded, busy, or busy
 with a large indexing backlog. Under a light load, producers wait for each response, so the fraction
 is kept small to protect latency. A fraction of 0.05 indexes about 10 MB/s. With a large backlog, a
@@ -50,7 +50,7 @@ search cannot scan the entire unindexed part of the log, so a busy broker spends
 on indexing.
 """
 
-IN_USE_BYTES_PER_S: Final = 16 * 1024
+LIGHT_LOAD_BYTES_PER_S: Final = 16 * 1024
 BUSY_BYTES_PER_S: Final = 256 * 1024
 """The log growth rates above which the broker is considered lightly loaded and busy."""
 
@@ -97,7 +97,7 @@ class KeyIndex(SupervisedTask):
     """The log position of the entry at `next_index`."""
     last_ms: int = field(default=0, init=False)
     """The timestamp of the newest `PutMessages` command that was indexed since startup."""
-    _changes: int = field(default=0, init=False)
+    _drop_count: int = field(default=0, init=False)
     """The number of times that ranges were dropped. A read during which it changes is discarded."""
 
     async def work(self) -> None:
@@ -106,7 +106,7 @@ class KeyIndex(SupervisedTask):
         while True:
             try:
                 await self.open()
-                await self._keep_up()
+                await self._index_continuously()
             except (OSError, Corrupt) as error:
                 log.warning("key_index.put_off", reason=str(error))
             await trio.sleep(ERROR_PAUSE_S)
@@ -148,7 +148,7 @@ class KeyIndex(SupervisedTask):
         number = self.files.index(file)
         dropped, self.files = self.files[number:], self.files[:number]
         self.ranges, self._hashes_bytes = [], 0
-        self._changes += 1
+        self._drop_count += 1
         self.next_index = file.first_index
         # This is an estimate until the next range is read.
         self.next_position = self.broker.ledger.log.first_position
@@ -158,7 +158,7 @@ class KeyIndex(SupervisedTask):
 
     # --- indexing --------------------------------------------------------------------------------
 
-    async def _keep_up(self) -> None:
+    async def _index_continuously(self) -> None:
         previous_position, previous_s = (
             self.broker.applied_index_and_position()[1],
             trio.current_time(),
@@ -182,7 +182,7 @@ class KeyIndex(SupervisedTask):
 
     async def _advance(self) -> None:
         """Index the next range, and write a file if enough ranges have accumulated."""
-        changes, first_index = self._changes, self.next_index
+        drop_count, first_index = self._drop_count, self.next_index
         last_index, _end = self.broker.applied_index_and_position()
         try:
             entries = self.broker.ledger.log
@@ -190,7 +190,7 @@ class KeyIndex(SupervisedTask):
         except LookupError:
             await self._drop_trimmed_files()  # Retention has just deleted the entry.
             return
-        if changes != self._changes:
+        if drop_count != self._drop_count:
             return  # Ranges were dropped during the read.
         assert key_range is not None, f"applied entry {first_index} is not in the log"
         self.ranges.append(key_range)
@@ -199,7 +199,7 @@ class KeyIndex(SupervisedTask):
         self.last_ms = max(self.last_ms, key_range.last_ms)
         if self._hashes_bytes >= 4 * FILE_HASHES or len(self.ranges) >= FILE_RANGES:
             file = await self._in_thread(write_key_file, self.directory, self.ranges[:])
-            if changes == self._changes:
+            if drop_count == self._drop_count:
                 self.files.append(file)
                 self.ranges, self._hashes_bytes = [], 0
 
@@ -223,16 +223,16 @@ class KeyIndex(SupervisedTask):
         entries = self.broker.ledger.log
         self.files, self.ranges, self._hashes_bytes = [], [], 0
         self.next_index, self.next_position = entries.first_index, entries.first_position
-        self._changes += 1
+        self._drop_count += 1
 
 
 def share_of_time(*, bytes_per_s: float, behind_bytes: int) -> float:
     """Return the fraction of the time to spend on indexing, given the log's growth and the lag."""
-    if bytes_per_s < IN_USE_BYTES_PER_S:
-        return SHARE_AT_REST
+    if bytes_per_s < LIGHT_LOAD_BYTES_PER_S:
+        return IDLE_TIME_SHARE
     if bytes_per_s < BUSY_BYTES_PER_S:
-        return SHARE_IN_USE
-    return SHARE_FAR_BEHIND if behind_bytes > FAR_BEHIND_BYTES else SHARE_BUSY
+        return LIGHT_LOAD_TIME_SHARE
+    return BACKLOG_TIME_SHARE if behind_bytes > FAR_BEHIND_BYTES else BUSY_TIME_SHARE
 
 
 def _matching_files(

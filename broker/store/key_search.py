@@ -52,7 +52,7 @@ another topic could make every range a candidate.
 WAITING_MAX: Final = 32
 """The maximum number of searches that may wait for the running search to finish."""
 
-_NEWEST_MAX: Final = 4 * MESSAGES_MAX
+_MATCHES_MAX: Final = 4 * MESSAGES_MAX
 """The number of matches that are kept from a scan. It is more than a client can request, because
 some matches may belong to declined commands or deleted topics.
 """
@@ -143,7 +143,7 @@ class KeySearch:
         self, first_index: int, last_index: int, query: KeyQuery
     ) -> tuple[deque[int], int]:
         """Return the log positions of the newest matching records, and the bytes searched."""
-        positions: deque[int] = deque(maxlen=_NEWEST_MAX)
+        positions: deque[int] = deque(maxlen=_MATCHES_MAX)
         searched_bytes = 0
         while first_index <= last_index:
             matched, first_index, size = await self._read_log(

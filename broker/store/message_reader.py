@@ -80,7 +80,7 @@ class MessageReader:
         self,
         units: bytes,
         first_offset: int,
-        chosen: Sequence[int],
+        selected: Sequence[int],
         *,
         messages_max: int = MESSAGES_MAX,
         bytes_max: int = BYTES_MAX,
@@ -97,13 +97,13 @@ class MessageReader:
         """
         parts = []
         messages = 0
-        for start, length, numbers in _runs(units, chosen, messages_max, bytes_max):
+        for start, length, numbers in _runs(units, selected, messages_max, bytes_max):
             buffer = self.log.read_bytes(start, length, nowait=nowait)
             size = _extract_records(buffer, units, numbers, first_offset)
             del buffer[size:]
             parts.append(buffer)
             messages += len(numbers)
-        next_unit = chosen[messages] if messages < len(chosen) else len(units) // UNIT.size
+        next_unit = selected[messages] if messages < len(selected) else len(units) // UNIT.size
         return FetchedRecords(
             body=b"".join(parts), messages=messages, next_offset=first_offset + next_unit
         )
@@ -198,29 +198,34 @@ class StoredTimes:
         When the search needs a record that is not in the page cache, it reads that record in a
         worker thread and then restarts. This happens at most about twenty times.
         """
-        known: dict[int, int] = {}
+        known_times: dict[int, int] = {}
         while True:
             try:
-                return self.search_nowait(topic, queue_id, time_ms, boundary, known)
-            except RecordNotCached as cold:
-                known[cold.position] = await self._stored_ms(cold.position)
+                return self.search_nowait(topic, queue_id, time_ms, boundary, known_times)
+            except RecordNotCached as error:
+                known_times[error.position] = await self._stored_ms(error.position)
 
     def search_nowait(
-        self, topic: str, queue_id: int, time_ms: int, boundary: Boundary, known: dict[int, int]
+        self,
+        topic: str,
+        queue_id: int,
+        time_ms: int,
+        boundary: Boundary,
+        known_times: dict[int, int],
     ) -> int:
-        """Search like `search`, but without waiting. The times that are read are added to `known`.
+        """Search like `search`, but without waiting. Cache the store times in `known_times`.
 
         **Raises** `RecordNotCached` if a record is not in the page cache. The caller must add its
-        time to `known` before trying again.
+        time to `known_times` before trying again.
         """
 
         def stored_ms(position: int) -> int:
-            if position not in known:
+            if position not in known_times:
                 try:
-                    known[position] = self.reader.stored_ms(position, nowait=True)
+                    known_times[position] = self.reader.stored_ms(position, nowait=True)
                 except BlockingIOError:
                     raise RecordNotCached(position) from None
-            return known[position]
+            return known_times[position]
 
         return self.queues.offset_by_time(stored_ms, topic, queue_id, time_ms, boundary)
 

@@ -33,8 +33,8 @@ log segments need some of them.
 """
 
 # These characters are legal in Linux file names, but not on every system.
-_FILE_NAMES = str.maketrans("%|", "~,")
-_MAPPABLE = re.compile(r"[%|A-Za-z0-9_+-]{1,255}")
+_FILE_NAME_TRANSLATION = str.maketrans("%|", "~,")
+_VALID_TOPIC_NAME = re.compile(r"[%|A-Za-z0-9_+-]{1,255}")
 
 Key = tuple[str, int, str]
 """(topic, queue id, file name)."""
@@ -248,8 +248,8 @@ def directory_name(topic: str) -> str:
 
     It has the same length as the topic name, so every valid topic name fits.
     """
-    assert _MAPPABLE.fullmatch(topic), f"topic {topic!r} cannot be used as a file name"
-    return topic.translate(_FILE_NAMES)
+    assert _VALID_TOPIC_NAME.fullmatch(topic), f"topic {topic!r} cannot be used as a file name"
+    return topic.translate(_FILE_NAME_TRANSLATION)
 
 
 def _split_by_file(offset: int, units: bytes) -> list[tuple[int, bytes]]:

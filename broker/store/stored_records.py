@@ -53,7 +53,7 @@ class KeyQuery:
     before: int = LOG_POSITION_MAX
     """The search covers only log positions below this one."""
 
-    def fits(self, record: Record) -> bool:
+    def matches_record(self, record: Record) -> bool:
         if record.topic != self.topic:
             return False
         if not self.begin_ms <= record.store_timestamp_ms <= self.end_ms:
@@ -96,7 +96,7 @@ def _matching_offsets(
         if (
             number in numbers
             and payload.find(key, offset, offset + size) >= 0
-            and query.fits(decode_record(payload, offset))
+            and query.matches_record(decode_record(payload, offset))
         ):
             yield offset
         offset += size

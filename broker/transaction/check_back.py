@@ -40,10 +40,10 @@ from dledger_py.broker.leadership.scheduler import DueList
 from dledger_py.broker.produce.half_records import (
     EXPIRED_TOPIC,
     check_body,
+    destination_queue,
     expired_message,
     immunity_ms,
     read_half,
-    real_queue,
 )
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.state.codec import encode_command
@@ -58,7 +58,7 @@ from dledger_py.remoting.wire.message import Record, offset_message_id
 log = structlog.get_logger()
 
 SCAN_INTERVAL_S: Final = 1.0
-SCANNED_MAX: Final = 5_000  # half messages per scan, or about 10 ms on the event loop
+EXAMINED_PER_SCAN_MAX: Final = 5_000  # half messages per scan, or about 10 ms on the event loop
 FOUND_MAX: Final = 500  # half messages to check or end per scan
 READ_BYTES_MAX: Final = 4 * 1024 * 1024  # A scan may exceed this by one record.
 
@@ -66,7 +66,7 @@ CHECKS_BEFORE_BACKOFF: Final = 5
 """The number of checks that use the base interval. After that, the interval doubles with each
 check.
 """
-PAUSE_GROWTH_MAX: Final = 10
+BACKOFF_FACTOR_MAX: Final = 10
 
 
 @frozen(kw_only=True)
@@ -90,8 +90,8 @@ class CheckTimes:
 
     def pause_ms(self, checks: int) -> int:
         """Return how long to wait for a response after this many checks."""
-        growth: int = 2 ** max(0, checks - CHECKS_BEFORE_BACKOFF)
-        return self.interval_ms * min(growth, PAUSE_GROWTH_MAX)
+        factor: int = 2 ** max(0, checks - CHECKS_BEFORE_BACKOFF)
+        return self.interval_ms * min(factor, BACKOFF_FACTOR_MAX)
 
     def due_ms(self, half: PendingHalfMessage, immunity_ms: int) -> int:
         """Return when the half message is next due, on the clock that timestamped it."""
@@ -106,7 +106,7 @@ class CheckTimes:
 
 
 @frozen
-class _HalfDetails:
+class _HalfMetadata:
     """Fields cached from a half message's record, so that it does not have to be read again."""
 
     group: str
@@ -123,7 +123,7 @@ class CheckBack(SupervisedTask):
     """The log positions of the pending half messages seen so far, by due time."""
     _newest_seen: int = field(default=-1, init=False)
     """The log position of the newest half message seen so far."""
-    _details: dict[int, _HalfDetails] = field(factory=dict, init=False)
+    _details: dict[int, _HalfMetadata] = field(factory=dict, init=False)
     _scan_lock: trio.Lock = field(factory=trio.Lock, init=False)
     _checks_sent: int = field(default=0, init=False)
 
@@ -172,7 +172,7 @@ class CheckBack(SupervisedTask):
         now_ms = self.broker.now_ms()
         to_check: list[tuple[int, Record]] = []
         due_count = read_bytes = 0
-        for _ in range(SCANNED_MAX):
+        for _ in range(EXAMINED_PER_SCAN_MAX):
             if due_count >= FOUND_MAX or read_bytes >= READ_BYTES_MAX:
                 break
             position = self._due.pop_due(now_ms)
@@ -183,15 +183,15 @@ class CheckBack(SupervisedTask):
                 self._details.pop(position, None)
                 continue
             record = None
-            details = self._details.get(position)
-            if details is None:
+            metadata = self._details.get(position)
+            if metadata is None:
                 record = await self._read(position, half)
-                details = self._cache_details(position, record)
-            due_ms = self._due_ms(half, details.immunity_ms)
+                metadata = self._cache_metadata(position, record)
+            due_ms = self._due_ms(half, metadata.immunity_ms)
             is_expired = self.times.is_over(half, now_ms)
             if due_ms > now_ms:
                 self._due.add(position, due_ms)
-            elif not is_expired and not self._producers(details):
+            elif not is_expired and not self._producers(metadata):
                 self._due.add(position, now_ms + self.times.interval_ms)
             else:
                 record = record or await self._read(position, half)
@@ -224,14 +224,14 @@ class CheckBack(SupervisedTask):
             )
             return record
 
-    def _cache_details(self, position: int, record: Record) -> _HalfDetails:
+    def _cache_metadata(self, position: int, record: Record) -> _HalfMetadata:
         properties = props.decode(record.properties)
-        details = self._details[position] = _HalfDetails(
+        metadata = self._details[position] = _HalfMetadata(
             group=properties.get(props.PRODUCER_GROUP, ""),
-            topic=real_queue(properties)[0],
+            topic=destination_queue(properties)[0],
             immunity_ms=immunity_ms(properties, self.times.timeout_ms),
         )
-        return details
+        return metadata
 
     # --- checking --------------------------------------------------------------------------------
 
@@ -251,12 +251,12 @@ class CheckBack(SupervisedTask):
             return
         for position, record in to_check:
             half = broker.state.transactions.get(position)
-            details = self._details.get(position)
-            if half is None or details is None:  # It was just resolved, or the leader changed.
+            metadata = self._details.get(position)
+            if half is None or metadata is None:  # It was just resolved, or the leader changed.
                 self._details.pop(position, None)
                 continue
-            self._due.add(position, self._due_ms(half, details.immunity_ms))
-            client = self._next_client(self._producers(details))
+            self._due.add(position, self._due_ms(half, metadata.immunity_ms))
+            client = self._next_client(self._producers(metadata))
             if client is not None:
                 broker.rates.transaction_checks.total += 1
                 client.connection.request(
@@ -264,18 +264,18 @@ class CheckBack(SupervisedTask):
                 )
         broker.flush()
 
-    def _producers(self, details: _HalfDetails) -> tuple[ConnectedClient, ...]:
+    def _producers(self, metadata: _HalfMetadata) -> tuple[ConnectedClient, ...]:
         """Return the connected clients in the producer group that may publish to the topic.
 
         Permissions matter because any client can claim a producer group, and a check reveals the
         message.
         """
-        clients = self.broker.client_table.producers(details.group)
+        clients = self.broker.client_table.producers(metadata.group)
         return tuple(
             client
             for client in clients
             if not client.connection.closed
-            and self.broker.guard.may_publish(client.connection, details.topic)
+            and self.broker.guard.may_publish(client.connection, metadata.topic)
         )
 
     def _next_client(self, clients: tuple[ConnectedClient, ...]) -> ConnectedClient | None:
@@ -294,7 +294,7 @@ class CheckBack(SupervisedTask):
             msg_id=unique_id,
             transaction_id=unique_id,
             offset_msg_id=offset_message_id(record.store_host, position),
-            topic=real_queue(properties)[0],
+            topic=destination_queue(properties)[0],
             broker_name=self.broker.config.broker_name,
         )
 
@@ -302,7 +302,7 @@ class CheckBack(SupervisedTask):
 
     def _topic_was_deleted(self, position: int, record: Record) -> bool:
         """Check whether the message's destination topic was deleted."""
-        topic, _queue_id = real_queue(props.decode(record.properties))
+        topic, _queue_id = destination_queue(props.decode(record.properties))
         return self.broker.state.deletions.deleted_after(topic, position)
 
     def _roll_back(self, position: int) -> None:
@@ -310,7 +310,7 @@ class CheckBack(SupervisedTask):
         broker = self.broker
         if broker.state.transactions.get(position) is None:
             self._details.pop(position, None)
-        elif broker.half_messages.ending(position) is not None:
+        elif broker.half_messages.verdict_in_flight(position) is not None:
             self._due.add(position, broker.now_ms() + self.times.interval_ms)
         else:
             broker.half_messages.end(position, Verdict.ROLLED_BACK, None, lambda _error: None)
@@ -326,7 +326,7 @@ class CheckBack(SupervisedTask):
         if half is None:  # The transaction ended while its record was being read.
             self._details.pop(position, None)
             return
-        if broker.half_messages.ending(position) is not None:
+        if broker.half_messages.verdict_in_flight(position) is not None:
             self._due.add(position, now_ms + self.times.interval_ms)
             return
         if EXPIRED_TOPIC.name not in broker.state.topics:
@@ -342,7 +342,7 @@ class CheckBack(SupervisedTask):
             properties = props.decode(record.properties)
             log.warning(
                 "transactions.expired",
-                topic=real_queue(properties)[0],
+                topic=destination_queue(properties)[0],
                 producer_group=properties.get(props.PRODUCER_GROUP),
                 unique_id=properties.get(props.UNIQ_KEY),
                 position=position,

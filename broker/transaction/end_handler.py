@@ -15,14 +15,14 @@ from attrs import define
 
 from dledger_py.access.permissions import PUB, on_topic
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.delay.requested_delays import delay_for
+from dledger_py.broker.delay.requested_delays import parse_delay_for_topic
 from dledger_py.broker.delay.waiting_records import DESTINATION
 from dledger_py.broker.errors import InvalidParameter, NoLeader, NotPermitted, TopicNotFound
 from dledger_py.broker.produce.half_records import (
+    destination_queue,
     immunity_ms,
     read_half,
-    real_queue,
-    with_checks,
+    with_check_count,
 )
 from dledger_py.broker.record_copies import copy_record, fit_properties
 from dledger_py.broker.request_checks import destination_of
@@ -81,12 +81,12 @@ class EndTransactionHandler:
             return self._response_if_ended(request.commit_log_offset, verdict)
         deferred = context.deferred()
 
-        def found(record: Record) -> None:
+        def on_read(record: Record) -> None:
             broker.guard.require(context, on_topic(destination_of(record), PUB))
             self._end(request, verdict, record, deferred)
 
         read = partial(read_half, broker.indexed_reader, request.commit_log_offset, half)
-        broker.cold_reads.read(read, found, deferred.refuse)
+        broker.cold_reads.read(read, on_read, deferred.refuse)
         return deferred
 
     def _pending(self, request: EndTransaction) -> PendingHalfMessage | None:
@@ -99,7 +99,7 @@ class EndTransactionHandler:
         return half
 
     def _response_if_ended(self, position: int, verdict: Verdict) -> Response[Any]:
-        previous_verdict = self.broker.half_messages.ended(position)
+        previous_verdict = self.broker.half_messages.final_verdict(position)
         if previous_verdict is verdict:
             return Response()
         detail = (
@@ -145,7 +145,7 @@ class EndTransactionHandler:
             else:
                 deferred.refuse(error)
 
-        in_flight = broker.half_messages.ending(position)
+        in_flight = broker.half_messages.verdict_in_flight(position)
         if in_flight is verdict:
             broker.half_messages.join(position, done)
         elif in_flight is not None:
@@ -187,7 +187,7 @@ class EndTransactionHandler:
         **Raises** `Refused` if the topic was deleted or has no writable queues.
         """
         broker = self.broker
-        name, queue_id = real_queue(properties)
+        name, queue_id = destination_queue(properties)
         topic = broker.state.topics.get(name)
         if topic is None or broker.state.deletions.deleted_after(name, position):
             raise TopicNotFound(name)
@@ -207,7 +207,7 @@ class EndTransactionHandler:
             record.properties,
         )
         # The delay starts at the commit.
-        delay = delay_for(name, properties, now_ms, broker.config.delay_levels_ms)
+        delay = parse_delay_for_topic(name, properties, now_ms, broker.config.delay_levels_ms)
         if delay is not None:
             queue, code = (delay.waiting.topic, delay.waiting.queue_id), delay.waiting.due_ms
             destination = {props.REAL_TOPIC: name, props.REAL_QUEUE_ID: str(queue_id)}
@@ -220,7 +220,7 @@ class EndTransactionHandler:
         committed_record = copy_record(
             record,
             *queue,
-            with_checks(text, half).encode(),
+            with_check_count(text, half).encode(),
             now_ms=now_ms,
             store_host=broker.store_host,
             sys_flag=sys_flag,

@@ -62,7 +62,7 @@ class HalfMessages:
         if len(self.pending) + self._being_stored >= self.half_messages_max:
             raise TooManyHalfMessages(self.half_messages_max)
 
-    def counted(self, completed: Completed, failed: Failed) -> tuple[Completed, Failed]:
+    def count_until_stored(self, completed: Completed, failed: Failed) -> tuple[Completed, Failed]:
         """Count a new half message towards the limit until one of the returned callbacks is called.
 
         The returned callbacks wrap `completed` and `failed`.
@@ -81,12 +81,12 @@ class HalfMessages:
 
     # --- ending ----------------------------------------------------------------------------------
 
-    def ending(self, position: int) -> Verdict | None:
+    def verdict_in_flight(self, position: int) -> Verdict | None:
         """Return the verdict in flight for the half message at this log position, if any."""
         in_flight = self._ending.get(position)
         return None if in_flight is None else in_flight[0]
 
-    def ended(self, position: int) -> Verdict | None:
+    def final_verdict(self, position: int) -> Verdict | None:
         """Return the verdict that ended the half message at this log position, if it is known."""
         return self._ended.get(position)
 

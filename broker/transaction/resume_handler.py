@@ -16,7 +16,7 @@ from attrs import define
 from dledger_py.access.permissions import UPDATE, on_topic
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NoLeader
-from dledger_py.broker.produce.half_records import EXPIRED_TOPIC, HALF_TOPIC, claims_half
+from dledger_py.broker.produce.half_records import EXPIRED_TOPIC, HALF_TOPIC, is_marked_as_half
 from dledger_py.broker.produce.topic_checks import rejected_put_error
 from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.request_checks import destination_of
@@ -85,7 +85,9 @@ class ResumeHandler:
             else:
                 deferred.respond(Response())
 
-        broker.put_batch.add((message,), *broker.half_messages.counted(completed, deferred.refuse))
+        broker.put_batch.add(
+            (message,), *broker.half_messages.count_until_stored(completed, deferred.refuse)
+        )
 
     def _as_half(
         self, context: RequestContext, position: int, candidate: bytearray | None
@@ -96,7 +98,7 @@ class ResumeHandler:
         record = decode_record(stored)
         self.broker.guard.require(context, on_topic(destination_of(record), UPDATE))
         properties = props.decode(record.properties)
-        if record.topic != EXPIRED_TOPIC.name or not claims_half(properties):
+        if record.topic != EXPIRED_TOPIC.name or not is_marked_as_half(properties):
             raise InvalidParameter(
                 f"the message at log position {position} is in topic '{record.topic}'; only "
                 f"expired half messages in {EXPIRED_TOPIC.name} can be resumed"

@@ -52,5 +52,5 @@ class RaiseFeatureLevel:
         if tables.feature_level.has(self.level):
             return Applied(Done(changed=False))
         tables.feature_level.number = self.level
-        tables.moves.condense()
+        tables.moves.compact_recalls()
         return Applied(Done(changed=True))
