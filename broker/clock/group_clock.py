@@ -1,10 +1,12 @@
 """Computes the group time, which a member uses to timestamp entries and to schedule work.
 
 The group time is the machine's uptime plus an offset, so setting the wall clock does not affect it.
-The offset changes only in `review`, and only by as much as is needed to agree with the wall clocks
-of a majority. For example, if a majority reports that it is at least 10:00, and a majority reports
-that it is at most 10:02, then any time between the two is acceptable and the clock is not adjusted.
-When all three members respond, both bounds are the median of their clocks.
+The offset changes only in `review`, and only by as much as is needed to agree with the wall
+clocks of a majority.
+
+For example, if a majority reports that it is at least 10:00, and a majority reports that it is at
+most 10:02, then any time between the two is acceptable and the clock is not adjusted. When all
+three members respond, both bounds are the median of their clocks.
 
 Invariants:
 - Once a member has synchronised with a majority, a minority of wrong clocks cannot move its time
@@ -127,7 +129,7 @@ class GroupClock:
         return limit_ms
 
     def clamp_timestamp(self, timestamp_ms: int) -> int:
-        """Return the timestamp, or the time of the last clock correction if it is in the future.
+        """Return the timestamp, replacing a future one with the time of the last clock correction.
 
         A timestamp can be in the future only if it was taken before the clock was corrected. A task
         scheduled from such a timestamp would be delayed by the full size of the correction, and
@@ -176,7 +178,7 @@ class GroupClock:
         self._corrected_at_ms, self.chosen = self.now_ms(), True
 
     def restore(self, saved: SavedTime) -> None:
-        """Continue from the time that the previous process saved. Call this before `review`."""
+        """Restore the time that the previous process saved. Call this before `review`."""
         self._restored, self._steps = True, list(saved.steps)
         uptime_ns = self.host.uptime_ns()
         saved_offset_ns = (saved.time_ms - saved.uptime_ms) * NS_PER_MS

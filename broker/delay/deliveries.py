@@ -1,10 +1,10 @@
 """The leader's task that moves delayed messages to their destination topics when they are due.
 
-Delayed messages are stored like any other message, in the queues of the delay topics. Only the
-due time of the first message in each of these queues is kept in memory. When that time arrives, the
-task reads the first messages of the queue, encodes them for their destination topics, and proposes
-them as one `MoveMessages` command. Each queue has at most one entry in flight. A queue uses a few
-hundred bytes of memory, even if millions of messages are waiting in it.
+Delayed messages are stored like any other message, in the queues of two internal *delay topics*.
+Only the due time of the first message in each of these queues is kept in memory. When that time
+arrives, the task reads the first messages of the queue, encodes them for their destination topics,
+and proposes them as one `MoveMessages` command. Each queue has at most one entry in flight. A queue
+uses a few hundred bytes of memory, even if millions of messages are waiting in it.
 
 A message whose delivery time is still in the future moves to another delay queue (see
 `state.timer_wheel`). A message is dropped if it was recalled, if it has no destination topic, or if
@@ -20,7 +20,7 @@ Invariants:
   read or move.
 
 See also: `state.moves` explains why no message is moved twice. `retention` calls
-`first_needed_position` to keep waiting messages in the log.
+`first_needed_position` to keep delayed messages in the log.
 """
 
 from collections.abc import Iterable
@@ -114,7 +114,7 @@ class Deliveries(Scheduler[Queue]):
             self.schedule((topic, queue_id))
 
     def first_needed_position(self) -> int | None:
-        """Return the log position of the oldest waiting message, or None if there is none."""
+        """Return the log position of the oldest delayed message, or None if there is none."""
         broker = self.broker
         positions = []
         for topic in WAITING_TOPICS:

@@ -9,8 +9,8 @@ Invariants:
 - The cache contains the newest `count` messages. It may contain up to a third more, plus the
   messages of one log entry or one loading step. If two messages have the same identity, the cache
   keeps the newer message.
-- Work is done per entry, not per message. The messages of an entry share one `Place`, and eviction
-  drops the oldest of four tables as a whole. Each message uses about 60 bytes.
+- Work is done per entry, not per message. The messages of an entry share one location, and
+  eviction drops the oldest of four tables as a whole. Each message uses about 60 bytes.
 
 See also: `duplicate_lookup` decides whether a message is a duplicate. `deduplication_loader`
 decides when the cache is enabled and loaded.

@@ -36,8 +36,7 @@ ordered pop counts an attempt only for the first unacknowledged message.
 """
 
 PACKED_PROPERTIES: Final = 3
-"""The record of a delayed message may store properties in its body (see `delay.waiting_records`).
-"""
+"""A delayed message may store its properties in its body (see `waiting_content`)."""
 
 HIGHEST: Final = 3
 """The highest level that this build supports."""

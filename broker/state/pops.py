@@ -18,11 +18,11 @@ bit mask of the messages that are still in flight, and their due time. A handle 
 checkpoint by its first offset and the timestamp of the pop. A message whose invisible time is
 changed moves to a separate checkpoint.
 
-In a group that consumes in order (see `Order`), a queue has one consumer at a time. While the queue
-has an in-flight message that is not due, other pops receive nothing. An unacknowledged message
-stays at its offset. The next pop receives it again, together with the number of failed attempts.
-The failure is counted only for the first unacknowledged message, because a consumer that preserves
-the order has not attempted the later ones.
+In a group that consumes in order (see `Order`), a queue has one consumer at a time.
+While the queue has an in-flight message that is not due, other pops receive nothing. An
+unacknowledged message stays at its offset. The next pop receives it again, together with the number
+of failed attempts. The failure is counted only for the first unacknowledged message, because a
+consumer that preserves the order has not attempted the later ones.
 
 Invariants: A message is in flight under one handle at a time. A handle has no effect once it has
 been replaced or its message is finished. A pop specifies its first offset and is declined if the

@@ -106,7 +106,7 @@ class Tally(Generic[KeyT]):
                 meter.added_to_totals = meter.total
 
     def sampling(self, now_s: int) -> Iterator[None]:
-        """Sample every meter, and update the histories once per slot. See `Rates.sampling`."""
+        """Sample every meter, yielding after each, and update the histories once per slot."""
         new_slot = now_s // HISTORY_UPDATE_S != self._now_s // HISTORY_UPDATE_S
         self._now_s = now_s
         for key in tuple(self.meters):

@@ -214,7 +214,7 @@ def resume(files: QueueFiles, ranges: Mapping[tuple[str, int], OffsetRange], bel
             continue
         # A topic may have been deleted and re-created several times. The snapshot refers to the
         # most recent version whose messages all precede the snapshot.
-        candidates = [folder / live_path.name for folder in aside_directories]
+        candidates = [aside / live_path.name for aside in aside_directories]
         aside_path = next(
             (path for path in candidates if _topic_error(path, queues, below) is None), None
         )

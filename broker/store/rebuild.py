@@ -7,10 +7,10 @@ indexes them. If a topic was deleted, only the messages after its last deletion 
 
 The log is replayed on a temporary state machine, which determines the messages that each entry
 stored. The temporary state machine lacks two pieces of information. First, it cannot know whether a
-conditional put was declined, so this is taken from the snapshot (see `state.declined_puts`).
-Second, the topic settings at the start of the log are unknown, so every queue of every topic is
-assumed to exist. This is safe because a leader checks that a queue exists before it proposes
-messages for it.
+command that stores messages conditionally was declined, so this information is taken from the
+snapshot (see `state.declined_puts`). Second, the topic settings at the start of the log are
+unknown, so every queue of every topic is assumed to exist. This is safe because a leader checks
+that a queue exists before it proposes messages for it.
 """
 
 from collections import Counter
