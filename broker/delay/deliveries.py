@@ -1,14 +1,14 @@
 """The leader's task that moves delayed messages to their destination topics when they are due.
 
-Delayed messages are stored like any other message, in the queues of the waiting topics. Only the
-due time of the first message in each of these queues is kept in memory. When that time arrives, the
-task reads the first messages of the queue, encodes them for their destination topics, and proposes
-them as one `MoveMessages` command. Each queue has at most one entry in flight. A queue uses a few
-hundred bytes of memory, even if millions of messages are waiting in it.
+Delayed messages are stored like any other message, in the queues of two internal *delay topics*.
+Only the due time of the first message in each of these queues is kept in memory. When that time
+arrives, the task reads the first messages of the queue, encodes them for their destination topics,
+and proposes them as one `MoveMessages` command. Each queue has at most one entry in flight. A queue
+uses a few hundred bytes of memory, even if millions of messages are waiting in it.
 
-A message that has to wait longer moves to its next waiting queue (see `state.timer_wheel`). A
-message is dropped if it was recalled, if it has no destination topic, or if that topic was deleted
-after the message was sent (even if the topic has since been re-created).
+A message whose delivery time is still in the future moves to another delay queue (see
+`state.timer_wheel`). A message is dropped if it was recalled, if it has no destination topic, or if
+that topic was deleted after the message was sent (even if the topic has since been re-created).
 
 Invariants:
 
@@ -16,11 +16,11 @@ Invariants:
   If a move is declined or its outcome is unknown, the task computes a new move instead of repeating
   the old one.
 - Messages with an explicit delivery time are delivered in the order of those times, however slow
-  the log or the disk is. A queue waits while a queue with earlier messages is being read or has
-  more to move.
+  the log or the disk is. A queue is not processed while another queue still has earlier messages to
+  read or move.
 
 See also: `state.moves` explains why no message is moved twice. `retention` calls
-`first_needed_position` to keep waiting messages in the log.
+`first_needed_position` to keep delayed messages in the log.
 """
 
 from collections.abc import Iterable
@@ -40,7 +40,12 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import Declined
-from dledger_py.broker.state.timer_wheel import WAITING_TOPICS, is_exact, longest_wait_ms, until
+from dledger_py.broker.state.timer_wheel import (
+    WAITING_TOPICS,
+    is_exact_slot,
+    longest_wait_ms,
+    until,
+)
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_records, tags_code
 
@@ -52,7 +57,7 @@ MESSAGES_MAX: Final = 512
 BYTES_MAX: Final = 256 * 1024
 
 PAUSE_MS: Final = 100
-"""How long all moves are paused after one is rejected, because the others would be rejected for the
+"""How long all moves are paused after a move is rejected. Other moves would be rejected for the
 same reason.
 """
 
@@ -70,8 +75,8 @@ class DeliveryStatistics:
 
 
 @frozen
-class _Due:
-    """The messages of a waiting queue that are due."""
+class _DueRange:
+    """The messages of a delay queue that are due."""
 
     queue: Queue
     first_offset: int
@@ -81,19 +86,19 @@ class _Due:
 
 @define(eq=False)
 class Deliveries(Scheduler[Queue]):
-    """Schedules each waiting queue for the due time of its first message."""
+    """Schedules each delay queue for the due time of its first message."""
 
     delivered: int = field(default=0, init=False)
     moved_on: int = field(default=0, init=False)
     dropped: int = field(default=0, init=False)
-    _unproposed: dict[Queue, int] = field(factory=dict, init=False)
+    _unproposed_offsets: dict[Queue, int] = field(factory=dict, init=False)
     """For each queue with a move in flight, the first offset that has not been proposed yet."""
     _paused_until_ms: int = field(default=0, init=False)
 
     def all_keys(self) -> Iterable[Queue]:
-        written = self.broker.state.queues.written
+        queue_ids = self.broker.state.queues.written
         return [
-            (topic, queue_id) for topic in sorted(WAITING_TOPICS) for queue_id in written(topic)
+            (topic, queue_id) for topic in sorted(WAITING_TOPICS) for queue_id in queue_ids(topic)
         ]
 
     def due_ms(self, key: Queue) -> int | None:
@@ -104,12 +109,12 @@ class Deliveries(Scheduler[Queue]):
         super().role_changed()
 
     def indexed(self, topic: str, queue_id: int) -> None:
-        """Schedule a waiting queue that has received a message, unless it is already scheduled."""
+        """Schedule a delay queue that has received a message, unless it is already scheduled."""
         if (topic, queue_id) not in self.due:
             self.schedule((topic, queue_id))
 
     def first_needed_position(self) -> int | None:
-        """Return the log position of the oldest waiting message, or None if there is none."""
+        """Return the log position of the oldest delayed message, or None if there is none."""
         broker = self.broker
         positions = []
         for topic in WAITING_TOPICS:
@@ -130,20 +135,20 @@ class Deliveries(Scheduler[Queue]):
         )
 
     def may_start(self) -> bool:
-        """Check whether the next queue can start.
+        """Check whether the next queue may be processed.
 
-        It cannot start during a pause, or while a queue with a move in flight has an earlier
-        message.
+        It may not be processed during a pause, or while another queue with a move in flight has an
+        earlier message.
         """
         if not super().may_start() or self._pause_left_ms():
             return False
         due_ms, queue = self.due.first()
         others_ms = (
             self._due_ms_at(other, offset)
-            for other, offset in self._unproposed.items()
-            if is_exact(*other)
+            for other, offset in self._unproposed_offsets.items()
+            if is_exact_slot(*other)
         )
-        return not is_exact(*queue) or all(
+        return not is_exact_slot(*queue) or all(
             other_ms is None or other_ms >= due_ms for other_ms in others_ms
         )
 
@@ -152,7 +157,7 @@ class Deliveries(Scheduler[Queue]):
 
     def _pause_left_ms(self) -> int:
         left_ms = self._paused_until_ms - self.broker.now_ms()
-        # A larger value means the clock went back.
+        # A larger value means that the clock was set back.
         return left_ms if 0 < left_ms <= PAUSE_MS else 0
 
     def _due_ms_at(self, queue: Queue, offset: int) -> int | None:
@@ -161,9 +166,9 @@ class Deliveries(Scheduler[Queue]):
         if not unit:
             return None
         due_ms: int = UNIT.unpack(unit)[2]
-        return self._corrected(queue, due_ms)
+        return self._corrected_due_ms(queue, due_ms)
 
-    def _corrected(self, queue: Queue, due_ms: int) -> int:
+    def _corrected_due_ms(self, queue: Queue, due_ms: int) -> int:
         """Return the due time, moved earlier if it was computed by a clock that was ahead."""
         wait_ms = longest_wait_ms(*queue)
         return self.broker.clock.clamp_timestamp(due_ms - wait_ms) + wait_ms
@@ -176,35 +181,35 @@ class Deliveries(Scheduler[Queue]):
         count = size = 0
         for _position, record_size, due_ms in UNIT.iter_unpack(units):
             size += record_size
-            is_due = due_ms <= now_ms or self._corrected(queue, due_ms) <= now_ms
+            is_due = due_ms <= now_ms or self._corrected_due_ms(queue, due_ms) <= now_ms
             if not is_due or (count and size > BYTES_MAX):
                 break
             count += 1
-        if not count:  # The clock went back, or this member moved them in an earlier term.
+        if not count:  # The clock was set back, or the messages were already moved.
             self.finish(queue)
             return
-        due = _Due(queue, first, units[: count * UNIT.size], first + count)
-        self._unproposed[queue] = first
+        due = _DueRange(queue, first, units[: count * UNIT.size], first + count)
+        self._unproposed_offsets[queue] = first
         broker.cold_reads.read(
             partial(self._read, due),
             partial(self._propose, due),
             lambda _error: self._finish(queue, pause=True),
         )
 
-    def _read(self, due: _Due, *, nowait: bool) -> list[Record]:
+    def _read(self, due: _DueRange, *, nowait: bool) -> list[Record]:
         """Read the records of the due messages.
 
         This method blocks unless `nowait` is set, and it can run in any thread.
 
         **Raises** `FailStop` if the log is corrupt or cannot be read.
         """
-        chosen = range(len(due.units) // UNIT.size)
+        indexes = range(len(due.units) // UNIT.size)
         try:
             fetched = self.broker.reader.read(
                 due.units,
                 due.first_offset,
-                chosen,
-                messages_max=len(chosen),
+                indexes,
+                messages_max=len(indexes),
                 bytes_max=1 << 62,
                 nowait=nowait,
             )
@@ -213,13 +218,13 @@ class Deliveries(Scheduler[Queue]):
             return []
         return decode_records(fetched.body)
 
-    def _propose(self, due: _Due, records: list[Record]) -> None:
+    def _propose(self, due: _DueRange, records: list[Record]) -> None:
         broker = self.broker
         if not broker.leadership.leads:
             self._finish(due.queue)
             return
         now_ms = broker.now_ms()
-        copies = _Copies(machine=broker.state, now_ms=now_ms)
+        copies = _MoveBuilder(machine=broker.state, now_ms=now_ms)
         for record in records:
             copies.add(record)
         topic, queue_id = due.queue
@@ -233,30 +238,30 @@ class Deliveries(Scheduler[Queue]):
             latest_ms=max(copies.times_ms, default=0),
             recalls_seen=broker.state.moves.recalls_count,
         )
-        copied, moved_on = len(copies.messages), copies.moved_on
+        copy_count, moved_on = len(copies.messages), copies.moved_on
 
         def complete(outcome: object) -> None:
             if not isinstance(outcome, Declined):
-                self.delivered += copied - moved_on
+                self.delivered += copy_count - moved_on
                 self.moved_on += moved_on
-                self.dropped += due.next_offset - due.first_offset - copied
+                self.dropped += due.next_offset - due.first_offset - copy_count
             self._finish(due.queue)
 
         def failed(_error: Exception) -> None:
             self._finish(due.queue, pause=True)
 
-        self._unproposed[due.queue] = due.next_offset
+        self._unproposed_offsets[due.queue] = due.next_offset
         broker.proposer.submit(encode_move(move, copies.messages), complete, failed)
 
     def _finish(self, queue: Queue, *, pause: bool = False) -> None:
-        self._unproposed.pop(queue, None)
+        self._unproposed_offsets.pop(queue, None)
         if pause:
             self._paused_until_ms = self.broker.now_ms() + PAUSE_MS
         self.finish(queue)
 
 
 @define(eq=False, kw_only=True)
-class _Copies:
+class _MoveBuilder:
     """Builds the message copies that one move will store."""
 
     machine: ReplicatedState
@@ -291,15 +296,21 @@ class _Copies:
         ):
             return
         if deliver_ms is not None and int(deliver_ms) > self.now_ms:
-            waiting = until(int(deliver_ms), self.now_ms)
+            delay_queue = until(int(deliver_ms), self.now_ms)
             self.moved_on += 1
-            self._put(record, waiting.topic, waiting.queue_id, waiting.due_ms, record.properties)
+            self._put(
+                record,
+                delay_queue.topic,
+                delay_queue.queue_id,
+                delay_queue.due_ms,
+                record.properties,
+            )
             return
         record = unpacked(record, parsed)
         properties = record.properties
         if deliver_ms is not None:
             self.times_ms.append(int(deliver_ms))
-            properties = self._with_times(record)
+            properties = self._properties_with_delay_times(record)
         tag = record.property(props.TAGS)
         # The topic's queue count may have been reduced since the message was sent.
         self._put(
@@ -310,8 +321,8 @@ class _Copies:
             properties,
         )
 
-    def _with_times(self, record: Record) -> str:
-        """Return the properties plus the start and end times of the last wait, for consumers."""
+    def _properties_with_delay_times(self, record: Record) -> str:
+        """Return the properties with the start and end times of the last delay added."""
         text = props.append(
             record.properties, props.TIMER_ENQUEUE_MS, str(record.store_timestamp_ms)
         )

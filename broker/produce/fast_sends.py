@@ -5,17 +5,18 @@ message with short field names (code 310), sent to an existing topic, with a uni
 a tag. The fast path handles exactly these sends, and `SendHandler` handles all others. The rules of
 `SendHandler` apply to both paths.
 
-`try_handle_bulk` runs compiled code. It accepts most of the sends that `try_handle` accepts, the
-same sends with long field names (code 10, which the Go client uses), and batches of such messages.
+`try_handle_bulk` runs compiled code. It accepts most of the sends that `try_handle` accepts. It
+also accepts batches, and sends with long field names (code 10, which the Go client uses).
 
 Invariants:
 
 - The fast path stores the same bytes and sends the same response as `SendHandler.send` would.
-- It has no side effects on a send that it leaves to `SendHandler`, because it makes all its checks
+- It has no side effects when it falls back to `SendHandler`, because it performs all its checks
   before it stores anything.
 - It leaves all possible duplicates to `SendHandler`, because they must be compared with the log.
-- It runs before the guard. When access control is enabled, it accepts only sends with a valid
-  signature from a user who may publish, and it does not cache the guard's decisions between calls.
+- It runs before the access-control guard. When access control is enabled, it accepts only sends
+  with a valid signature from a user who may publish. It does not cache the guard's decisions
+  between calls.
 """
 
 from collections.abc import Callable, Container
@@ -51,7 +52,7 @@ from dledger_py.remoting.wire.message import (
 )
 from dledger_py.remoting.wire.signatures import hmac_states
 
-_NOT_FAST: Final = (
+_SLOW_PATH_MARKERS: Final = (
     props.DELAY,
     "TIMER_",
     props.TRANSACTION_PREPARED,
@@ -62,10 +63,10 @@ _NOT_FAST: Final = (
 )
 """A message is left to `SendHandler` if any of these strings appears in its properties."""
 
-_SMALL: Final = {str(number): number for number in range(256)}
-_NOTHING_CACHED: Final = (bytearray(1), 0)
+_SMALL_INTS: Final = {str(number): number for number in range(256)}
+_EMPTY_CACHE_FILTER: Final = (bytearray(1), 0)
 _TOPICS_MAX: Final = 10_000  # The topic cache is cleared when it reaches this size.
-_NUMBER_TEXT_MAX: Final = 18  # A number with this many digits always fits in 64 bits.
+_DIGITS_MAX: Final = 18  # A number with this many digits always fits in 64 bits.
 
 _UNIQUE_ID: Final = f"{props.UNIQ_KEY}\x01"
 _TAG: Final = f"{props.TAGS}\x01"
@@ -142,7 +143,7 @@ class FastSends:
             store_host=self._store_host,
             added_properties=self._added_properties.encode(),
             body_bytes_max=self._config.max_message_bytes,
-            slow_words=tuple(word.encode() for word in _NOT_FAST),
+            slow_words=tuple(word.encode() for word in _SLOW_PATH_MARKERS),
             find_topic=self._find_topic,
             is_cached=self._is_cached,
             hmac_states=hmac_states,
@@ -157,7 +158,7 @@ class FastSends:
             return 0, 0
         if self._settings.config is not self._config:
             self._use_settings()
-        cache_filter = self.duplicates.cache.filter() if self.duplicates else _NOTHING_CACHED
+        cache_filter = self.duplicates.cache.filter() if self.duplicates else _EMPTY_CACHE_FILTER
         guard = self.broker.guard
         requests, used, record_bytes = compiled.read_sends(
             received,
@@ -166,7 +167,7 @@ class FastSends:
             self._now_ms(),
             requests_max,
             self._rules,
-            batch.gathered(),
+            batch.native_view(),
             cache_filter,
             guard.publisher_secret if guard.checks else None,
         )
@@ -184,15 +185,15 @@ class FastSends:
             self._use_settings()
         fields = frame.fields
         get = fields.get
-        small = _SMALL.get
+        small_int = _SMALL_INTS.get
         name = get("b", "")
         topic = self._find_topic(name)
         if topic is None:
             return False
-        queue_id = small(get("e", ""))
-        sys_flag = small(get("f", "0"))
-        flag = small(get("h", "0"))
-        reconsume_times = small(get("j", "0"))
+        queue_id = small_int(get("e", ""))
+        sys_flag = small_int(get("f", "0"))
+        flag = small_int(get("h", "0"))
+        reconsume_times = small_int(get("j", "0"))
         born_ms = get("g", "0")
         body = frame.body
         born_host = connection.packed_remote
@@ -202,10 +203,10 @@ class FastSends:
             or (sys_flag != 0 and sys_flag != 1)  # plain or compressed
             or flag is None
             or reconsume_times is None
-            or not (born_ms.isdecimal() and len(born_ms) <= _NUMBER_TEXT_MAX)
+            or not (born_ms.isdecimal() and len(born_ms) <= _DIGITS_MAX)
             or "a" not in fields
-            or small(get("d", "4")) is None
-            or small(get("l", "0")) is None
+            or small_int(get("d", "4")) is None
+            or small_int(get("l", "0")) is None
             or get("m", "false") != "false"
             or BORN_HOST in fields
             or frame.flag
@@ -218,10 +219,10 @@ class FastSends:
             return False
 
         text = get("i", "")
-        found = _unique_id_and_tag_code(text)
-        if found is None:
+        extracted = _unique_id_and_tag_code(text)
+        if extracted is None:
             return False
-        unique_id, code = found
+        unique_id, code = extracted
         if text[-1] != "\x02":
             text += "\x02"
         properties = (text + self._added_properties).encode()
@@ -301,21 +302,21 @@ def _unique_id_and_tag_code(text: str) -> tuple[str, int] | None:
     The result agrees with `properties.decode`. Return None if the message must be left to
     `SendHandler`.
     """
-    for word in _NOT_FAST:
+    for word in _SLOW_PATH_MARKERS:
         if word in text:
             return None
-    at = text.rfind(_UNIQUE_ID)
-    if at < 0 or (at and text[at - 1] != "\x02"):
+    start = text.rfind(_UNIQUE_ID)
+    if start < 0 or (start and text[start - 1] != "\x02"):
         return None
-    end = text.find("\x02", at)
-    unique_id = text[at + len(_UNIQUE_ID) : end] if end >= 0 else text[at + len(_UNIQUE_ID) :]
+    end = text.find("\x02", start)
+    unique_id = text[start + len(_UNIQUE_ID) : end] if end >= 0 else text[start + len(_UNIQUE_ID) :]
     if not (unique_id.isalnum() and unique_id.isascii()):
         return None
-    at = text.rfind(_TAG)
-    if at < 0:
+    start = text.rfind(_TAG)
+    if start < 0:
         return unique_id, 0
-    if at and text[at - 1] != "\x02":
+    if start and text[start - 1] != "\x02":
         return None
-    end = text.find("\x02", at)
-    tag = text[at + len(_TAG) : end] if end >= 0 else text[at + len(_TAG) :]
+    end = text.find("\x02", start)
+    tag = text[start + len(_TAG) : end] if end >= 0 else text[start + len(_TAG) :]
     return (unique_id, tags_code(tag)) if tag else None

@@ -1,7 +1,7 @@
 """Encodes sent messages as stored records, and rejects malformed messages.
 
 Offsets are left blank, because they are not assigned until the entry is applied. A delayed message
-is encoded for its waiting topic, and a half message for the half topic.
+is addressed to a delay topic, and a half message to the half topic.
 
 Source: docs/development/protocol/messages.md and topics-and-groups.md;
 AbstractSendMessageProcessor.java.
@@ -16,10 +16,10 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.requested_delays import (
     Delay,
     RecallHandle,
-    adopt_start_time,
-    delay_for,
-    delay_of,
-    level_of,
+    convert_start_deliver_time,
+    parse_delay,
+    parse_delay_for_topic,
+    parse_delay_level,
 )
 from dledger_py.broker.delay.waiting_records import DESTINATION, Content, waiting_content
 from dledger_py.broker.errors import IllegalMessage
@@ -37,7 +37,7 @@ from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 
-REGION: Final = "DefaultRegion"  # Used for client tracing. In Java, TRACE_ON defaults to on.
+REGION: Final = "DefaultRegion"  # Clients use the region for message tracing.
 
 # A batch of tiny messages becomes many times larger when each message is encoded as a record.
 # RocketMQ limits the encoded size to maxMessageSize. Here, the batch must fit in one log entry and
@@ -47,9 +47,11 @@ BATCH_RECORDS_BYTES_MAX: Final = 7 * 1024 * 1024
 
 HALF_MESSAGE_IN_BATCH: Final = "a batch cannot contain transactional messages"
 
-FROM_BROKER: Final = frozenset({props.POP_CK, props.MSG_REGION, props.TRACE_ON, props.CLUSTER})
+STRIPPED_PROPERTIES: Final = frozenset(
+    {props.POP_CK, props.MSG_REGION, props.TRACE_ON, props.CLUSTER}
+)
 """The broker-added properties that are removed when a consumer sends a message back. `POP_CK` is
-the handle of an earlier delivery, and the others are added again.
+the handle of an earlier delivery, and the broker adds the others again.
 """
 
 DELAY_BYTES_MAX: Final = 64
@@ -102,8 +104,8 @@ class MessageEncoder:
         room for another half message.
         """
         if request.batch:
-            return self._batch(request, target, body, born_host)
-        return self._single(request, target, body, born_host)
+            return self._encode_batch(request, target, body, born_host)
+        return self._encode_single(request, target, body, born_host)
 
     def recall_handle(self, topic: str, deliver_ms: int, unique_id: str) -> str:
         """Return the handle with which a producer can recall a timed message."""
@@ -116,11 +118,11 @@ class MessageEncoder:
 
     def _normalise_delivery_time(self, properties: dict[str, str], *, is_resent: bool) -> bool:
         """Convert a delivery time to the broker's form, and return whether anything changed."""
-        return not is_resent and adopt_start_time(properties)
+        return not is_resent and convert_start_deliver_time(properties)
 
     # --- single messages -----------------------------------------------------------------------
 
-    def _single(
+    def _encode_single(
         self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
     ) -> EncodedMessages:
         broker, config = self.broker, self.broker.config
@@ -135,17 +137,17 @@ class MessageEncoder:
         if config.check_message_types:
             check_type(topic, parsed)
         half = self._is_half(request, parsed)
-        delay = delay_for(topic.name, parsed, broker.now_ms(), config.delay_levels_ms)
+        delay = parse_delay_for_topic(topic.name, parsed, broker.now_ms(), config.delay_levels_ms)
         spare_bytes = 0
         if half:
             if delay is not None:  # The delay is valid, but it does not start until the commit.
                 delay, spare_bytes = None, DELAY_BYTES_MAX
-            text = _without(text, half_records.BROKER_PROPERTIES)
+            text = _without_keys(text, half_records.BROKER_PROPERTIES)
         if delay is not None:
-            text = _without(text, DESTINATION | delay.added.keys())
+            text = _without_keys(text, DESTINATION | delay.added.keys())
         unique_id = parsed.get(props.UNIQ_KEY)
         if props.MSG_REGION in parsed or props.POP_CK in parsed:
-            text = _without(text, FROM_BROKER)
+            text = _without_keys(text, STRIPPED_PROPERTIES)
         if text and not text.endswith("\x02"):
             text += "\x02"
         text += self._added_properties
@@ -159,31 +161,37 @@ class MessageEncoder:
             text += props.encode(
                 {props.REAL_TOPIC: topic.name, props.REAL_QUEUE_ID: str(queue_id), **delay.added}
             )
-        stored = text.encode()
-        if len(stored) + spare_bytes > props.PROPERTIES_SIZE_MAX:
-            fitted = self._fit(text, body, topic, delay) if is_resent and not half else None
+        encoded_properties = text.encode()
+        if len(encoded_properties) + spare_bytes > props.PROPERTIES_SIZE_MAX:
+            fitted = (
+                self._shrink_to_fit(text, body, topic, delay) if is_resent and not half else None
+            )
             if fitted is None:
                 raise IllegalMessage(
-                    f"the properties are {len(stored)} bytes, including those that the broker "
-                    f"adds, but the limit is {props.PROPERTIES_SIZE_MAX - spare_bytes}"
+                    f"the properties are {len(encoded_properties)} bytes, including those that the "
+                    f"broker adds, but the limit is {props.PROPERTIES_SIZE_MAX - spare_bytes}"
                 )
-            (stored, body), delay = fitted
+            (encoded_properties, body), delay = fitted
         if delay is not None:
-            waiting = delay.waiting
-            queue = (waiting.topic, waiting.queue_id)
-            record = self._record(request, topic, queue, request.flag, born_host, body, stored)
+            delay_queue = delay.waiting
+            queue = (delay_queue.topic, delay_queue.queue_id)
+            record = self._record(
+                request, topic, queue, request.flag, born_host, body, encoded_properties
+            )
             handle = None
             if delay.deliver_ms is not None:
                 handle = self.recall_handle(topic.name, delay.deliver_ms, unique_id)
-            return EncodedMessages(unique_id, ((*queue, waiting.due_ms, record),), handle)
+            return EncodedMessages(unique_id, ((*queue, delay_queue.due_ms, record),), handle)
         queue = (topic.name, queue_id)
-        record = self._record(request, topic, queue, request.flag, born_host, body, stored)
+        record = self._record(
+            request, topic, queue, request.flag, born_host, body, encoded_properties
+        )
         return EncodedMessages(unique_id, ((*queue, _tag_code(parsed), record),))
 
-    def _fit(
+    def _shrink_to_fit(
         self, text: str, body: bytes, topic: TopicConfig, delay: Delay | None
     ) -> tuple[Content, Delay | None] | None:
-        """Fit a resent message whose properties have grown too large into a record.
+        """Shrink the properties of a resent message so that they fit in a record.
 
         Return the record's content and delay, or None if the message does not fit.
         """
@@ -204,7 +212,7 @@ class MessageEncoder:
         if there is no room for another half message.
         """
         is_retry = names.is_retry_topic(request.topic) or (
-            request.reconsume_times > 0 and level_of(properties) > 0
+            request.reconsume_times > 0 and parse_delay_level(properties) > 0
         )
         half = half_records.is_half(properties, is_retry=is_retry)
         if half:
@@ -218,7 +226,7 @@ class MessageEncoder:
 
     # --- batches -------------------------------------------------------------------------------
 
-    def _batch(
+    def _encode_batch(
         self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
     ) -> EncodedMessages:
         """Encode a batch. The batch has one unique id, and each message keeps its properties."""
@@ -230,9 +238,9 @@ class MessageEncoder:
             raise IllegalMessage(HALF_MESSAGE_IN_BATCH)
         check_supported(props.decode(request.properties))
         unique_id = props.find(request.properties, props.UNIQ_KEY) or self.new_unique_id()
-        fast = self._fast_batch(request, target, body, born_host)
-        if fast is not None:
-            return EncodedMessages(unique_id, fast)
+        fast_messages = self._fast_batch(request, target, body, born_host)
+        if fast_messages is not None:
+            return EncodedMessages(unique_id, fast_messages)
         queue = (topic.name, target.queue_id)
         messages: list[Message] = []
         size = 0
@@ -245,12 +253,12 @@ class MessageEncoder:
                     f"UTF-8: {error}"
                 ) from error
             check_supported(parsed)
-            adopt_start_time(parsed)
-            if delay_of(parsed, broker.now_ms()) is not None:
+            convert_start_deliver_time(parsed)
+            if parse_delay(parsed, broker.now_ms()) is not None:
                 raise IllegalMessage(
                     "a batch cannot contain delayed messages; send each delayed message separately"
                 )
-            if half_records.claims_half(parsed):
+            if half_records.is_marked_as_half(parsed):
                 raise IllegalMessage(HALF_MESSAGE_IN_BATCH)
             if config.check_message_types:
                 check_type(topic, parsed)
@@ -355,7 +363,7 @@ def _tag_code(properties: dict[str, str]) -> int:
     return records.tags_code(tag) if tag else 0
 
 
-def _without(text: str, keys: Collection[str]) -> str:
+def _without_keys(text: str, keys: Collection[str]) -> str:
     """Return the encoded properties without those in `keys`."""
-    pieces = (piece for piece in text.split("\x02") if piece)
-    return "".join(f"{piece}\x02" for piece in pieces if piece.partition("\x01")[0] not in keys)
+    pairs = (piece for piece in text.split("\x02") if piece)
+    return "".join(f"{piece}\x02" for piece in pairs if piece.partition("\x01")[0] not in keys)

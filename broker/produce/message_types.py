@@ -1,8 +1,8 @@
 """Determines a message's type from its properties, and checks that the topic accepts that type.
 
 The topic attribute `message.type` specifies the accepted type. A topic without this attribute
-accepts normal messages. In RocketMQ, the proxies perform this check unless
-`enableTopicMessageTypeCheck` is off. Here, the broker performs it if that setting is on.
+accepts normal messages. The setting `enableTopicMessageTypeCheck` controls this check. RocketMQ
+performs the check in its proxies, whereas here the broker performs it.
 
 Source: RocketMQ's `TopicMessageType.java` and `DefaultTopicMessageTypeValidator.java`; its proxy's
 `AbstractRemotingActivity.java` for the response code.
@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dledger_py.broker.errors import IllegalMessage
-from dledger_py.broker.produce.half_records import claims_half
+from dledger_py.broker.produce.half_records import is_marked_as_half
 from dledger_py.broker.state import names
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.wire import properties as props
@@ -33,12 +33,12 @@ _DELAYS: Final = (
 )
 
 
-def type_of(properties: Mapping[str, str]) -> str:
+def message_type(properties: Mapping[str, str]) -> str:
     """Return the type of a message.
 
     If the properties indicate several types, the order of precedence is transaction, delay, FIFO.
     """
-    if claims_half(properties):
+    if is_marked_as_half(properties):
         return TRANSACTION
     if any(key in properties for key in _DELAYS):
         return DELAY
@@ -58,14 +58,14 @@ def accepts_any_type(topic: TopicConfig) -> bool:
 
 
 def check_type(topic: TopicConfig, properties: Mapping[str, str]) -> None:
-    """Check the message's type against the topic's.
+    """Check that the topic accepts the message's type.
 
     **Raises** `IllegalMessage` if the topic does not accept that type.
     """
     if accepts_any_type(topic):
         return
     expected = dict(topic.attributes).get(ATTRIBUTE, NORMAL)
-    actual = type_of(properties)
+    actual = message_type(properties)
     if actual != expected:
         raise IllegalMessage(
             f"TopicMessageType validate failed, the expected type is {expected}, but actual type"

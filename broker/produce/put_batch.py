@@ -22,8 +22,8 @@ from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import MessageReply
 from dledger_py.broker.statistics.durations import Durations
 
-MESSAGES_MAX: Final = 512  # Per entry. Batches of 64 already reach 80% of peak throughput.
-BYTES_MAX: Final = 512 * 1024  # Per entry. A follower writes one while the leader builds the next.
+MESSAGES_MAX: Final = 512  # per entry; 64 messages already give 80% of peak throughput
+BYTES_MAX: Final = 512 * 1024  # per entry; lets followers write while the leader builds the next
 
 Completed = Callable[[Sequence[MessageReply]], None]
 Failed = Callable[[Exception], None]
@@ -67,8 +67,8 @@ class PutBatch:
     _identities: dict[int, int] = field(factory=dict, init=False)
     """The index of the first message of each send, keyed by identity."""
     _other_identities: list[int] = field(factory=list, init=False)
-    """The identities of all but the first message in each client batch. Duplicates of these
-    messages do not wait for the reply.
+    """The identities of all but the first message in each client batch. A duplicate cannot wait on
+    these identities, because they are not in `pending`.
     """
     _duplicates: dict[int, list[tuple[Completed, Failed]]] = field(factory=dict, init=False)
     """The duplicate sends that are waiting for pending messages, keyed by identity."""
@@ -111,10 +111,10 @@ class PutBatch:
         batch.extend(messages)
         self.record_bytes += size
 
-    def add_fast(self, message: Message, identity: int, *answer: object) -> None:
+    def add_fast(self, message: Message, identity: int, *response_fields: object) -> None:
         """Store a message from the fast path.
 
-        The `FastResponder` receives the `answer` values after the message's index and count.
+        The `FastResponder` receives `response_fields` after the message's index and count.
         `identity` has the same meaning as in `add`.
         """
         size = len(message[3])
@@ -125,11 +125,11 @@ class PutBatch:
         if identity:
             self.pending[identity] = message
             self._identities[identity] = len(batch)
-        self._fast_sends.append((len(batch), 1, *answer))
+        self._fast_sends.append((len(batch), 1, *response_fields))
         batch.append(message)
         self.record_bytes += size
 
-    def gathered(self) -> tuple[Any, ...]:
+    def native_view(self) -> tuple[Any, ...]:
         """Return the batch's containers and limits, for the compiled equivalent of `add_fast`.
 
         The limits are the maximum number of messages and the number of bytes that still fit in the

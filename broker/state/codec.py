@@ -93,9 +93,9 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
 
 VERSION: Final = 1
 
-Carrier = MoveMessages | EndTransaction | RedeliverMessages
+ConditionalPut = MoveMessages | EndTransaction | RedeliverMessages
 
-CARRIERS: Final[Mapping[int, Callable[[bytes | memoryview], Carrier]]] = {
+CARRIERS: Final[Mapping[int, Callable[[bytes | memoryview], ConditionalPut]]] = {
     MOVE_TAG: decode_move,
     END_TAG: decode_end_transaction,
     REDELIVER_TAG: decode_redelivery,
@@ -158,8 +158,8 @@ def first_record_at(payload: bytes | memoryview) -> int | None:
 
     **Raises** the same errors as `decode_command`.
     """
-    carried = messages_in(payload)
-    if carried is None or not carried[1].table:
+    embedded = messages_in(payload)
+    if embedded is None or not embedded[1].table:
         return None
-    messages_at, messages = carried
+    messages_at, messages = embedded
     return messages_at + messages.records_at

@@ -1,8 +1,8 @@
 """Counts the messages of each topic and consumer group over the last minute, hour and day.
 
 The counts are stored in slots of ten seconds, ten minutes and one hour. A slot exists only if it
-had traffic, and a key without traffic for a day is removed. The counts cover only this member,
-start when the process starts, and lag by up to one slot.
+had traffic, and a topic or group is removed after a day without traffic. The counts cover only this
+member, start when the process starts, and lag by up to one slot.
 """
 
 from collections.abc import Iterator
@@ -37,7 +37,10 @@ class TrafficWindows:
 
 @define(eq=False)
 class TrafficHistory:
-    """The counts of one key per slot. A slot's number is its start time divided by its length."""
+    """The message counts of one key in each time slot.
+
+    A slot's number is its start time divided by its length.
+    """
 
     _counts: tuple[dict[int, int], ...] = field(factory=lambda: tuple({} for _ in SLOTS))
 
@@ -64,7 +67,7 @@ class TrafficHistories(Generic[KeyT]):
     """The traffic histories of many keys."""
 
     _by_key: IndexedDict[KeyT, TrafficHistory] = field(factory=IndexedDict)
-    _swept: int = 0
+    _last_sweep_hour: int = 0
 
     def add(self, key: KeyT, count: int, now_s: int) -> None:
         """Add `count` messages to the history of a key."""
@@ -83,8 +86,8 @@ class TrafficHistories(Generic[KeyT]):
     def sweep_steps(self, now_s: int) -> Iterator[None]:
         """Once per hour, remove the keys that had no traffic for a day. Yield after each key."""
         hour = now_s // 3600
-        if hour != self._swept:
-            self._swept = hour
+        if hour != self._last_sweep_hour:
+            self._last_sweep_hour = hour
             for key, history in tuple(self._by_key.items()):
                 if not history.recent(now_s).day:
                     self._by_key.pop(key, None)

@@ -26,7 +26,7 @@ KeyT = TypeVar("KeyT")
 
 WINDOWS_S = (10, 60, 600)
 # The bucket bounds of the metric rocketmq_message_size.
-SIZES_BYTES = (1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20)
+SIZE_BUCKETS_BYTES = (1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20)
 
 
 @define(eq=False)
@@ -36,7 +36,7 @@ class Meter:
     total: int = 0
     window_s: int = WINDOWS_S[-1]
     added_to_history: int = 0
-    """The part of the total that has been added to a history."""
+    """The part of the total that has been added to a `TrafficHistory`."""
     added_to_totals: int = 0
     """The part of the total that has been added to the `Totals`."""
     _samples: deque[tuple[int, int]] = field(init=False)
@@ -55,7 +55,7 @@ class Meter:
         self._samples.append((now_s, self.total))
 
     def per_second(self, window_s: int) -> float:
-        """Return the mean rate over the last `window_s` seconds, or 0.0 before two samples."""
+        """Return the mean rate over the last `window_s` seconds, or 0.0 without two samples."""
         if len(self._samples) < 2:
             return 0.0
         end_s, end = self._samples[-1]
@@ -106,7 +106,7 @@ class Tally(Generic[KeyT]):
                 meter.added_to_totals = meter.total
 
     def sampling(self, now_s: int) -> Iterator[None]:
-        """Sample every meter, and update the histories once per slot. See `Rates.sampling`."""
+        """Sample every meter, yielding after each, and update the histories once per slot."""
         new_slot = now_s // HISTORY_UPDATE_S != self._now_s // HISTORY_UPDATE_S
         self._now_s = now_s
         for key in tuple(self.meters):
@@ -116,7 +116,7 @@ class Tally(Generic[KeyT]):
                 _update_history(self._histories, key, meter, now_s)
                 self.update_totals((key,))
             meter.sample(now_s)
-            if meter.idle:  # It was idle for a full slot, so the history has all its traffic.
+            if meter.idle:  # The history already includes all of this meter's traffic.
                 del self.meters[key]
             yield
         yield from self._histories.sweep_steps(now_s)
@@ -147,7 +147,7 @@ class Rates:
     put_refused: Meter = field(factory=Meter)
     put_duplicates: Meter = field(factory=Meter)  # resent messages that were not stored again
     got: Meter = field(factory=Meter)  # messages delivered
-    got_bytes: Meter = field(factory=Meter)
+    delivered_bytes: Meter = field(factory=Meter)
     logged_bytes: Meter = field(factory=Meter)  # growth of this member's log
     pulls_found: Meter = field(factory=Meter)
     pulls_missed: Meter = field(factory=Meter)
@@ -163,14 +163,14 @@ class Rates:
     dead_letters_by_group: Tally[tuple[str, str]] = field(factory=Tally)
     committed_by_topic: Tally[str] = field(factory=Tally)
     rolled_back_by_topic: Tally[str] = field(factory=Tally)
-    sizes: Histogram = field(factory=lambda: Histogram(SIZES_BYTES))
-    """The body sizes. Messages stored together in a topic are counted with their mean size."""
+    sizes: Histogram = field(factory=lambda: Histogram(SIZE_BUCKETS_BYTES))
+    """A histogram of body sizes. Messages that are stored together count with their mean size."""
     stored_baselines: DailyBaselines = field(factory=DailyBaselines)
     delivered_baselines: DailyBaselines = field(factory=DailyBaselines)
     expired_unread_by_group: Tally[tuple[str, str]] = field(factory=Tally)
     """Messages that retention deleted before the group had consumed them."""
     longest_read_ms: int = 0
-    """The longest disk read of a pull. Other reads take less than a millisecond."""
+    """The duration of the slowest disk read for a pull. Cached reads take under a millisecond."""
     _histories: TrafficHistories[str] = field(factory=TrafficHistories)
     _now_s: int = 0
     _day: tuple[int, ...] = ()
@@ -190,7 +190,7 @@ class Rates:
     def count_delivered(self, topic: str, group: str, messages: int, size: int) -> None:
         """Count messages that were delivered to a group. `size` is the size of the response."""
         self.got.total += messages
-        self.got_bytes.total += size
+        self.delivered_bytes.total += size
         self.got_by_group.of((topic, group)).total += messages
         self.got_bytes_by_group.of((topic, group)).total += size
 
@@ -205,7 +205,7 @@ class Rates:
             self.put_refused,
             self.put_duplicates,
             self.got,
-            self.got_bytes,
+            self.delivered_bytes,
             self.logged_bytes,
             self.pulls_found,
             self.pulls_missed,

@@ -30,10 +30,10 @@ from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.store.checkpoints import OffsetRange, QueueCheckpoint, resume
 from dledger_py.broker.store.queue_files import QueueFiles
 
-TAIL_UNITS_MAX: Final = 512  # A full tail is one 10 KiB write, or a few ns per message.
+TAIL_UNITS_MAX: Final = 512  # A full tail is written as one 10 KiB block.
 TAILS_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The maximum total size of all tails. Many low-traffic queues can reach it, in which case the
-oldest tail is written.
+"""The maximum total size of all tails. It can be reached if there are many low-traffic queues, in
+which case the oldest tail is written to its file.
 """
 
 FULL_TAILS_PER_ENTRY: Final = 8
@@ -89,18 +89,18 @@ class ConsumeQueues:
     tail_units_max: int = TAIL_UNITS_MAX
     tails_bytes_max: int = TAILS_BYTES_MAX
     _topics: dict[str, dict[int, ConsumeQueue]] = field(factory=dict, init=False)
-    _waiting: dict[tuple[str, int], ConsumeQueue] = field(factory=dict, init=False)
+    _unflushed: dict[tuple[str, int], ConsumeQueue] = field(factory=dict, init=False)
     """The queues that have a tail, ordered by the age of the tail, oldest first."""
     _tail_bytes: int = field(default=0, init=False)
     _flushes: int = field(default=0, init=False)
     _checkpoint: QueueCheckpoint | None = field(default=None, init=False)
     _trimmed: dict[tuple[str, int], int] = field(factory=dict, init=False)
-    """The new first offsets of queues trimmed past a file boundary since the last checkpoint
-    started.
+    """The new first offset of each queue that has been trimmed past a file boundary since the last
+    checkpoint started.
     """
-    _outgrown: dict[tuple[str, int], int] = field(factory=dict, init=False)
+    _trimmed_before_checkpoint: dict[tuple[str, int], int] = field(factory=dict, init=False)
     """Like `_trimmed`, but for the queues trimmed before the current checkpoint started."""
-    _covered: bool = field(default=False, init=False)
+    _has_checkpoint: bool = field(default=False, init=False)
     """Whether a restart may need the files of a checkpoint."""
 
     @classmethod
@@ -112,19 +112,19 @@ class ConsumeQueues:
 
     @classmethod
     def open(
-        cls, directory: Path, reached: Mapping[tuple[str, int], OffsetRange], *, below: int
+        cls, directory: Path, ranges: Mapping[tuple[str, int], OffsetRange], *, below: int
     ) -> "ConsumeQueues":
         """Open the queues in the state of a checkpoint. See `resume` for details."""
         queues = cls(QueueFiles(directory))
-        queues.resume(reached, below=below)
+        queues.resume(ranges, below=below)
         return queues
 
-    def resume(self, reached: Mapping[tuple[str, int], OffsetRange], *, below: int) -> None:
+    def resume(self, ranges: Mapping[tuple[str, int], OffsetRange], *, below: int) -> None:
         """Restore the queues from the files of a checkpoint. The queues must be empty.
 
-        `reached` contains the offset range of each queue at the start of the checkpoint, and
-        `below` is the log position after the last entry that had been applied at that time. The
-        caller replays the later entries, which overwrite their units in the files.
+        `ranges` contains the offset range of each queue at the start of the checkpoint, and `below`
+        is the log position after the last entry that had been applied at that time. The caller
+        replays the later entries, which overwrite their units in the files.
 
         **Blocks** for about 30 µs per queue.
 
@@ -132,21 +132,21 @@ class ConsumeQueues:
         case, call `clear` and index the entire log again.
         """
         assert not self._topics, "units have already been indexed"
-        resume(self._files, reached, below)
-        for (topic, queue_id), offsets in reached.items():
+        resume(self._files, ranges, below)
+        for (topic, queue_id), offsets in ranges.items():
             queue = ConsumeQueue(offsets.min_offset, offsets.next_offset)
             self._topics.setdefault(topic, {})[queue_id] = queue
-        self._covered = True
+        self._has_checkpoint = True
 
     def clear(self) -> None:
         """Remove all queues and their files. **Raises** `FailStop` if the removal fails."""
         assert self._checkpoint is None, "a checkpoint is in progress"
         self._files.clear()
         self._topics.clear()
-        self._waiting.clear()
+        self._unflushed.clear()
         self._tail_bytes = 0
         self._trimmed.clear()
-        self._covered = False
+        self._has_checkpoint = False
 
     def checkpoint(self) -> QueueCheckpoint:
         """Start a checkpoint of the units indexed so far. See `checkpoints` for the next steps.
@@ -154,32 +154,34 @@ class ConsumeQueues:
         Only one checkpoint can be in progress, so call `end_checkpoint` before starting another.
         """
         assert self._checkpoint is None, "a checkpoint is in progress"
-        self._covered = True
-        new = [
+        self._has_checkpoint = True
+        new_files = [
             (topic, queue_id, offset)
-            for (topic, queue_id), queue in self._waiting.items()
+            for (topic, queue_id), queue in self._unflushed.items()
             if (offset := queue.tail_offset) <= queue.min_offset or not offset % UNITS_PER_FILE
         ]
-        self._checkpoint = QueueCheckpoint(self._files, list(self._waiting), self._flush, new)
-        self._outgrown, self._trimmed = self._trimmed, {}
+        self._checkpoint = QueueCheckpoint(
+            self._files, list(self._unflushed), self._flush, new_files
+        )
+        self._trimmed_before_checkpoint, self._trimmed = self._trimmed, {}
         return self._checkpoint
 
     def end_checkpoint(self) -> None:
         """Finish the current checkpoint.
 
-        If it was not synced, the next checkpoint syncs its files. If it was released, remove the
-        files that contain only units that were trimmed before it started.
+        If the checkpoint was not synced, its files are left for the next checkpoint to sync. If it
+        was released, remove the files whose units had all been trimmed when it started.
 
         **Raises** `FailStop` if a file cannot be removed.
         """
         assert self._checkpoint is not None
         self._checkpoint.requeue_if_unsynced()
         if self._checkpoint.released:
-            for (topic, queue_id), first in self._outgrown.items():
+            for (topic, queue_id), first in self._trimmed_before_checkpoint.items():
                 self._files.remove_below(topic, queue_id, first)
         else:
-            self._trimmed = self._outgrown | self._trimmed
-        self._outgrown = {}
+            self._trimmed = self._trimmed_before_checkpoint | self._trimmed
+        self._trimmed_before_checkpoint = {}
         self._checkpoint = None
 
     def index(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> None:
@@ -207,7 +209,7 @@ class ConsumeQueues:
                 writes_left -= 1
                 self._flush(effect.topic, effect.queue_id)
         while self._tail_bytes > self.tails_bytes_max:
-            self._flush(*next(iter(self._waiting)))
+            self._flush(*next(iter(self._unflushed)))
 
     def range(self, topic: str, queue_id: int, offset: int, limit: int) -> bytes:
         """Return up to `limit` units starting at `offset`, or none if `offset` is out of range.
@@ -287,8 +289,8 @@ class ConsumeQueues:
     ) -> int:
         """Find the offset for a point in time with a binary search.
 
-        With LOWER, return the next offset if all messages are older. With UPPER, return the min
-        offset if all messages are newer.
+        With LOWER, return the queue's `next_offset` if all messages are older. With UPPER, return
+        its `min_offset` if all messages are newer.
 
         `stored_ms_of` returns the store time of the record at a log position. It is called about
         twenty times, and its exceptions are propagated.
@@ -316,17 +318,17 @@ class ConsumeQueues:
             for queue_id in self._topics.get(topic, {}):
                 self._flush(topic, queue_id)
         for queue_id in self._topics.pop(topic, {}):
-            waiting = self._waiting.pop((topic, queue_id), None)
-            if waiting is not None:
-                self._tail_bytes -= len(waiting.tail)
-            for starts in (self._trimmed, self._outgrown):
+            queue = self._unflushed.pop((topic, queue_id), None)
+            if queue is not None:
+                self._tail_bytes -= len(queue.tail)
+            for starts in (self._trimmed, self._trimmed_before_checkpoint):
                 starts.pop((topic, queue_id), None)
-        if not self._covered:
+        if not self._has_checkpoint:
             self._files.delete(topic)
             return
         unsynced, aside_path = self._files.take_unsynced(topic), self._files.next_aside(topic)
         if self._checkpoint is not None:
-            self._checkpoint.moves(topic, aside_path, unsynced)
+            self._checkpoint.record_set_aside(topic, aside_path, unsynced)
         self._files.set_aside(topic)
 
     def statistics(self) -> ConsumeQueuesStatistics:
@@ -357,13 +359,13 @@ class ConsumeQueues:
         if queue is None:
             # After the log was trimmed, a queue starts at the first unit that remains in the log.
             queue = queues[queue_id] = ConsumeQueue(first_offset, first_offset)
-        known = queue.next_offset - first_offset
-        assert known >= 0, (
-            f"queue {queue_id} of topic {topic!r} would have a gap of {-known} offsets"
+        already_indexed = queue.next_offset - first_offset
+        assert already_indexed >= 0, (
+            f"queue {queue_id} of topic {topic!r} would have a gap of {-already_indexed} offsets"
         )
-        if units := units[known * UNIT.size :]:
+        if units := units[already_indexed * UNIT.size :]:
             if not queue.tail:
-                self._waiting[topic, queue_id] = queue
+                self._unflushed[topic, queue_id] = queue
             queue.tail += units
             queue.next_offset += len(units) // UNIT.size
             self._tail_bytes += len(units)
@@ -371,13 +373,13 @@ class ConsumeQueues:
 
     def _flush(self, topic: str, queue_id: int) -> None:
         """Write a queue's tail, if it has one, to the queue's files."""
-        queue = self._waiting.get((topic, queue_id))
+        queue = self._unflushed.get((topic, queue_id))
         if queue is None:
             return
         self._files.write(topic, queue_id, queue.tail_offset, bytes(queue.tail))
         self._tail_bytes -= len(queue.tail)
         queue.tail = bytearray()
-        del self._waiting[topic, queue_id]
+        del self._unflushed[topic, queue_id]
         self._flushes += 1
 
 

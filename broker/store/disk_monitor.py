@@ -1,13 +1,13 @@
 """Rejects messages while the disk is nearly full, before a failed write can stop the process.
 
-There are two thresholds. They are in bytes, because a fixed percentage would be too much on a large
-disk and too little on a small one.
+There are two thresholds. They are measured in bytes of free space, because a fixed percentage would
+reserve too much on a large disk and too little on a small one.
 
 - Below `disk_floor_bytes`, the member rejects sends with an explanatory remark. It still serves
   reads, offset commits and administrative changes, so that consumers can catch up.
 - Below half of that value, the member also gives up leadership and does not stand for election.
 
-Each state ends automatically once the free space has risen somewhat above its threshold. If the
+The member recovers automatically once the free space is somewhat above the threshold again. If the
 disk fills up anyway, the member stops at the first failed write.
 """
 
@@ -39,12 +39,12 @@ class DiskStatistics:
 
 @define(eq=False)
 class DiskMonitor:
-    """Compares the free disk space with the thresholds whenever `look` is called."""
+    """Compares the free disk space with the thresholds whenever `check` is called."""
 
     settings: LiveSettings
     files: FileSystem
     ledger: Ledger
-    _seen_bytes: int = 0
+    _free_bytes: int = 0
     refusing: bool = False
     _electable: bool = True
 
@@ -56,11 +56,11 @@ class DiskMonitor:
     def admit(self) -> None:
         """Check that messages may be stored. **Raises** `DiskLow` if the disk is nearly full."""
         if self.refusing:
-            raise DiskLow(self._seen_bytes, self.floor_bytes)
+            raise DiskLow(self._free_bytes, self.floor_bytes)
 
     def statistics(self) -> DiskStatistics:
         return DiskStatistics(
-            free_bytes=self._seen_bytes,
+            free_bytes=self._free_bytes,
             floor_bytes=self.floor_bytes,
             refusing=self.refusing,
             electable=self._electable,
@@ -71,7 +71,7 @@ class DiskMonitor:
 
         **Raises** `OSError` if the free space cannot be determined.
         """
-        free = self._seen_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
+        free = self._free_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
         floor_bytes = self.floor_bytes
         percent = RECOVERY_PERCENT if self.refusing else 100
         refusing = free * 100 < floor_bytes * percent

@@ -42,7 +42,7 @@ class SearchedEntry(Protocol):
 
 @frozen(kw_only=True)
 class KeyQuery:
-    """A query for the messages of a topic with a key, stored between two times (inclusive)."""
+    """A query for messages by topic and key, within an inclusive range of store times."""
 
     topic: str
     key: str
@@ -53,7 +53,7 @@ class KeyQuery:
     before: int = LOG_POSITION_MAX
     """The search covers only log positions below this one."""
 
-    def fits(self, record: Record) -> bool:
+    def matches_record(self, record: Record) -> bool:
         if record.topic != self.topic:
             return False
         if not self.begin_ms <= record.store_timestamp_ms <= self.end_ms:
@@ -77,10 +77,10 @@ def matches(entries: Sequence[SearchedEntry], query: KeyQuery) -> list[int]:
         if entry.kind != KIND_COMMAND:
             continue
         payload = bytes(entry.payload)
-        if key in payload and (carried := messages_in(payload)) is not None:
+        if key in payload and (embedded := messages_in(payload)) is not None:
             positions += [
                 entry.payload_position + offset
-                for offset in _matching_offsets(payload, *carried, query)
+                for offset in _matching_offsets(payload, *embedded, query)
             ]
     return positions
 
@@ -96,7 +96,7 @@ def _matching_offsets(
         if (
             number in numbers
             and payload.find(key, offset, offset + size) >= 0
-            and query.fits(decode_record(payload, offset))
+            and query.matches_record(decode_record(payload, offset))
         ):
             yield offset
         offset += size

@@ -2,8 +2,9 @@
 
 Invariants:
 
-- A verdict is proposed only for a pending half message, and only one is in flight at a time. A
-  verdict that arrives in the meantime either shares the response or is rejected.
+- A verdict is proposed only for a pending half message, and only one is in flight at a time. If
+  another verdict arrives in the meantime, it receives the same response if it is identical, and is
+  rejected otherwise.
 - At most `HALF_MESSAGES_MAX` half messages are pending or about to be stored.
 
 This state is not needed after a leader change, because a new leader has applied all earlier
@@ -61,7 +62,7 @@ class HalfMessages:
         if len(self.pending) + self._being_stored >= self.half_messages_max:
             raise TooManyHalfMessages(self.half_messages_max)
 
-    def counted(self, completed: Completed, failed: Failed) -> tuple[Completed, Failed]:
+    def count_until_stored(self, completed: Completed, failed: Failed) -> tuple[Completed, Failed]:
         """Count a new half message towards the limit until one of the returned callbacks is called.
 
         The returned callbacks wrap `completed` and `failed`.
@@ -80,12 +81,12 @@ class HalfMessages:
 
     # --- ending ----------------------------------------------------------------------------------
 
-    def ending(self, position: int) -> Verdict | None:
+    def verdict_in_flight(self, position: int) -> Verdict | None:
         """Return the verdict in flight for the half message at this log position, if any."""
-        found = self._ending.get(position)
-        return None if found is None else found[0]
+        in_flight = self._ending.get(position)
+        return None if in_flight is None else in_flight[0]
 
-    def ended(self, position: int) -> Verdict | None:
+    def final_verdict(self, position: int) -> Verdict | None:
         """Return the verdict that ended the half message at this log position, if it is known."""
         return self._ended.get(position)
 
@@ -113,11 +114,11 @@ class HalfMessages:
         )
 
         def complete(error: Exception | None) -> None:
-            _verdict, waiting = self._ending.pop(position)
+            _verdict, callbacks = self._ending.pop(position)
             if error is None:
                 self._count(verdict, message, topic)
                 self._remember(position, verdict)
-            for callback in waiting:
+            for callback in callbacks:
                 callback(error)
 
         def applied(reply: object) -> None:
