@@ -14,7 +14,7 @@ typedef struct {
     Span added_properties;
     Py_ssize_t body_bytes_max;
     PyObject *slow_words, *find_topic, *is_cached;
-    /* These fields come from `PutBatch.gathered`. */
+    /* These fields come from `PutBatch.native_view`. */
     PyObject *messages, *sends, *identities, *other_identities, *pending;
     Py_ssize_t messages_max, bytes_left;
     /* These fields come from `DeduplicationCache.filter`. */
