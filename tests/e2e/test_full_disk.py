@@ -32,7 +32,7 @@ async def test_a_leader_with_a_full_disk_refuses_writes_steps_down_ends_and_retu
         gap.what for gap in verdict.gaps
     ]
     assert any("disk is nearly full" in line for line in told)
-    assert any("exit code 70" in line for line in told)
+    assert any("exited with code 70" in line for line in told)
 
 
 def test_a_small_disk_has_an_end_and_gives_its_space_back(directory: Path) -> None:
