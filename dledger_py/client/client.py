@@ -73,7 +73,7 @@ from dledger_py.remoting.wire.properties import CORRELATION_ID
 PRODUCER_GROUP = "python-producer"
 
 PULL_GROUP = "DEFAULT_CONSUMER"
-"""The default consumer group for pulls. It exists on every broker without being created."""
+"""The default consumer group for pulls. Every broker has this group built in."""
 
 INVISIBLE_S_MAX = 300.0
 """The longest invisible time that this client requests, as in Java. Brokers allow 12 hours."""
@@ -377,16 +377,16 @@ class Client:
         The arguments are the same as for `send`, and *timeout_s* applies separately to the entry
         and to the commit.
 
-        If the broker receives neither a commit nor a rollback, it checks with a connected client of
-        the producer group after 6 s, and then every 30 s. The client that sent the message responds
-        from memory. Other clients call the function passed to `connect(check=...)`, which must
-        determine whether the block's work was done. Give the message a key by which `check` can
-        look up that work.
+        If the broker receives neither a commit nor a rollback, it requests the outcome from a
+        connected client of the producer group after 6 s, and then every 30 s. The client that sent
+        the message remembers the outcome. Other clients call the function passed to
+        `connect(check=...)`, which must determine whether the block's work was done. Give the
+        message a key that `check` can use to look up that work.
 
         **Raises** the same errors as `send` on entry. In that case the block does not run, and any
         stored half message is rolled back. Raises CommitUncertain on exit if the commit was not
-        confirmed in time. The message will be committed when the broker checks, so do not undo the
-        block's work.
+        confirmed in time. The message will be committed at the broker's next transaction check, so
+        do not undo the block's work.
         """
         merged = {**(properties or {}), **self._transactions.properties()}
         if delay is not None:
@@ -442,16 +442,16 @@ class Client:
         - *group*: the name of the consumer group.
         - *subscriptions*: a topic, a list of topics, or a mapping from topics to filters. A filter
           is a tag expression (`"a || b"`, or `"*"` for all messages) or `Sql("amount > 5")`.
-        - *concurrency*: the maximum number of unacknowledged messages that the application can
-          have. It does not start any tasks: to handle messages concurrently, iterate over the
+        - *concurrency*: the maximum number of unacknowledged messages that the application can hold
+          at a time. This option starts no tasks. To handle messages concurrently, iterate over the
           consumer in several tasks.
         - *from_*: where to start in a queue for which the group has never committed an offset:
           `"last"`, `"first"`, or a `datetime` with a time zone.
-        - *ordered*: deliver each queue's messages, and therefore each message group's, one at a
-          time. A message is delivered after the previous one was acknowledged, and no other
-          consumer reads the queue meanwhile. A failed message blocks its queue and is retried after
-          1 s, 2 s and so on up to 60 s, or after `retry_after`. Retries are unlimited unless
-          *max_reconsume_times* is set.
+        - *ordered*: deliver the messages of each queue one at a time, which keeps each message
+          group in order. A message is delivered only after the previous one has been acknowledged,
+          and no other consumer reads the queue meanwhile. A failed message blocks its queue and is
+          retried after 1 s, 2 s and so on up to 60 s, or after `retry_after`. Retries are unlimited
+          unless *max_reconsume_times* is set.
         - *broadcast*: deliver all messages to every consumer, starting at *from_*. The group
           commits no offsets, and the broker does not redeliver messages.
         - *max_reconsume_times*: how many times a failed message is redelivered before it becomes a
@@ -565,7 +565,8 @@ class Client:
         - *tags*: a tag expression or a `Sql` filter.
         - *group*: the consumer group to name in the request.
         - *wait_s*: how long to wait for a message if none is available.
-        - *timeout_s*: the timeout of a pull without *wait_s*. The default is the client's timeout.
+        - *timeout_s*: the timeout, which applies only if *wait_s* is 0. The default is the client's
+          timeout.
 
         **Raises** NoRoute if the topic does not exist, and NoQueue if the queue does not exist or
         is ambiguous.
@@ -625,8 +626,8 @@ class Client:
         """Set the offset at which consumer group *group* continues reading a queue.
 
         This method is meant for applications that use `pull`. The offset may move forwards or
-        backwards. Connected consumers of the group overwrite it with their own progress. The queue
-        is identified as for `pull`, and the same errors are raised.
+        backwards. If the group has connected consumers, their next commit overwrites the offset.
+        The queue is identified as for `pull`, and the same errors are raised.
 
         **Durability**: when this method returns, the offset is as durable as an acknowledged
         message.
@@ -637,7 +638,7 @@ class Client:
         await self._puller.commit_offset(queue, checked_group(group), offset, self._timeout_s)
 
     async def reset_offset(self, group: str, topic: str, to: From) -> dict[Queue, int]:
-        """Reset the offsets of *group* in all queues of *topic*, and return them by queue.
+        """Reset the offsets of *group* in all queues of *topic*, and return the new offsets.
 
         *to* is `"first"`, `"last"`, or a `datetime` with a time zone. Connected consumers move to
         the new offset on their next pull, and their commits are ignored until then.

@@ -10,8 +10,8 @@ Invariants:
 * Delivery is at least once. A queue's committed offset never passes an unacknowledged message, so a
   crash or a rebalance may repeat messages but never skips any.
 * A failed message is sent back to the broker, which counts the retry and later redelivers the
-  message to any consumer, or makes it a dead letter. The message is complete once the broker has
-  accepted it. If the broker does not accept it, this consumer redelivers it locally.
+  message to any consumer, or moves it to the dead-letter queue. The message is complete once the
+  broker has accepted it. If the broker does not accept it, this consumer redelivers it locally.
 * In broadcast mode, a failed message is retried locally. If it exceeds the consumer's retry limit,
   it is logged and dropped.
 * In ordered mode, a failed message blocks its queue and is retried locally. If it exceeds the
@@ -74,7 +74,10 @@ SOON = 1
 """The shortest delay level: 1 s."""
 
 NEVER_DEAD = 2**31 - 1
-"""The retry limit for a message that did not fail, so that it never becomes a dead letter."""
+"""The retry limit for sending back a message that did not fail.
+
+It is high enough that the message never becomes a dead letter.
+"""
 
 
 class Consumer:
@@ -226,7 +229,10 @@ class Consumer:
             self._deliver_again(*handed, None, failed=False)
 
     def _end_delivery(self, message: Received) -> tuple[Message, QueueReader] | None:
-        """End an unsuccessful delivery. Return its message and reader, or None if it has ended."""
+        """End an unsuccessful delivery, and return its message and reader.
+
+        Return None if the delivery has already ended.
+        """
         if self._tracer is not None:
             self._tracer.delivery_ended(message, self.group, success=False)
         if self._metrics is not None:

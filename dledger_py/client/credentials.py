@@ -2,7 +2,7 @@
 
 Invariants:
 
-* Both keys come from the same source. If a source has only one of them, that is an error.
+* Both keys come from the same source. A source that provides only one key is an error.
 * No repr or error message contains a secret key or any text from a credentials file.
 """
 

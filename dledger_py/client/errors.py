@@ -2,7 +2,7 @@
 
 * `Refused` means that the operation definitely did not happen.
 * `Indefinite` means that it may have happened, as after a timeout or a lost connection. For a send,
-  the message says "may have been stored", and `unique_id` can be used to search for the message.
+  the error text says "may have been stored", and `unique_id` can be used to search for the message.
 
 Invalid arguments raise plain `ValueError` or `TypeError`. `InvalidAddress` and `InvalidSetting` are
 both `Refused` and `ValueError`, because their values usually come from configuration.
@@ -71,7 +71,9 @@ worded = format_response
 
 
 class ResponseError(Refused):
-    """A server responded with an error. `code` is the response code, and `remark` its text."""
+    """A server responded with an error. `code` is the response code, and `remark` is the error
+    text.
+    """
 
     def __init__(
         self, code: int, remark: str | None, *, retryable: bool = False, hint: str = ""
@@ -100,10 +102,10 @@ class AccessDenied(ResponseError):
 
 
 def is_denial(code: int, remark: str | None) -> bool:
-    """Check whether a response corresponds to one of the `NOT_ADMITTED` errors.
+    """Check whether a response reports an access control or TLS failure (`NOT_ADMITTED`).
 
-    Brokers use the same code when an operator has disabled a topic or consumer group. Consumers
-    keep retrying in that case.
+    Brokers use the same response code when an operator has disabled a topic or consumer group. That
+    does not count as a denial, and consumers keep retrying.
     """
     return code == ResponseCode.NO_PERMISSION and _DENIAL.search(remark or "") is not None
 
@@ -184,7 +186,7 @@ class ConsumerFailed(Refused):
 
 
 class ClientIdTaken(ConsumerFailed):
-    """Another consumer in the group has the same `client_id`, so both receive every message."""
+    """Another consumer in the group has the same `client_id`, so messages are delivered twice."""
 
     def __init__(self, client_id: str, remark: str) -> None:
         super().__init__(
@@ -278,10 +280,10 @@ class SendUncertain(Indefinite):
 class CommitUncertain(Indefinite):
     """A transaction's block succeeded, but the commit was not confirmed in time.
 
-    The half message is stored, and the broker will check the outcome. While this client is
-    connected, it responds with a commit. After that, other processes in the producer group respond
-    using their `check` function. Do not undo the block's work, and do not resend the message.
-    `topic` and `unique_id` identify the message.
+    The half message is stored, and the broker will request the outcome in a transaction check. As
+    long as this client is connected, it responds with a commit. If it disconnects, another process
+    in the producer group responds using its `check` function. Do not undo the block's work, and do
+    not resend the message. `topic` and `unique_id` identify the message.
     """
 
     retryable = False
@@ -297,10 +299,10 @@ class CommitUncertain(Indefinite):
 
 
 class NoReply(Indefinite):
-    """The request was stored, but no reply arrived in time. It may have been or may still be
-    handled.
+    """The request was stored, but no reply arrived in time.
 
-    `topic` and `unique_id` identify the request message.
+    A consumer may have handled the request, or may still do so. `topic` and `unique_id` identify
+    the request message.
     """
 
     def __init__(self, topic: str, unique_id: str, timeout_s: float) -> None:

@@ -47,9 +47,9 @@ async def connect(
     described in docs/client.md.
 
     - *name_servers*: the name server addresses, as `"host:port;host:port"` or as a list.
-    - *producer_group*: the producer group that this client sends as.
-    - *check*: an async function that determines the outcome of a transaction that another client
-      of *producer_group* started. It requires an explicit *producer_group*. See
+    - *producer_group*: the producer group to which this client belongs.
+    - *check*: an async function that determines the outcome of transactions started by other
+      clients in the producer group. It requires an explicit *producer_group*. See
       `Client.transaction`.
     - *trace*: whether to record message traces in the topic `RMQ_SYS_TRACE_TOPIC`.
     - *metrics*: a prometheus_client registry to add metrics to, or True for the default registry.

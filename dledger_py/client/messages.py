@@ -39,7 +39,10 @@ TOPIC_CHARACTERS_MAX = 127
 _TOPIC_ALPHABET = frozenset("%|-_0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")
 
 _POP_RETRY_TOPIC = re.compile(r"%RETRY%[%|+\w-]{1,248}", re.ASCII)
-"""Pop retry topics are named after a group and a topic, so they are longer and may contain "+"."""
+"""Matches the name of a pop retry topic.
+
+These names combine a group name and a topic name, so they can be longer than usual and contain "+".
+"""
 
 _SET_BY_ARGUMENTS = frozenset(
     {
@@ -58,8 +61,9 @@ _ARGUMENTS = {
 }
 
 _RESENT_EXTRA_BYTES = 256
-"""The extra property bytes allowed when a dead letter is resent with a new unique id. The broker
-makes room by omitting some of its own properties.
+"""The extra property bytes allowed when a dead letter is resent with a new unique id.
+
+To stay within the size limit, the broker omits some of the properties that it normally adds.
 """
 
 _COMPRESSIONS = {0x000: "zlib", 0x100: "lz4", 0x200: "zstd", 0x300: "zlib"}
@@ -112,7 +116,8 @@ class Receipt(Struct, frozen=True, kw_only=True, gc=False):
     named `broker`.
     """
 
-    # This is a msgspec struct because creating a frozen attrs instance takes a tenth of a send.
+    # This is a msgspec struct because a frozen attrs class would add about 10% to the cost of a
+    # send.
 
     message_id: str
     """The unique id that the client generated. All attempts of a send use the same id."""
@@ -128,8 +133,9 @@ class Receipt(Struct, frozen=True, kw_only=True, gc=False):
     """The handle that `Client.recall` uses for a delayed message, or None for other messages."""
 
     status: int = 0
-    """The response code: 0 (SUCCESS), 10 (FLUSH_DISK_TIMEOUT) or 12 (FLUSH_SLAVE_TIMEOUT) if the
-    message was not flushed in time, or 11 (SLAVE_NOT_AVAILABLE) if no replica has it.
+    """The response code, which is normally 0 (SUCCESS). It is 10 (FLUSH_DISK_TIMEOUT) or 12
+    (FLUSH_SLAVE_TIMEOUT) if the message was not flushed in time, and 11 (SLAVE_NOT_AVAILABLE) if no
+    replica has the message.
     """
 
 
@@ -254,7 +260,10 @@ class Received:
     """The number of times the message was sent back to the broker."""
 
     delivery_attempt: int = 1
-    """1 for the first delivery, plus one for each failure that this consumer knows about."""
+    """The number of this delivery, starting at 1.
+
+    It increases with each failure that this consumer knows about.
+    """
 
     stored_body: bytes = field(repr=False)
     """The body as the broker stores it, possibly compressed."""
@@ -273,15 +282,18 @@ class Received:
         return _inflate(self.stored_body, self.sys_flag & COMPRESSION_TYPE_MASK)
 
     def ack(self) -> None:
-        """Acknowledge the message. Once the broker has recorded that, it is not redelivered."""
+        """Acknowledge the message.
+
+        The message is not redelivered once the broker has recorded the acknowledgement.
+        """
         self._checked_source().acknowledge(self)
 
     def nack(self, retry_after: float | timedelta | None = None) -> None:
         """Report a failure, so that the message is redelivered.
 
         *retry_after* is the delay, as a number of seconds or a `timedelta`. By default the delay
-        grows with each failure. A delay is rounded up to one of the broker's delay levels: 1 s, 5
-        s, 10 s, 30 s, 1 to 10 min, 20 min, 30 min, 1 h or 2 h.
+        grows with each failure. The delay is rounded up to one of the broker's delay levels: 1 s,
+        5 s, 10 s, 30 s, 1 to 10 min, 20 min, 30 min, 1 h or 2 h.
 
         The broker counts the retries. When they exceed the limit of the consumer group or the
         consumer, the message becomes a dead letter.
@@ -319,8 +331,9 @@ class Message(Received):
         """Return a context manager that acknowledges the message if its block succeeds.
 
         If the block raises an `Exception`, the exception is logged and suppressed so that the
-        surrounding loop continues, and the message is redelivered as by `nack(retry_after)`. A
-        cancellation propagates, and the message is redelivered without counting a failure.
+        surrounding loop continues, and the message is redelivered as if `nack(retry_after)` had
+        been called. A cancellation propagates, and the message is redelivered without counting a
+        failure.
         """
         return _AckScope(self, self._checked_source(), as_seconds(retry_after))
 
@@ -331,7 +344,7 @@ class Message(Received):
         properties: Mapping[str, str] | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """Reply to a message that was sent with `Client.request`. This does not acknowledge it.
+        """Reply to a message that was sent with `Client.request`, without acknowledging it.
 
         *body*, *properties* and *timeout_s* are the same as for `Client.send`.
 
@@ -438,12 +451,12 @@ def checked_text(what: str, text: str) -> str:
     try:
         text.encode()
     except UnicodeEncodeError as error:
-        shown = text[max(0, error.start - 40) : error.start + 40]
+        excerpt = text[max(0, error.start - 40) : error.start + 40]
         raise ValueError(
-            f"{what} {shown!r} contains the lone surrogate U+{ord(text[error.start]):04X} at index"
-            f" {error.start}, which UTF-8 cannot encode. It usually comes from a file name or an"
-            " argument in another encoding, or from half of an emoji: decode the source with its"
-            " real encoding, or remove the character"
+            f"{what} {excerpt!r} contains the lone surrogate U+{ord(text[error.start]):04X} at"
+            f" index {error.start}, which UTF-8 cannot encode. It usually comes from a file name or"
+            " an argument in another encoding, or from half of an emoji: decode the source with"
+            " its real encoding, or remove the character"
         ) from None
     return text
 
@@ -482,7 +495,10 @@ def checked_topic(topic: str) -> str:
 
 
 def checked_name(what: str, name: str) -> str:
-    """Validate a topic or group name. One rule covers both, as topics are named after groups."""
+    """Validate a topic or group name.
+
+    The same rule applies to both, because retry and dead-letter topics are named after groups.
+    """
     if not isinstance(name, str):
         raise not_a_string(what, name)
     if not 0 < len(name) <= TOPIC_CHARACTERS_MAX or not _TOPIC_ALPHABET.issuperset(name):

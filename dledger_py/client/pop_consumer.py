@@ -1,4 +1,4 @@
-"""The `PopConsumer`, which receives from any queue and temporarily hides messages from others.
+"""The `PopConsumer`, which pops messages from any queue instead of having queues assigned.
 
     async with mq.pop_consumer("billing", "Orders", invisible_s=60) as messages:
         async for message in messages:
@@ -11,8 +11,8 @@ Invariants:
   invisible, so a group may have more consumers than queues.
 * Each message is acknowledged once, using its handle (see `pop_acks`). If the acknowledgement is
   missing or lost, the broker redelivers the message to any consumer after its invisible time.
-* A message does not expire before the application has seen it (see `pop_prefetch`). If it has to be
-  returned, the broker is asked not to count the delivery as an attempt.
+* A message does not expire before the application has seen it (see `pop_prefetch`). If an unseen
+  message has to be returned, the consumer requests that the broker not count a delivery attempt.
 * In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
   rest of the queue meanwhile. If a message fails, the messages popped after it are returned with
   it. If a pop's response is lost, the pop is repeated with the same attempt id to recover its
@@ -86,7 +86,10 @@ ROUTE_CHECK_S = 20.0
 CLOSE_S = 5.0
 
 RESPONSE_S = 0.1
-"""How long a closing consumer waits for a pop response before assuming that it is suspended."""
+"""How long a closing consumer waits for a pop response.
+
+After this time, it assumes that the broker has suspended the pop as a long poll.
+"""
 
 UNHELD_PAUSE_S = 0.05
 PUT_BACK_S = 1.0
@@ -291,14 +294,14 @@ class PopConsumer:
             )
         return None if self._ended else popped
 
-    def _pause_s(self, returns: int) -> float:
-        """Return the redelivery delay, which is shorter in ordered mode as it blocks a queue."""
+    def _pause_s(self, reconsume_times: int) -> float:
+        """Return the redelivery delay. Ordered mode uses a shorter one, as the queue is blocked."""
         if self._ordered:
-            return retry.REDELIVERY_BACK_OFF.pause_s(returns + 1, random.random())
-        return retry.DELAY_LEVELS_S[min(2 + returns, len(retry.DELAY_LEVELS_S) - 1)]
+            return retry.REDELIVERY_BACK_OFF.pause_s(reconsume_times + 1, random.random())
+        return retry.DELAY_LEVELS_S[min(2 + reconsume_times, len(retry.DELAY_LEVELS_S) - 1)]
 
     def _release_next(self, popped: PoppedMessage) -> None:
-        """In ordered mode, release the next message in the queue of the completed *popped*."""
+        """In ordered mode, make the message after *popped* ready for delivery."""
         if self._ordered:
             self._prefetch.done(popped)
             self._notify()
@@ -387,7 +390,7 @@ class PopConsumer:
             self._prefetch.keep_invisible()
 
     async def _brokers(self, topic: str) -> list[Queue]:
-        """Return one queue per broker group of *topic*, to address requests to that group."""
+        """Return one queue from each broker group of *topic*, for addressing pop requests."""
         try:
             route = await self._services.routes.get(topic)
         except ClientClosed:
@@ -410,7 +413,11 @@ class PopConsumer:
         return [Queue(topic, name, 0) for name in sorted({q.broker for q in route.read_queues})]
 
     async def _pop_loop(self, queue: Queue, subscription: Subscription) -> None:
-        """Pop in a client task, which outlives the consumer until its last pop has a response."""
+        """Pop until the consumer stops.
+
+        This runs as a task of the client, so it can wait for its last response after the consumer
+        has closed.
+        """
         try:
             await self._pop_until_stopped(queue, subscription)
         finally:
@@ -483,11 +490,11 @@ class PopConsumer:
             if self._stopping:
                 self._notify()
         if reply.code == ResponseCode.SUCCESS:
-            found = self._messages_of(queue, reply)
+            popped_messages = self._messages_of(queue, reply)
             if self._is_leaving:
-                await self._return_now(found)
+                await self._return_now(popped_messages)
             else:
-                self._accept(subscription, found)
+                self._accept(subscription, popped_messages)
         elif anyio.current_time() - requested_at < UNHELD_PAUSE_S:
             if reply.code == ResponseCode.POLLING_TIMEOUT:
                 self._sends_own_time ^= {queue}
@@ -500,31 +507,31 @@ class PopConsumer:
             handles = handles_of(queue, reply)
         except Malformed as error:
             raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
-        found = []
+        popped_messages = []
         for record, (handle, count) in zip(records(queue, reply.body), handles, strict=True):
             if self._ordered:
                 record = evolve(record, reconsume_times=count)
-            if record.topic != queue.topic:  # A retry whose properties have no room for a handle.
+            if record.topic != queue.topic:  # A retried message may still name its retry topic.
                 record = evolve(record, topic=queue.topic)
             message = as_message(record, Queue(queue.topic, queue.broker, record.queue_id), self)
-            found.append(
+            popped_messages.append(
                 PoppedMessage(
                     message=message, handle=handle, since=now, since_ms=handle.pop_ms, until=until
                 )
             )
-        return found
+        return popped_messages
 
-    def _accept(self, subscription: Subscription, found: Sequence[PoppedMessage]) -> None:
+    def _accept(self, subscription: Subscription, popped_messages: Sequence[PoppedMessage]) -> None:
         by_queue: dict[StoredQueue, list[PoppedMessage]] = {}
-        for popped in found:
+        for popped in popped_messages:
             if subscription.wants(popped.message.tag):
                 by_queue.setdefault(popped.stored_queue, []).append(popped)
             else:  # The tag's hash collides with that of a subscribed tag.
                 self._complete(popped, self._ack)
-        for queue, wanted in by_queue.items():
+        for queue, queue_messages in by_queue.items():
             if self._metrics is not None:
-                self._metrics.received((popped.message for popped in wanted), self.group)
-            self._prefetch.add(queue, wanted)
+                self._metrics.received((popped.message for popped in queue_messages), self.group)
+            self._prefetch.add(queue, queue_messages)
         self._notify()
 
     def _fail(self, error: ConsumerFailed) -> None:
@@ -536,9 +543,9 @@ class PopConsumer:
     async def close(self) -> None:
         """Return undelivered messages, wait for pending acknowledgements, and leave the group.
 
-        A broker may still have a suspended pop from this consumer, and would respond to it with the
-        returned messages. They therefore stay invisible until all pops have completed, or for
-        `POLL_S`.
+        A broker may still have a suspended pop from this consumer, and would deliver the returned
+        messages to that pop. The messages therefore stay invisible until all pops have completed,
+        but for at most `POLL_S`.
         """
         self.stop()
         self._loops.cancel()
@@ -567,11 +574,11 @@ class PopConsumer:
             while self._requested_at:
                 await self._wait()
 
-    async def _return_now(self, unseen: Sequence[PoppedMessage]) -> None:
+    async def _return_now(self, undelivered: Sequence[PoppedMessage]) -> None:
         """Make undelivered messages visible immediately, and wait for the broker to confirm."""
-        self._completing += len(unseen)
+        self._completing += len(undelivered)
         async with anyio.create_task_group() as calls:
-            for popped in unseen:
+            for popped in undelivered:
                 calls.start_soon(self._complete_now, popped, self._suspend, (0.0,))
 
 

@@ -98,19 +98,19 @@ class Puller:
 
     async def find(self, topic: str, queue_id: int, broker: str | None) -> Queue:
         """Return the queue with this id. **Raises** NoQueue if it is missing or ambiguous."""
-        for fresh in (False, True):
+        for should_refresh in (False, True):
             route = await self._routes.get(topic)
-            if fresh:
+            if should_refresh:
                 route = await self._routes.refresh(topic, route)
-            found = [
+            matching_queues = [
                 queue
                 for queue in route.read_queues
                 if queue.queue_id == queue_id and broker in (None, queue.broker)
             ]
-            if len(found) == 1:
-                return found[0]
-        if found:
-            raise ambiguous_queue(topic, queue_id, found)
+            if len(matching_queues) == 1:
+                return matching_queues[0]
+        if matching_queues:
+            raise ambiguous_queue(topic, queue_id, matching_queues)
         count = 1 + max((queue.queue_id for queue in route.read_queues), default=-1)
         raise no_such_queue(topic, queue_id, count)
 
@@ -130,7 +130,7 @@ class Puller:
             check_tag_filter(queue.topic, checked_text("tag filter", tags))
             self._checked_filter = (queue.topic, tags)
         request = pull_request(
-            queue, offset, group=group, max_messages=max_messages, wanted=tags, wait_s=wait_s
+            queue, offset, group=group, max_messages=max_messages, selection=tags, wait_s=wait_s
         )
         if wait_s:
             reply = await self._asker.once(queue, request, wait_s + HELD_SLACK_S, PULL_CODES)
@@ -192,7 +192,7 @@ class Puller:
         """Reset the offsets of *group* in all queues of *topic*, and return the new offsets."""
         at_ms = as_timestamp_ms(to) if isinstance(to, datetime) else {"first": 0, "last": -1}[to]
         route = await self._routes.get(topic)
-        found: dict[Queue, int] = {}
+        new_offsets: dict[Queue, int] = {}
         for queue in {queue.broker: queue for queue in route.read_queues}.values():
             request = ResetOffsets(group=group, topic=topic, timestamp=at_ms, is_force=True)
             reply = await self._asker.ask(queue, request, timeout_s)
@@ -200,17 +200,17 @@ class Puller:
                 table = decode_body(OffsetsByQueue, reply.body).offset_table
             except MalformedBody as error:
                 raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
-            found |= {
+            new_offsets |= {
                 Queue(
                     message_queue.topic, message_queue.broker_name, message_queue.queue_id
                 ): offset
                 for message_queue, offset in table.items()
             }
-        return found
+        return new_offsets
 
 
 def pull_request(
-    queue: Queue, offset: int, *, group: str, max_messages: int, wanted: Selection, wait_s: float
+    queue: Queue, offset: int, *, group: str, max_messages: int, selection: Selection, wait_s: float
 ) -> PullMessage:
     """Build a pull request that includes its subscription.
 
@@ -225,8 +225,8 @@ def pull_request(
         max_msg_nums=max_messages,
         sys_flag=CARRIES_SUBSCRIPTION | (MAY_SUSPEND if wait_s else 0),
         suspend_timeout_millis=int(wait_s * 1000),
-        subscription=wanted.expression if isinstance(wanted, Sql) else wanted,
-        expression_type=SQL_EXPRESSION if isinstance(wanted, Sql) else TAG_EXPRESSION,
+        subscription=selection.expression if isinstance(selection, Sql) else selection,
+        expression_type=SQL_EXPRESSION if isinstance(selection, Sql) else TAG_EXPRESSION,
     )
 
 

@@ -11,8 +11,8 @@ Invariants:
 
 * The client connects once per process, on the first call from any thread. If connecting fails, that
   call raises and the next call tries again.
-* A forked process (gunicorn, uWSGI, Celery) opens a new connection, and leaves its parent's
-  connection alone.
+* A forked process (gunicorn, uWSGI, Celery) opens a new connection, and does not touch its parent's
+  connection.
 * The client is closed by `close` or when the process exits. After that, every call raises
   ClientClosed.
 """
@@ -35,7 +35,7 @@ from dledger_py.client.transport import retry
 from dledger_py.client.transport.tls import Tls
 
 _DELEGATED_ATTRIBUTES = frozenset({"_thread", "_client", "client_id"})
-"""The attributes that `Client` sets on connecting. `SharedClient` delegates them."""
+"""The attributes that `SharedClient` reads from the connected `Client`."""
 
 
 class SharedClient(Client):

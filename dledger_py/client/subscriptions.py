@@ -21,7 +21,10 @@ from dledger_py.remoting.commands.heartbeats import (
 RETRY_PREFIX = "%RETRY%"
 
 GROUP_CHARACTERS_MAX = 120
-"""Longer names would produce retry topics that clients in other languages cannot read."""
+"""The maximum length of a group name.
+
+Longer names would produce retry topics that clients in other languages cannot read.
+"""
 
 From = Literal["last", "first"] | datetime
 """Where a consumer group starts in a queue for which it has no committed offset."""
@@ -141,11 +144,11 @@ def parse_subscriptions(
         subscriptions = dict.fromkeys(subscriptions, "*")
     if not subscriptions:
         raise ValueError("subscriptions is empty; pass at least one topic")
-    found = {}
+    by_topic = {}
     for topic, selection in subscriptions.items():
         check(topic)
         if isinstance(selection, Sql):
-            found[topic] = Subscription(
+            by_topic[topic] = Subscription(
                 topic=topic,
                 expression=selection.expression,
                 expression_type=SQL_EXPRESSION,
@@ -159,10 +162,10 @@ def parse_subscriptions(
         else:
             parsed = tag_subscription(topic, checked_text("tag filter", selection or "*"))
             check_tag_filter(topic, parsed.sub_string)
-            found[topic] = Subscription(
+            by_topic[topic] = Subscription(
                 topic=topic, expression=parsed.sub_string, tags=frozenset(parsed.tags_set)
             )
-    return found
+    return by_topic
 
 
 def consumer_data(

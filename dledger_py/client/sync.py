@@ -16,8 +16,8 @@ Invariants:
 * The async client runs on an event loop in a background thread for the duration of the `with`
   block. Each call blocks the calling thread.
 * Any number of threads may share a client or a consumer.
-* Every call has a timeout. A loop over a consumer has none, and runs until the block exits, `stop`
-  is called, or the user presses Ctrl-C.
+* Every call has a timeout. A loop over a consumer has no timeout, and runs until the block exits,
+  `stop` is called, or the user presses Ctrl-C.
 * A client belongs to the process that created it. In a forked child, every call raises
   ClientForked, and leaving the block does not affect the parent's connections.
 """
@@ -155,7 +155,8 @@ class Message(Received):
         """Return a context manager that acknowledges the message if its block succeeds.
 
         If the block raises an `Exception`, the exception is logged and suppressed, and the message
-        is redelivered as by `nack(retry_after)`. Ctrl-C propagates and does not count as a failure.
+        is redelivered as if `nack(retry_after)` had been called. Ctrl-C propagates and does not
+        count as a failure.
         """
         return _AckScope(self, self._checked_source(), as_seconds(retry_after))
 
@@ -166,7 +167,7 @@ class Message(Received):
         properties: Mapping[str, str] | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """Reply to a message that was sent with `Client.request`. This does not acknowledge it.
+        """Reply to a message that was sent with `Client.request`, without acknowledging it.
 
         The arguments and errors are the same as for `dledger_py.client.Message.reply`.
         """
@@ -227,8 +228,8 @@ class _Messages:
     def stop(self) -> None:
         """Stop delivering messages. Each loop over this consumer ends after its current message.
 
-        This method is safe to call from a signal handler. On exit, the `with` block waits up to 10
-        s for messages that other threads are still handling.
+        This method is safe to call from a signal handler. On exit, the `with` block waits up to
+        10 s for messages that other threads are still handling.
         """
         self._thread.tell(self._messages.stop)
 
@@ -333,8 +334,8 @@ class Client:
     @_same_signature_as(AsyncClient.queues)
     def queues(self, topic: str) -> tuple[Queue, ...]:
         """Return the readable queues of *topic*."""
-        found: tuple[Queue, ...] = self._call(AsyncClient.queues, topic)
-        return found
+        queues: tuple[Queue, ...] = self._call(AsyncClient.queues, topic)
+        return queues
 
     @_same_signature_as(AsyncClient.pull)
     def pull(self, *arguments: Any, **options: Any) -> PullResult:
@@ -371,8 +372,8 @@ class Client:
     @_same_signature_as(AsyncClient.reset_offset)
     def reset_offset(self, *arguments: Any, **options: Any) -> dict[Queue, int]:
         """Reset a consumer group's offsets in all queues of a topic."""
-        found: dict[Queue, int] = self._call(AsyncClient.reset_offset, *arguments, **options)
-        return found
+        offsets: dict[Queue, int] = self._call(AsyncClient.reset_offset, *arguments, **options)
+        return offsets
 
 
 def connect(

@@ -7,11 +7,12 @@ Invariants:
 
 * The half message is stored before the block starts. Consumers see it only after the commit.
 * The client records the outcome before reporting it to the broker, and responds to the broker's
-  checks from that record. It does not respond while the block is running. A lost commit or rollback
-  is therefore repaired as long as this client stays connected, even without a `check` function.
-* The client never guesses. For other transactions of the producer group, such as those of an
-  earlier process, `check` decides. If it is missing or fails, the outcome stays unknown and the
-  broker checks again.
+  checks from that record. A lost commit or rollback is therefore recovered as long as this client
+  stays connected, even without a `check` function. Checks that arrive while the block is running
+  get no response.
+* The `check` function determines the outcome of the producer group's other transactions, such as
+  those of an earlier process. If that function is missing or fails, the outcome stays unknown and
+  the broker checks again.
 * A block that fails or is cancelled is rolled back, even if the enclosing scope is cancelled too.
 
 See docs/features/transactions.md for the broker's guarantees.
@@ -64,7 +65,10 @@ ROLL_BACK_S = 2.0
 """The timeout for a rollback. If it expires, the broker checks the transaction later."""
 
 ENDED_MAX = 10_000
-"""The number of outcomes to remember (about 2 MB). `check` decides for older transactions."""
+"""The number of transaction outcomes to remember, which use about 2 MB.
+
+The `check` function determines the outcome of older transactions.
+"""
 
 CHECKS_MAX = 64
 """The maximum number of concurrent checks. A broker repeats an ignored check after 30 s."""
@@ -220,7 +224,7 @@ class TransactionProducer:
             broker_name=queue.broker,
         )
         half = _HalfMessage(queue, encoded.unique_id, receipt.offset_message_id, end)
-        if receipt.status:  # It may be lost, so do not run the block. Java and Go do the same.
+        if receipt.status:  # The half message may be lost, so skip the block, as Java and Go do.
             await self._roll_back(half)
             why = f"it was stored, but with less durability than required (status {receipt.status})"
             raise SendUncertain(encoded.topic, encoded.unique_id, why)
@@ -241,7 +245,7 @@ class TransactionProducer:
         """Check whether the committed message is in its topic.
 
         If a commit's response is lost and the leader changes, the next attempt is rejected. The
-        half message is not pending at that point, and the new leader does not know its outcome.
+        transaction has already ended at that point, and the new leader does not know its outcome.
         """
         request = QueryMessage(
             topic=half.queue.topic,
@@ -355,8 +359,8 @@ class TransactionProducer:
         unique_id = message.message_id
         if unique_id in self._open:
             return TransactionState.UNKNOWN
-        if (known := self._ended.get(unique_id)) is not None:
-            return known
+        if (recorded_state := self._ended.get(unique_id)) is not None:
+            return recorded_state
         if self._check is None:
             logger.warning(
                 "the outcome of transaction %s is unknown, because this client has no check= "

@@ -1,7 +1,8 @@
-"""Context manager wrappers that show the correct usage when they are awaited or misused.
+"""Context manager wrappers whose errors show the correct usage, for example after `await`.
 
-Without them, `await connect()` would fail with the name of an internal class. The public functions
-are annotated with the standard context manager types, so type checkers still report such mistakes.
+Without these wrappers, the error for `await connect()` would name an internal class. The public
+functions are annotated with the standard context manager types, so type checkers still report such
+mistakes.
 """
 
 from collections.abc import Callable
@@ -113,5 +114,5 @@ def returns_async_context(
 
 
 def reject_sync_iteration(_consumer: object) -> NoReturn:
-    """Serve as the `__iter__` method of an async consumer."""
+    """Raise a TypeError that suggests `async for`. Async consumers use this as `__iter__`."""
     raise TypeError("this consumer is async; use `async for message in messages:`")

@@ -26,7 +26,7 @@ def _import_crc32c() -> None:
     stand_in: Any = SimpleNamespace(version=lambda _name: "unknown")
     sys.modules["importlib.metadata"] = stand_in
     try:
-        # If the stub is not enough, it is imported later.
+        # If the import fails with this stub, crc32c is imported normally later.
         with suppress(ImportError, AttributeError):
             import_module("crc32c")
     finally:

@@ -1,4 +1,4 @@
-"""Runs the parts of `dledger dev` on one event loop."""
+"""Runs the cluster, the console and the metrics endpoint of `dledger dev` on one event loop."""
 
 import gc
 import socket
@@ -69,14 +69,14 @@ async def _serve_console_and_metrics(
     cluster: Cluster, options: Options, arguments: Arguments
 ) -> None:
     config = cluster.name_server.config
-    # A protected cluster serves these on loopback only, because the metrics reveal topic and group
-    # names, and users sign in to the console over plain HTTP.
+    # With access control or enforced TLS, the console and the metrics listen on loopback only. The
+    # metrics reveal topic and group names, and users sign in to the console over plain HTTP.
     protected = config.access.enforces or config.tls.mode == "enforcing"
     tls = config.tls.mode == "enforcing" and (config.tls.ca or True)
     host, local = (LOOPBACK,) * 2 if protected else (options.host, options.local_host)
 
-    def listen(option: str, given: int | None, default: int) -> socket.socket:
-        port = arguments.choose_port(option, given, default)
+    def listen(option: str, requested_port: int | None, default: int) -> socket.socket:
+        port = arguments.choose_port(option, requested_port, default)
         return listen_at(ListenAddress(setting=option, host=host, port=port))
 
     with (

@@ -48,15 +48,16 @@ class Arguments:
                 raise ValueError(
                     f"setting {name} is not supported by `dledger dev`; use --metrics-port"
                 )
-        members = len(list(self.data.glob("n[0-9]/hard-state"))) if self.data else 0
-        if members in NODE_COUNTS and members != self.nodes:
+        member_count = len(list(self.data.glob("n[0-9]/hard-state"))) if self.data else 0
+        if member_count in NODE_COUNTS and member_count != self.nodes:
             raise ValueError(
-                f"{self.data} was created with --nodes {members}, not {self.nodes}; pass --nodes "
-                f"{members} or use another data directory"
+                f"{self.data} was created with --nodes {member_count}, not {self.nodes}; pass "
+                f"--nodes {member_count} or use another data directory"
             )
-        # Do not fall back to another port, as clients would reach the server that has this one.
+        # Fail if the port is in use. With a fallback port, clients would still connect to the other
+        # server.
         listen_at(ListenAddress(setting="--host, --port", host=self.host, port=self.port)).close()
-        first = self.broker_port
+        first_port = self.broker_port
         return Options(
             nodes=self.nodes,
             data_dir=self.data,
@@ -66,18 +67,21 @@ class Arguments:
             namesrv_port=self.port,
             grpc_port=self.choose_port("--grpc-port", self.grpc_port, GRPC_PORT),
             broker_ports=tuple(
-                self.choose_port("--broker-port", first and first + step, BROKER_PORT + step)
+                self.choose_port(
+                    "--broker-port", first_port and first_port + step, BROKER_PORT + step
+                )
                 for step in range(0, self.nodes * BROKER_PORT_STEP, BROKER_PORT_STEP)
             ),
         )
 
-    def choose_port(self, option: str, given: int | None, default: int) -> int:
-        """Return the given port, or else the default port, or else 0 for any free port.
+    def choose_port(self, option: str, requested_port: int | None, default: int) -> int:
+        """Return the port to listen on, where 0 means any free port.
 
-        The default port is used only if it is free and `--port` is not 0.
+        A port that the user requested is always used. Otherwise, the default port is used if it is
+        free and `--port` is not 0.
         """
-        if given is not None or not self.port:
-            return given or 0
+        if requested_port is not None or not self.port:
+            return requested_port or 0
         try:
             listen_at(ListenAddress(setting=option, host=self.host, port=default)).close()
         except CannotListen:

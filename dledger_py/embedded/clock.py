@@ -38,7 +38,7 @@ CERTAIN_S: Final = 10.0  # Long enough for a client to find a new topic or leade
 ROUND_MAX_S: Final = 0.05  # A longer round means that the whole process stalled.
 SHORTEST_PAUSE_MS: Final = 1_000  # The delay of level 1.
 EXTRA_WAITS_MAX: Final = 3  # Per step, so that a stream of delayed messages cannot stop the clock.
-SPAN_MAX: Final = timedelta(days=3660)  # A waiting message costs two steps per day.
+SPAN_MAX: Final = timedelta(days=3660)  # Each day costs two steps per delayed message.
 MILLISECOND: Final = timedelta(milliseconds=1)
 
 
@@ -53,7 +53,8 @@ class Clock:
         self._group = group
         self._offset = offset
         self._marks: dict[End, int] = {}
-        """Earlier ends of the log and their times, so that retention can trim partial segments."""
+        """Earlier log end positions and their times, so that retention can trim within a segment.
+        """
         self._awaited_work = 0  # The value of `_finished_work` at the last wait for reactions.
         self._lock = trio.Lock()
 
@@ -74,14 +75,14 @@ class Clock:
         """Advance the clock, and wait until all work that became due has been applied.
 
         The clock advances by *span* plus *days*, *hours*, *minutes* and *seconds*, and stops at
-        each due time on the way. *patience_s* is how long it waits, in real time, for each reaction
-        from a handler or from a client in another process.
+        each due time on the way. *patience_s* is how long each stop waits, in real time, for a
+        handler or a client in another process to respond to that work.
 
         **Raises** TypeError if *span* is not a `timedelta`, ValueError if the total is negative or
         exceeds 10 years, and ClusterError if no majority of members is available.
         """
-        more = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
-        left_ms = span_ms(span + more if isinstance(span, timedelta) else span)
+        extra_span = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
+        left_ms = span_ms(span + extra_span if isinstance(span, timedelta) else span)
         if not patience_s >= 0:
             raise ValueError(f"patience_s must be 0 or greater, not {patience_s}")
         async with self._moving():
@@ -144,14 +145,17 @@ class Clock:
         context = broker.context
         end = End(context.ledger.applied_index, 0, context.ledger.committed_position, 0)
         self._marks.setdefault(end, context.now_ms())
-        # Pause idle consumers, whose prefetched messages would otherwise expire repeatedly.
+        # Withhold messages from idle consumers, or their prefetched messages would expire at every
+        # step.
         controls_of(broker).selection.pause(self._reactions(broker).idle_groups())
         self._offset.ms += step_ms
         self.watch.advanced_to_ms = context.now_ms()
-        ordered = [key for key, queue in context.state.pops.queues() if queue.order.held]
-        for group, topic, _queue_id in ordered:
+        ordered_queues = [key for key, queue in context.state.pops.queues() if queue.order.held]
+        for group, topic, _queue_id in ordered_queues:
             context.held_pops.wake_unblocked(group, topic)
-        return (await self._run_due()).context.ledger.applied_index > end.index or bool(ordered)
+        return (await self._run_due()).context.ledger.applied_index > end.index or bool(
+            ordered_queues
+        )
 
     async def _run_due(self) -> Broker:
         """Make the leader run all due work immediately, and return the leader."""

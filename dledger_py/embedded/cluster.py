@@ -44,12 +44,14 @@ class Cluster:
         self, options: Options, folder: Path, network: Network, nursery: trio.Nursery
     ) -> None:
         self.nodes = tuple(f"n{number}" for number in range(options.nodes))
-        wanted = zip(self.nodes, options.broker_ports or (0,) * options.nodes, strict=True)
+        requested_ports = zip(self.nodes, options.broker_ports or (0,) * options.nodes, strict=True)
         layout = Layout(
             options=options,
             folder=folder,
             namesrv_port=network.reserve(NAME_SERVER, options.host, options.namesrv_port),
-            client_ports={name: network.reserve(name, options.host, port) for name, port in wanted},
+            client_ports={
+                name: network.reserve(name, options.host, port) for name, port in requested_ports
+            },
             peer_ports={name: network.reserve(name, LOOPBACK) for name in self.nodes},
         )
         self._grpc_port = network.reserve(PROXY, options.host, options.grpc_port)
@@ -71,7 +73,7 @@ class Cluster:
         self._nursery = nursery
 
     async def wait_leader(self) -> str:
-        """Wait until a majority follows a leader and the routes name it, and return its name.
+        """Wait until a leader is elected and published in the routes, and return its name.
 
         **Raises** ClusterError if no majority is available, or no leader is elected within 30 s.
         """

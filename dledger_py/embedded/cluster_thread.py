@@ -1,7 +1,7 @@
 """A Trio thread that keeps a context manager open and accepts calls from other threads.
 
-`client.transport.loop_thread` is not suitable here. Its callers always block, and they see a
-failure inside the context manager only on exit.
+`client.transport.loop_thread` is not suitable here. Its callers always block, and a failure inside
+its context manager is reported only on exit.
 """
 
 import asyncio
@@ -27,8 +27,9 @@ R = TypeVar("R")
 
 
 class ClusterThread(Generic[T]):
-    """A thread that starts on construction. Cancelling or interrupting a call also cancels it
-    there.
+    """Runs a Trio event loop in a thread, which starts when the object is created.
+
+    If a caller is cancelled or interrupted, its call is cancelled in this thread too.
     """
 
     def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:

@@ -13,7 +13,10 @@ from dledger_py.embedded.member import Member
 from dledger_py.embedded.network import Network
 
 TIMEOUT_S: Final = 30.0
-"""The timeout for operations that need at most one election, unless the machine stalls."""
+"""The timeout for operations on the broker group.
+
+They normally take at most one election, so the timeout expires only if the machine stalls.
+"""
 
 POLL_S: Final = 0.001
 
@@ -42,7 +45,11 @@ class Group:
         ]
 
     def leader(self) -> Member | None:
-        """Return the leader once all reachable members follow it and have registered, or None."""
+        """Return the leader, or None if the broker group is not ready.
+
+        The group is ready when all reachable members follow the leader and have registered with the
+        name server.
+        """
         for member in filter(self._has_majority, self.members.values()):
             if member.broker.context.leadership.leads and all(
                 peer.serves
@@ -93,9 +100,9 @@ class Group:
         """Wait until a new broker group has enabled all features."""
         context = next(iter(self.members.values())).broker.context
         if len(self.members) == 1:
-            with trio.move_on_after(1):  # A ledger that repairs itself is replaced.
+            with trio.move_on_after(1):  # The timeout applies if a repair replaces the ledger.
                 await context.ledger.wait_replayed()
-                for _ in range(2):  # Skip the ticks that it would wait before electing itself.
+                for _ in range(2):  # Tick manually, so that the member elects itself immediately.
                     context.ledger.parts.driver.tick()
                 await context.registrar.wait_registered()
         while True:

@@ -79,7 +79,10 @@ class EmbeddedHost(RealHost):
     async def run_in_thread(  # type: ignore[override]
         self, fn: Callable[[Unpack[Ts]], T], *args: *Ts, abandon_on_cancel: bool = False
     ) -> T:
-        """Run *fn*, inline if the data is in memory, as Trio's threads outlive the cluster."""
+        """Run *fn* in a worker thread, or inline if the data is in memory.
+
+        Running inline avoids creating Trio worker threads, which would outlive the cluster.
+        """
         if not self._in_memory:
             return await trio.to_thread.run_sync(fn, *args, abandon_on_cancel=abandon_on_cancel)
         await trio.lowlevel.checkpoint()
@@ -151,11 +154,11 @@ class _Listener(socket.socket):
         self._address: Any = None
 
     def bind(self, address: Any, /) -> None:
-        if (holder := self._host.network.take(address[1])) is None:
+        if (reservation := self._host.network.take(address[1])) is None:
             super().bind(address)
         else:
-            with holder:
-                os.dup2(holder.fileno(), self.fileno(), inheritable=False)
+            with reservation:
+                os.dup2(reservation.fileno(), self.fileno(), inheritable=False)
         self._address = address
 
     def accept(self) -> tuple[socket.socket, Any]:

@@ -23,7 +23,7 @@ HIDDEN_TOPICS: Final = WAITING_TOPICS | {names.HALF_TOPIC, names.CHECKS_EXHAUSTE
 class Journal:
     """The stored copies, including any that retention has since deleted.
 
-    It is updated only when the clock or an assertion needs it.
+    The journal is updated only when the clock or an assertion needs it.
     """
 
     copies: list[Message] = field(factory=list, init=False)
@@ -52,7 +52,7 @@ class Journal:
 
 
 def is_kept(broker: BrokerContext, copy: Message) -> bool:
-    """Check whether *copy* is still stored, and not deleted by retention or an operator."""
+    """Check whether *copy* is still stored. Retention or an operator may have deleted it."""
     key = copy.queue.topic, copy.queue.queue_id
     return broker.queues.min_offset(*key) <= copy.queue_offset < broker.queues.next_offset(*key)
 
@@ -64,7 +64,10 @@ def destination(copy: Message) -> str:
 
 
 def retry_topics(group: str, topic: str) -> tuple[str, ...]:
-    """Return the group's pull and pop retry topics. The last may be shared with other groups."""
+    """Return the consumer group's retry topics for pulls and pops.
+
+    The last topic in the result may be shared with other groups.
+    """
     return names.retry_topic_name(group), *names.pop_retry_topic_names(group, topic)
 
 

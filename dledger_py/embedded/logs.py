@@ -1,7 +1,7 @@
 """Redirects the servers' logs to the standard library logger `dledger_py.embedded`.
 
-Unless it is configured, structlog prints every line to standard output. While a cluster runs, an
-extra processor therefore intercepts the events from the cluster's tasks, and passes on all others.
+By default, structlog prints every line to standard output. While a cluster runs, an extra processor
+therefore intercepts the events from the cluster's tasks, and passes on all others.
 """
 
 import logging
@@ -35,7 +35,7 @@ _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": loggi
 def diverted_logs() -> Iterator[None]:
     """Redirect the servers' logs for the duration of the block."""
     processors = structlog.get_config()["processors"]
-    if not isinstance(processors, list):  # The application's processors are immutable.
+    if not isinstance(processors, list):  # The application's processor list cannot be modified.
         processors = []
     processors.insert(0, _divert)
     try:
@@ -47,7 +47,7 @@ def diverted_logs() -> Iterator[None]:
 
 @contextmanager
 def logged_as(source: LogSource) -> Iterator[None]:
-    """Attribute the logs in this block to *source*, when an application task calls a server."""
+    """Attribute the block's log events to *source*, for application tasks that call a server."""
     token = SOURCE.set(source)
     try:
         yield

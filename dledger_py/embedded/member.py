@@ -58,7 +58,10 @@ class Member:
         return self._host is not None and not self._host.killed
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until killed. **Raises** ClusterError on a failure that would stop a process."""
+        """Run the member until it is killed.
+
+        **Raises** ClusterError on a failure that would terminate a standalone broker.
+        """
         async with self._running:
             self._source = LogSource(self.name)
             SOURCE.set(self._source)

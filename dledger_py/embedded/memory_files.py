@@ -21,9 +21,9 @@ class MemoryFile:
         return bytes(self._content[offset : offset + size])
 
     def pread_into(self, buffer: memoryview, offset: int, *, nowait: bool = False) -> int:
-        found = self._content[offset : offset + len(buffer)]
-        buffer[: len(found)] = found
-        return len(found)
+        data = self._content[offset : offset + len(buffer)]
+        buffer[: len(data)] = data
+        return len(data)
 
     def pwrite(self, content: bytes | memoryview, offset: int) -> None:
         if offset > len(self._content):

@@ -36,14 +36,14 @@ class Network:
 
         **Raises** CannotListen if the port is unavailable.
         """
-        wanted = ListenAddress(setting=owner, host=host, port=port)
-        listener = listen_at(wanted)
-        with ExitStack() as rejected:
+        listen_address = ListenAddress(setting=owner, host=host, port=port)
+        listener = listen_at(listen_address)
+        with ExitStack() as rejected_listeners:
             for _ in range(ATTEMPTS_MAX):
                 if port or listener.getsockname()[1] not in _recent_ports:
                     break
-                rejected.enter_context(listener)
-                listener = listen_at(wanted)
+                rejected_listeners.enter_context(listener)
+                listener = listen_at(listen_address)
         port = int(listener.getsockname()[1])
         _recent_ports.append(port)
         self.owners[port], self._held[port] = owner, listener
@@ -55,7 +55,7 @@ class Network:
 
     def hold(self, family: int, address: Any) -> None:
         """Reserve the port of a listener that has just closed. The port refuses connections."""
-        with suppress(OSError), ExitStack() as stack:  # A restart reports it if this fails.
+        with suppress(OSError), ExitStack() as stack:  # A restart reports any failure.
             holder = stack.enter_context(socket.socket(family))
             holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             holder.bind(address)

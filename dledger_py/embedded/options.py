@@ -93,7 +93,7 @@ class Layout:
         """Return a member's configuration. **Raises** ValueError if a setting is invalid."""
         options = self.options
         settings = {**(_IN_MEMORY if options.data_dir is None else {}), **options.settings}
-        # It needs `members` to be valid.
+        # `preferred_leader` is validated against `members`, so both are set together below.
         preferred_leader = str(settings.pop("preferred_leader", ""))
         base = _broker_config(_overrides(settings))
         host = options.advertise or options.local_host

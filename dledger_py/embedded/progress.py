@@ -29,32 +29,36 @@ class ConsumerProgress:
     def subscription_for(self, copy: Message) -> SubscriptionData | None:
         """Return the subscription that selects *copy*, if any. SQL92 filters are not evaluated."""
         topic = copy.topic if is_for(self.group, copy) else copy.queue.topic
-        found = self.subscriptions.get(topic)
-        return found if found and (not found.tags_set or copy.tag in found.tags_set) else None
+        subscription = self.subscriptions.get(topic)
+        return (
+            subscription
+            if subscription and (not subscription.tags_set or copy.tag in subscription.tags_set)
+            else None
+        )
 
     def has_passed(self, copy: Message) -> bool:
         """Check whether the group has acknowledged, sent back or skipped *copy*."""
-        if (popped := self._popped(copy)) is not None:
-            return copy.queue_offset < popped.next_offset and self.in_flight(copy) is None
+        if (pop_queue := self._popped(copy)) is not None:
+            return copy.queue_offset < pop_queue.next_offset and self.in_flight(copy) is None
         offsets = [activity.positions.get(copy.queue) for activity in self.activities]
         offsets.append(self._state.offsets.get(self.group, copy.queue.topic, copy.queue.queue_id))
         return any(copy.queue_offset < (offset or 0) for offset in offsets)
 
     def in_flight(self, copy: Message) -> Checkpoint | OrderedMessage | None:
         """Return the pop record that keeps *copy* invisible, if any."""
-        if (popped := self._popped(copy)) is None:
+        if (pop_queue := self._popped(copy)) is None:
             return None
-        holding = (
+        checkpoints = (
             checkpoint
-            for checkpoint in popped.checkpoints.values()
+            for checkpoint in pop_queue.checkpoints.values()
             if checkpoint.bit(copy.queue_offset)
         )
-        return popped.order.held.get(copy.queue_offset) or next(holding, None)
+        return pop_queue.order.held.get(copy.queue_offset) or next(checkpoints, None)
 
     def is_blocked(self, copy: Message, now_ms: int) -> bool:
         """Check whether the queue of *copy* is blocked by an unfinished ordered pop."""
-        popped = self._popped(copy)
-        return popped is not None and popped.order.blocked_until_ms() > now_ms
+        pop_queue = self._popped(copy)
+        return pop_queue is not None and pop_queue.order.blocked_until_ms() > now_ms
 
     def _popped(self, copy: Message) -> PopQueue | None:
         return self._state.pops.get((self.group, copy.queue.topic, copy.queue.queue_id))

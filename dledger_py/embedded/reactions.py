@@ -1,7 +1,8 @@
 """Finds the client reactions that the clock must wait for.
 
-A retry delay starts at the nack, so the clock must not advance between a delivery and its outcome.
-A reaction is *certain* if it depends only on the client library in this process. If it depends on
+A reaction is something that a client is expected to do, such as acknowledging a message. A retry
+delay starts at the nack, so the clock must not advance between a delivery and its outcome. A
+reaction is *certain* if it depends only on the client library in this process. If it depends on
 application code or on another process, it may never happen.
 """
 
@@ -53,15 +54,18 @@ class Reactions:
         yield from self.pending_requests()
 
     def idle_groups(self) -> set[str]:
-        """Return the consumer groups that only the waiting caller receives messages for."""
+        """Return the idle consumer groups.
+
+        A group is idle if its only receiver is the caller, which is blocked waiting for the clock.
+        """
         return {progress.group for progress in self._groups() if self._is_idle(progress)}
 
     def _groups(self) -> list[ConsumerProgress]:
         names = {group.name for group in self.broker.client_table.consumer_groups()}
         names |= {probe.group for probe in tuple(self.watch.probes)}
         # A proxy registers its consumers a moment after their first pop.
-        popping = {group for (group, _topic, _id), _queue in self.broker.state.pops.queues()}
-        names |= {name for name in popping if name not in self.watch.subscriptions}
+        pop_groups = {group for (group, _topic, _id), _queue in self.broker.state.pops.queues()}
+        names |= {name for name in pop_groups if name not in self.watch.subscriptions}
         return [ConsumerProgress(name, self.broker, self.watch) for name in names]
 
     def _is_idle(self, group: ConsumerProgress) -> bool:

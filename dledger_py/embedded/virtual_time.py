@@ -95,23 +95,23 @@ class SteppedCheckBack(CheckBack):
     """Reports when the next transaction check is due, so that the clock can stop there."""
 
     def next_check_ms(self) -> int | None:
-        """Return when a check can next have an effect, or None if none is pending.
+        """Return the earliest time at which a transaction check could have an effect.
 
-        The result assumes that no further producer connects.
+        Return None if no check is pending. The result assumes that no further producer connects.
         """
         pending, times = list(self.broker.state.transactions.newest_first()), self.times
         if not pending or not self._due or self.broker.disk.refusing:
             return None
         first_ms = self._due.first()[0]
         for position, half in pending:
-            known = self._details.get(position)
-            if known is None or self._producers(known) or times.is_over(half, first_ms):
+            details = self._details.get(position)
+            if details is None or self._producers(details) or times.is_over(half, first_ms):
                 return first_ms
         return min(half.stamped_ms for _position, half in pending) + times.age_max_ms
 
 
 class MarkedRetention(Retention):
-    """Also trims in the middle of a segment, because a test never fills one."""
+    """Retention that can also trim within a segment, because a test never fills a segment."""
 
     async def trim_with_marks(self, marks: dict[End, int]) -> End | None:
         """Apply the retention limits, and return the position up to which the log was trimmed.
@@ -121,10 +121,10 @@ class MarkedRetention(Retention):
         log = self.broker.ledger.log
         segment_ends = log.boundaries
         await self._read_timestamps(log, segment_ends)
-        stamps = self._stamps | {mark.index: stamp_ms for mark, stamp_ms in marks.items()}
+        timestamps = self._stamps | {mark.index: stamp_ms for mark, stamp_ms in marks.items()}
         ends = (*segment_ends, *(mark for mark in marks if mark.index > log.start.index))
         return await self._trim_within_limits(
-            tuple(sorted(ends, key=lambda end: end.index)), stamps
+            tuple(sorted(ends, key=lambda end: end.index)), timestamps
         )
 
 

@@ -48,7 +48,7 @@ def is_ip(host: str) -> bool:
 
 
 def own_address_of(host: str) -> Address:
-    """Return the host's address to listen on, preferring one that belongs to this machine.
+    """Resolve `host` to an address to listen on, preferring one that belongs to this machine.
 
     **Blocks** on the resolver unless the name is pinned. **Raises** OSError if the lookup fails.
     """
@@ -75,10 +75,12 @@ def look_up(host: str) -> list[Address]:
         results = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except UnicodeError as error:
         raise OSError(errno.EINVAL, "it is not a valid host name") from error
-    found = [Address(family, address) for family, _, _, _, address in results]
-    if len(found) > 1:
-        found.sort(key=lambda address: (address.family != socket.AF_INET, not is_local(address)))
-    return found
+    addresses = [Address(family, address) for family, _, _, _, address in results]
+    if len(addresses) > 1:
+        addresses.sort(
+            key=lambda address: (address.family != socket.AF_INET, not is_local(address))
+        )
+    return addresses
 
 
 def pin(host: str, addresses: list[Address]) -> None:

@@ -126,8 +126,8 @@ class WatchedFiles(Generic[LoadedT]):
 def first_expiry(certificate: str, ca: str) -> Expiry | None:
     """Return the earliest expiry in the certificate chain, or None if it cannot be parsed.
 
-    The chain is read from the file `certificate`. Its issuer is included if the file `ca` contains
-    it.
+    The chain is read from the file `certificate`. The issuing CA certificate is included if it is
+    in the file `ca`.
 
     **Blocks** on file I/O. **Raises** OSError if a file cannot be read.
     """
@@ -148,9 +148,11 @@ def check_dates(certificate: str) -> None:
     **Raises** ValueError if it is not, and OSError if the file cannot be read.
     """
     for leaf in _read(certificate)[:1]:
-        begins, ends = leaf.not_valid_before_utc, leaf.not_valid_after_utc
-        if not begins <= datetime.now(UTC) <= ends:
-            raise ValueError(f"certificate = {certificate!r} is valid only from {begins} to {ends}")
+        valid_from, valid_until = leaf.not_valid_before_utc, leaf.not_valid_after_utc
+        if not valid_from <= datetime.now(UTC) <= valid_until:
+            raise ValueError(
+                f"certificate = {certificate!r} is valid only from {valid_from} to {valid_until}"
+            )
 
 
 def lacks_host(certificate: str, host: str) -> bool:
@@ -171,8 +173,10 @@ def lacks_host(certificate: str, host: str) -> bool:
         return False
     if is_ip(host):
         return ip_address(host) not in names.get_values_for_type(x509.IPAddress)
-    matching = {host.lower(), f"*.{host.lower().partition('.')[2]}"}
-    return matching.isdisjoint(name.lower() for name in names.get_values_for_type(x509.DNSName))
+    accepted_names = {host.lower(), f"*.{host.lower().partition('.')[2]}"}
+    return accepted_names.isdisjoint(
+        name.lower() for name in names.get_values_for_type(x509.DNSName)
+    )
 
 
 def _read(file: str) -> list[Certificate]:

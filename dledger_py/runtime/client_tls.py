@@ -115,9 +115,10 @@ class ClientTls:
     def _load(self) -> _Contexts:
         settings = self.settings
         files = TlsFiles(settings.certificate, settings.key, settings.ca, prefix="")
-        # If a CA is loaded, OpenSSL verifies the server's own chain in every handshake.
-        needed = evolve(files, ca="") if settings.client_certificates == "none" else files
-        listening = make_context(needed, ssl.PROTOCOL_TLS_SERVER)
+        # Load the CA only if it is needed to verify clients. With a CA, OpenSSL also verifies the
+        # server's own chain in every handshake.
+        server_files = evolve(files, ca="") if settings.client_certificates == "none" else files
+        listening = make_context(server_files, ssl.PROTOCOL_TLS_SERVER)
         listening.verify_mode = _VERIFY_MODES[settings.client_certificates]
         listening.num_tickets = 0
         outgoing = make_context(files, ssl.PROTOCOL_TLS_CLIENT)

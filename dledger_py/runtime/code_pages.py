@@ -11,8 +11,9 @@ SAMPLE_BYTES: Final = 64 << 10
 """The number of bytes at the start of a file that are examined."""
 
 NEAR_BEST: Final = 0.8
-"""The fraction of the best score above which a second code page is also suggested. For example, a
-few Chinese words can also decode as plausible Korean.
+"""A second code page is also suggested if its score exceeds this fraction of the best score.
+
+For example, a few Chinese words can also decode as plausible Korean.
 """
 
 
@@ -24,8 +25,8 @@ def likely_code_pages(data: bytes) -> tuple[str, ...]:
     lines = (line for line in data[:SAMPLE_BYTES].splitlines() if not _is_utf8(line))
     sample = b"\n".join(lines)
     scores = {page: _plausible(sample, page) for page in _COMMON}
-    likely = sorted(scores, key=lambda page: -scores[page])[:2]
-    return tuple(p for p in likely if scores[p] > NEAR_BEST * scores[likely[0]])
+    best_pages = sorted(scores, key=lambda page: -scores[page])[:2]
+    return tuple(p for p in best_pages if scores[p] > NEAR_BEST * scores[best_pages[0]])
 
 
 def _is_utf8(line: bytes) -> bool:
@@ -37,15 +38,15 @@ def _is_utf8(line: bytes) -> bool:
 
 
 def _plausible(sample: bytes, page: str) -> float:
-    """Return the share of non-ASCII characters that are common where the code page is used."""
+    """Return the fraction of non-ASCII characters that are common in the given code page."""
     try:
         text = sample.decode(page)
     except UnicodeDecodeError:
         return 0.0
-    non_ascii = [place for place, character in enumerate(text) if character > "\x7f"]
+    non_ascii = [position for position, character in enumerate(text) if character > "\x7f"]
     if not non_ascii:
         return 0.0
-    return sum(_COMMON[page](text, place) for place in non_ascii) / len(non_ascii)
+    return sum(_COMMON[page](text, position) for position in non_ascii) / len(non_ascii)
 
 
 def _western(text: str, position: int) -> float:
@@ -55,16 +56,16 @@ def _western(text: str, position: int) -> float:
     """
     if not "\xa0" <= text[position] <= "\xff":
         return 0.3  # Typographic quotes or the euro sign.
-    around = text[max(position - 1, 0) : position] + text[position + 1 : position + 2]
-    plain = any(character.isascii() and character.isalpha() for character in around)
-    return (0.9 if plain else 0.2) if text[position].isalpha() else 0.5
+    neighbours = text[max(position - 1, 0) : position] + text[position + 1 : position + 2]
+    is_next_to_ascii = any(character.isascii() and character.isalpha() for character in neighbours)
+    return (0.9 if is_next_to_ascii else 0.2) if text[position].isalpha() else 0.5
 
 
 def _cyrillic(text: str, position: int) -> float:
     """Score a Cyrillic character. Letters appear in words, and capitals at the start of a word."""
-    around = text[max(position - 1, 0) : position] + text[position + 1 : position + 2]
-    mixed = any(character.isascii() and character.isalpha() for character in around)
-    if mixed or not "\u0410" <= text[position] <= "\u0451":
+    neighbours = text[max(position - 1, 0) : position] + text[position + 1 : position + 2]
+    is_next_to_ascii = any(character.isascii() and character.isalpha() for character in neighbours)
+    if is_next_to_ascii or not "\u0410" <= text[position] <= "\u0451":
         return 0.1
     before = text[position - 1] if position else " "
     if not "\u0410" <= before <= "\u0451":

@@ -6,8 +6,8 @@ Invariants:
 - At the limit, a new connection replaces the oldest connection that has not sent a request within
   `FIRST_REQUEST_S`. If there is no such connection, the new one is rejected.
 
-There is one budget per event loop. It is unlimited until a program calls `reserve`, because in a
-process that only embeds a server, the descriptors belong to the application.
+There is one budget per event loop, and it is unlimited until a program calls `reserve`. An embedded
+server does not call it, because the descriptors belong to the application.
 
 See also: docs/decisions/descriptors-are-reserved.md.
 """
@@ -30,9 +30,9 @@ PROCESS_DESCRIPTORS: Final = 96
 pollers, 32 probe connections, the resolver, late imports, and connections to other servers.
 """
 
-CLIENT_SHARE_MIN: Final = 4  # Clients get at least a quarter, however low the limit is.
-FIRST_REQUEST_S: Final = 1.0  # Enough for a TLS handshake and a request between continents.
-LOG_INTERVAL_S: Final = 10.0  # Per port. Rejected clients retry immediately.
+CLIENT_SHARE_MIN: Final = 4  # The divisor that guarantees clients a quarter of the limit.
+FIRST_REQUEST_S: Final = 1.0  # Enough for a TLS handshake and a request on a long-distance link.
+LOG_INTERVAL_S: Final = 10.0  # Per port, because rejected clients would flood the log.
 
 
 @define(eq=False)

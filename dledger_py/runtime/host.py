@@ -1,9 +1,9 @@
 """The interface through which a server uses its machine: clocks, randomness, threads and sockets.
 
-A server receives a `Host` when it is created and uses no other source for these. A simulation can
-therefore run complete members in one process, with a seed that determines the time and the order of
-events. `RealHost` adds no wrappers: on Linux, its sockets and poller come directly from the
-standard library.
+A server receives a `Host` when it is created and accesses these resources only through it. A
+simulation can therefore run complete members in one process, with a seed that determines the time
+and the order of events. `RealHost` adds no wrappers: on Linux, its sockets and poller come directly
+from the standard library.
 
 See also: `dledger_py.storage.files` abstracts files, and `dledger_py.client.environment` is the
 equivalent for clients, which do not import this module.
@@ -32,7 +32,7 @@ Ts = TypeVarTuple("Ts")
 
 Work = Generator[float | None, T | None, None]
 """A generator that a worker thread runs. It yields how long to wait for the next item (None means
-no timeout). It is then sent that item, or None if the wait timed out.
+no timeout). The worker then sends it the item, or None if the wait timed out.
 """
 
 
@@ -46,8 +46,8 @@ class Worker(Protocol[T]):
     def put_and_wait(self, item: T, timeout_s: float) -> None:
         """Queue an item from the event loop, and wait up to `timeout_s` for a callback.
 
-        If the worker calls `call_soon` within that time, the callback runs here, which is cheaper
-        than waking the event loop.
+        If the worker calls `call_soon` within that time, this method runs the callback directly,
+        which is cheaper than waking the event loop.
         """
         ...
 
@@ -134,9 +134,9 @@ class Host(Protocol):
         ...
 
     def disk_is_fast(self) -> bool:
-        """Check whether the event loop may write to disk, or wait for a write.
+        """Check whether the event loop may block on a disk write.
 
-        The caller does so only if its latency measurements also allow it.
+        Even if this returns True, the caller blocks only while its measured write latency is low.
         """
         ...
 

@@ -10,7 +10,8 @@ def describe_interpreter() -> str:
     build = f"{sysconfig.get_config_vars('CONFIG_ARGS', 'PY_CORE_CFLAGS')}"
     if "--enable-optimizations" in build or "-fprofile-use" in build:
         return f"{name} (optimised)"
-    # Debian and Ubuntu optimise the executable, but record the flags of the shared library.
+    # Debian and Ubuntu ship an optimised executable, but `sysconfig` reports the build flags of the
+    # shared library.
     if "deb_system" in sysconfig.get_scheme_names():
         return f"{name} (Debian's optimised build)"
     return f"{name} (built without --enable-optimizations)"

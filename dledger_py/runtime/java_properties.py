@@ -58,8 +58,8 @@ def _continues(line: str) -> bool:
 
 
 def _property(line: str, number: int) -> Property:
-    found = _KEY.match(line)
-    key = found[0] if found else ""
+    key_match = _KEY.match(line)
+    key = key_match[0] if key_match else ""
     separator = _SEPARATOR.match(line, len(key))
     value = line[separator.end() if separator else len(key) :]
     return Property(_unescape(key, number), _unescape(value, number), number)
@@ -69,8 +69,8 @@ def _unescape(text: str, number: int) -> str:
     if "\\" not in text:
         return text
 
-    def unescape_match(found: re.Match[str]) -> str:
-        escaped = found[1]
+    def unescape_match(match: re.Match[str]) -> str:
+        escaped = match[1]
         if escaped[0] != "u":
             return _ESCAPED.get(escaped, escaped)
         if len(escaped) != 5:

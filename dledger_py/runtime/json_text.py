@@ -30,7 +30,7 @@ _ADVICE: Final = (
     (r"/\*", "this comment is not closed; add */"),
     (r"[A-Za-z]", "strings must be in double quotes"),
 )
-"""Pairs of a pattern and the advice to give if the parser stopped at text that matches it."""
+"""Pairs of (pattern, advice). The advice applies if the text at the error matches the pattern."""
 
 
 class InvalidJson(ValueError):
@@ -83,13 +83,13 @@ def _standardise(text: str) -> tuple[str, deque[list[int]]]:
     closed.
     """
     parts: list[str] = []
-    ended: deque[list[int]] = deque()
+    closed_objects: deque[list[int]] = deque()
     open_brackets: list[list[int] | None] = []  # None represents an array.
     line, previous, trailing_comma = 1, "", None
     for match in _TOKEN.finditer(text):
         token, kind = match[0], match.lastgroup
         if token == "/*":
-            return "".join(parts) + text[match.start() :], ended
+            return "".join(parts) + text[match.start() :], closed_objects
         if kind in ("comment", "space"):
             line += token.count("\n")
             parts.append(token if kind == "space" else re.sub(r"[^\n]", " ", token))
@@ -102,13 +102,13 @@ def _standardise(text: str) -> tuple[str, deque[list[int]]]:
             open_brackets.append([] if token == "{" else None)
         elif token in ("}", "]") and open_brackets:
             if open_brackets.pop() is not None:
-                ended.append(keys or [])
+                closed_objects.append(keys or [])
             if trailing_comma is not None:
                 parts[trailing_comma] = " "
         trailing_comma = len(parts) if token == "," and previous not in ("{", "[") else None
         parts.append(token)
         previous = token
-    return "".join(parts), ended
+    return "".join(parts), closed_objects
 
 
 def _explain(error: json.JSONDecodeError) -> str:
@@ -130,6 +130,6 @@ def _explain(error: json.JSONDecodeError) -> str:
     else:
         found = (advice for start, advice in _ADVICE if re.match(start, rest))
         advice = next(found, "this is not valid JSON")
-    shown = rest.partition("\n")[0].strip()[:SHOWN_MAX]
-    found_text = f", found {shown!r}" if shown else ""
+    excerpt = rest.partition("\n")[0].strip()[:SHOWN_MAX]
+    found_text = f", found {excerpt!r}" if excerpt else ""
     return f"{where}: {error.msg.removesuffix(' at')}{found_text}; {advice}"

@@ -1,4 +1,4 @@
-"""Makes Linux system calls through the C library, for a Python that was built without them.
+"""Makes Linux system calls through the C library, for Python builds that do not expose them.
 
 Python provides only the calls that the headers on its build machine declare. Portable builds, such
 as conda-forge's, use old headers even though the kernel they run on supports the calls. Each

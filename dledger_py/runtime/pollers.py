@@ -16,7 +16,9 @@ _MASKS: Final = {events: mask for mask, events in _SELECTOR_EVENTS.items()}
 
 
 class Poller(Protocol):
-    """A level-triggered poller, whose descriptor is readable while any registered one is ready."""
+    """A level-triggered poller. Its descriptor is readable while any registered descriptor is
+    ready.
+    """
 
     def fileno(self) -> int: ...
     def register(self, fd: int, eventmask: int) -> None: ...
@@ -62,9 +64,9 @@ class SelectorPoller:
         # kqueue reports each direction separately.
         for key, events in self._selector.select(timeout):
             ready[key.fd] = ready.get(key.fd, 0) | _MASKS.get(events, 0)
-        chosen = sorted(ready, key=self._last_turn.__getitem__)[:maxevents]
-        self._last_turn.update(zip(chosen, self._turns, strict=False))
-        return [(fd, ready[fd]) for fd in chosen]
+        selected_fds = sorted(ready, key=self._last_turn.__getitem__)[:maxevents]
+        self._last_turn.update(zip(selected_fds, self._turns, strict=False))
+        return [(fd, ready[fd]) for fd in selected_fds]
 
     def close(self) -> None:
         self._selector.close()

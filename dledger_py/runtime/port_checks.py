@@ -26,8 +26,9 @@ log = structlog.get_logger()
 RESOLVE_PAUSE_S: Final = 0.5
 REMINDER_S: Final = 30.0  # The interval between log lines about the same wait.
 STALE_S: Final = 60.0
-"""How long a name may point to another machine before this is treated as a configuration error. The
-name of a replaced pod keeps its old address for as long as DNS caches it, usually 30 s.
+"""How long a name may resolve to another machine before that counts as a configuration error.
+
+After a pod is replaced, DNS caches return its old address for a while, usually 30 s.
 """
 
 
@@ -46,10 +47,10 @@ class CannotListen(Exception):
     The message is one sentence for an operator.
     """
 
-    def __init__(self, wanted: ListenAddress, reason: str, *, absent: bool = False) -> None:
-        address = join_address(wanted.host, wanted.port)
-        super().__init__(f"cannot listen on {address} ({wanted.setting}): {reason}")
-        self.wanted = wanted
+    def __init__(self, listen_address: ListenAddress, reason: str, *, absent: bool = False) -> None:
+        address = join_address(listen_address.host, listen_address.port)
+        super().__init__(f"cannot listen on {address} ({listen_address.setting}): {reason}")
+        self.listen_address = listen_address
         self.absent = absent
         """True if the address does not belong to this machine."""
 
@@ -61,41 +62,42 @@ class NameWaiter:
     reason: str = ""
     """A sentence that describes the wait. It is empty until a name fails to resolve."""
 
-    async def wait_resolved(self, wanted: ListenAddress) -> None:
+    async def wait_resolved(self, listen_address: ListenAddress) -> None:
         """Wait, without a timeout, until the name resolves."""
-        await self._wait(wanted, stale_s=0)
+        await self._wait(listen_address, stale_s=0)
 
-    async def wait_local(self, wanted: ListenAddress) -> None:
-        """Wait until the name resolves, and for up to `STALE_S` until it points to this machine."""
-        await self._wait(wanted, stale_s=STALE_S)
+    async def wait_local(self, listen_address: ListenAddress) -> None:
+        """Wait until the name resolves, and then up to `STALE_S` for a local address."""
+        await self._wait(listen_address, stale_s=STALE_S)
 
-    async def _wait(self, wanted: ListenAddress, *, stale_s: float) -> None:
-        host = wanted.host
+    async def _wait(self, listen_address: ListenAddress, *, stale_s: float) -> None:
+        host = listen_address.host
         if is_ip(host):
             return
         logged_s, stale_until_s = -inf, inf
         while True:
             try:
-                found = await trio.to_thread.run_sync(look_up, host, abandon_on_cancel=True)
+                addresses = await trio.to_thread.run_sync(look_up, host, abandon_on_cancel=True)
             except socket.gaierror as error:
                 problem = f"does not resolve ({error.strerror}); check the name and the DNS"
             except OSError:
                 return  # Waiting would not help, and `listen_at` reports the error.
             else:
                 stale_until_s = min(stale_until_s, trio.current_time() + stale_s)
-                if any(map(is_local, found)) or trio.current_time() >= stale_until_s:
+                if any(map(is_local, addresses)) or trio.current_time() >= stale_until_s:
                     break
-                problem = f"resolves to {found[0].ip}, which is not an address of this machine"
+                problem = f"resolves to {addresses[0].ip}, which is not an address of this machine"
             reason = (
-                f"the server is waiting for the name {host!r} ({wanted.setting}), which {problem}"
+                f"the server is waiting for the name {host!r} ({listen_address.setting}), "
+                f"which {problem}"
             )
             if reason != self.reason or trio.current_time() >= logged_s + REMINDER_S:
                 self.reason, logged_s = reason, trio.current_time()
                 log.warning("address.waiting", host=host, reason=reason)
             await trio.sleep(RESOLVE_PAUSE_S)
-        pin(host, found)
+        pin(host, addresses)
         if logged_s > -inf:
-            log.info("address.resolved", host=host, addresses=[address.ip for address in found])
+            log.info("address.resolved", host=host, addresses=[address.ip for address in addresses])
 
 
 def check_listening(addresses: Sequence[ListenAddress]) -> None:
@@ -104,8 +106,8 @@ def check_listening(addresses: Sequence[ListenAddress]) -> None:
     **Blocks** on the resolver if a host is a name. **Raises** CannotListen if one cannot be bound.
     """
     with ExitStack() as sockets:
-        for wanted in addresses:
-            sockets.enter_context(listen_at(wanted))
+        for listen_address in addresses:
+            sockets.enter_context(listen_at(listen_address))
 
 
 def is_local_host(host: str) -> bool:
@@ -127,17 +129,21 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def listen_at(wanted: ListenAddress) -> socket.socket:
+def listen_at(listen_address: ListenAddress) -> socket.socket:
     """Open a listening socket. **Blocks** on the resolver. **Raises** CannotListen on failure."""
     try:
-        address = own_address_of(wanted.host)
+        address = own_address_of(listen_address.host)
         listener = socket.socket(address.family, socket.SOCK_STREAM)
     except OSError as error:
-        raise CannotListen(wanted, f"the host has no usable address: {error.strerror}") from error
+        raise CannotListen(
+            listen_address, f"the host has no usable address: {error.strerror}"
+        ) from error
     try:
-        bind_and_listen(listener, address.family, address.with_port(wanted.port), socket.SOMAXCONN)
+        bind_and_listen(
+            listener, address.family, address.with_port(listen_address.port), socket.SOMAXCONN
+        )
     except OSError as error:
-        raise _listen_error(wanted, error) from error
+        raise _listen_error(listen_address, error) from error
     return listener
 
 
@@ -158,15 +164,17 @@ def bind_and_listen(listener: Socket, family: int, address: object, backlog: int
         raise
 
 
-def _listen_error(wanted: ListenAddress, error: OSError) -> CannotListen:
+def _listen_error(listen_address: ListenAddress, error: OSError) -> CannotListen:
     match error.errno:
         case errno.EADDRINUSE:
-            holder = holder_of(wanted.port) or "another process that cannot be identified"
+            holder = holder_of(listen_address.port) or "another process that cannot be identified"
             advice = "stop that process, or choose another port"
-            return CannotListen(wanted, f"the port is in use by {holder}; {advice}")
+            return CannotListen(listen_address, f"the port is in use by {holder}; {advice}")
         case errno.EADDRNOTAVAIL:
-            return CannotListen(wanted, "this machine has no such address", absent=True)
+            return CannotListen(listen_address, "this machine has no such address", absent=True)
         case errno.EACCES:
-            return CannotListen(wanted, "the port requires privileges; choose a port above 1023")
+            return CannotListen(
+                listen_address, "the port requires privileges; choose a port above 1023"
+            )
         case _:
-            return CannotListen(wanted, error.strerror or str(error))
+            return CannotListen(listen_address, error.strerror or str(error))

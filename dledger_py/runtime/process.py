@@ -3,9 +3,9 @@
 Invariants:
 - The first SIGTERM or SIGINT cancels the main function, which then shuts down cleanly. A second
   signal terminates the process immediately. See `signals` for the other signals.
-- The exit code is 0 after a requested shutdown. An error that has an `exit_code` (a fail-stop or
-  invalid settings) exits with that code and a one-line message. Any other error is a bug, and exits
-  with code 1 and a traceback.
+- The exit code is 0 after a requested shutdown. If an error has an `exit_code` (a fail-stop or
+  invalid settings), the process exits with that code and a one-line message. Any other error is a
+  bug, and the process exits with code 1 and a traceback.
 - Readiness is reported once, by writing a line to the descriptor that the parent process passed in
   `DLEDGER_READY_FD`, so the parent does not have to poll a port.
 """
@@ -33,15 +33,18 @@ Ts = TypeVarTuple("Ts")
 log = structlog.get_logger()
 
 GC_THRESHOLDS: Final = (10_000, 10, 10)
-"""The arguments for `gc.set_threshold`: the net number of container allocations that triggers a
-collection of the youngest generation (Python's default is 700), and the number of collections
-before the next older generation is collected.
+"""The arguments for `gc.set_threshold`.
+
+The first is the net number of container allocations that triggers a collection of the youngest
+generation (Python's default is 700). The others are the number of collections of one generation
+that trigger a collection of the next older one.
 """
 
 MALLOPT: Final = {-1: 4 << 20, -3: 768 << 10, -8: 1}
-"""Values for glibc's `M_TRIM_THRESHOLD` and `M_MMAP_THRESHOLD`, in bytes, and for `M_ARENA_MAX`
-(see malloc.h). Log entries stay below both thresholds, because a fresh block from the kernel costs
-one page fault per 4 KiB.
+"""Values for glibc's `M_TRIM_THRESHOLD`, `M_MMAP_THRESHOLD` and `M_ARENA_MAX` (see malloc.h).
+
+The two thresholds are in bytes, and are larger than a log entry. This lets glibc reuse entry
+buffers, whereas a fresh block from the kernel costs one page fault per 4 KiB.
 """
 
 TRIM_S: Final = 10.0
@@ -101,7 +104,7 @@ def raise_file_limit() -> int:
 
 
 async def return_freed_memory() -> None:
-    """Make the C library reuse freed buffers and return them to the kernel every `TRIM_S`.
+    """Tune glibc to reuse freed buffers, and return free memory to the kernel periodically.
 
     This function runs until it is cancelled. Without it, glibc keeps freed blocks that lie between
     blocks in use, which amounts to 25 MB in a broker after a period of load. The change is
@@ -156,8 +159,8 @@ async def _watch(signals: Signals, scope: trio.CancelScope) -> None:
 def _with_exit_code(error: BaseException) -> BaseException | None:
     """Return the first error that has an exit code. `error` may be an exception group."""
     if isinstance(error, BaseExceptionGroup):
-        found = (_with_exit_code(part) for part in error.exceptions)
-        return next((part for part in found if part is not None), None)
+        nested_errors = (_with_exit_code(part) for part in error.exceptions)
+        return next((part for part in nested_errors if part is not None), None)
     return error if hasattr(error, "exit_code") else None
 
 

@@ -22,7 +22,10 @@ class ProgressReporter:
     """
 
     def begin(self, what: str, total: int, unit: str = BYTES, *, done: int = 0) -> None:
-        """Finish the previous step and start a new one, of which an earlier attempt did `done`."""
+        """Finish the previous step and start a new one.
+
+        `done` is the amount of the new step that an earlier attempt has already completed.
+        """
 
     def update(self, done: int, total: int | None = None) -> None:
         """Set the completed amount of the current step, and optionally change its total."""
@@ -82,9 +85,12 @@ class TimedProgress(ProgressReporter, ABC):
         if now_s < self._due_s or not remaining:
             return
         self._due_s, self._shown = now_s + self._every_s, True
-        gained = self._first_rest - remaining
+        completed_amount = self._first_rest - remaining
         self._show(
-            done, round((now_s - self._began_s) * remaining / gained) if gained > 0 else None
+            done,
+            round((now_s - self._began_s) * remaining / completed_amount)
+            if completed_amount > 0
+            else None,
         )
 
     def advance(self, amount: int) -> None:

@@ -1,8 +1,8 @@
 """Reads settings from the property files of RocketMQ's servers.
 
 Each server lists the keys that map to one of its settings (`KeyMapping`) and the keys that have no
-effect (`IgnoredKeys`), and derives the settings that depend on several keys. Every key in the file
-either takes effect or is mentioned in a note.
+effect (`IgnoredKeys`). It also provides a function that derives the settings that depend on several
+keys. Every key in the file either takes effect or is mentioned in a note.
 
 A file is treated as a property file if it contains a RocketMQ key and no TOML-only syntax.
 """
@@ -76,19 +76,19 @@ class Properties:
 
         **Raises** ValueError, naming the key and its line, if the value is invalid.
         """
-        found = self.entries.get(key)
-        if found is None or not found.value.strip():
+        entry = self.entries.get(key)
+        if entry is None or not entry.value.strip():
             return default
         try:
-            return read(found.value)
+            return read(entry.value)
         except ValueError as error:
-            raise ValueError(f"line {found.line}: {key} = {found.value!r}: {error}") from error
+            raise ValueError(f"line {entry.line}: {key} = {entry.value!r}: {error}") from error
 
     def give(self, setting: str, value: Any, *keys: str) -> None:
         """Set `setting` to `value`, and record `keys` as its source."""
         key: Key = tuple(setting.split("."))
-        named = ", ".join(name for name in keys if name in self.entries) or "RocketMQ's default"
-        self.given.append(FileSetting(key=key, value=value, source=named))
+        source = ", ".join(name for name in keys if name in self.entries) or "RocketMQ's default"
+        self.given.append(FileSetting(key=key, value=value, source=source))
 
 
 @frozen(kw_only=True)
@@ -148,10 +148,10 @@ class PropertyFormat:
         unknown, reasons = [], dict[str, list[str]]()
         for key in properties.entries:
             if key in self.meanings:
-                meaning = self.meanings[key]
-                properties.give(meaning.setting, properties.read(key, meaning.read, None), key)
+                mapping = self.meanings[key]
+                properties.give(mapping.setting, properties.read(key, mapping.read, None), key)
             elif key not in self.combined:
-                found = next(
+                ignored_keys = next(
                     (
                         unsupported
                         for unsupported in self.instead
@@ -159,24 +159,26 @@ class PropertyFormat:
                     ),
                     None,
                 )
-                if found is None:
+                if ignored_keys is None:
                     unknown.append(key)
                 else:
-                    reasons.setdefault(found.reason, []).append(key)
+                    reasons.setdefault(ignored_keys.reason, []).append(key)
         for key in unknown:
             self._refuse_typo(properties.entries[key])
         self.combine(properties)
         properties.notes += [f"{', '.join(keys)}: {why}" for why, keys in reasons.items()]
         if unknown:
-            shown = ", ".join(unknown[:UNKNOWN_SHOWN_MAX])
-            properties.notes.append(f"ignored keys that are not RocketMQ server settings: {shown}")
+            key_list = ", ".join(unknown[:UNKNOWN_SHOWN_MAX])
+            properties.notes.append(
+                f"ignored keys that are not RocketMQ server settings: {key_list}"
+            )
 
     def _refuse_typo(self, entry: Property) -> None:
         known = [*self.meanings, *self.combined]
-        close = difflib.get_close_matches(entry.key, known, n=1, cutoff=TYPO_RATIO)
-        if close:
+        similar_keys = difflib.get_close_matches(entry.key, known, n=1, cutoff=TYPO_RATIO)
+        if similar_keys:
             raise ValueError(
-                f"line {entry.line}: there is no key {entry.key}; did you mean {close[0]}?"
+                f"line {entry.line}: there is no key {entry.key}; did you mean {similar_keys[0]}?"
             )
 
 
@@ -196,7 +198,7 @@ def number(text: str) -> int:
 
 def path(text: str) -> str:
     """Parse a path, expanding `~` and `${user.home}` to the current user's home directory."""
-    text = _VARIABLE.sub(lambda found: "~" if found[1] == "user.home" else found[0], text.strip())
+    text = _VARIABLE.sub(lambda match: "~" if match[1] == "user.home" else match[0], text.strip())
     if not text.isprintable():
         raise ValueError("a backslash escapes the next character; write \\\\ or / instead")
     if _VARIABLE.search(text):
@@ -210,7 +212,7 @@ def words(text: str) -> list[str]:
 
 
 def instead(reason: str, *patterns: str) -> IgnoredKeys:
-    """Declare that keys which fully match one of the patterns have no effect, for this reason."""
+    """Declare that keys matching any of `patterns` are ignored, and give the `reason`."""
     return IgnoredKeys("|".join(patterns), reason)
 
 
@@ -224,10 +226,11 @@ def _check_value(entry: Property) -> None:
 
 
 def _decode(data: bytes) -> tuple[str, NotText | None]:
-    """Decode a property file, and also return the error to raise if its entries are not ASCII.
+    """Decode a property file, and return the text and an optional error.
 
     Java reads these files as ISO 8859-1, in which every byte is a character. Comments may therefore
-    be in any code page, but keys and values may not.
+    be in any code page, but keys and values may not. The caller must raise the returned error if
+    any key or value is not ASCII.
     """
     try:
         return decode_text(data), None
@@ -249,7 +252,7 @@ def _duplicate_key_notes(entries: Iterable[Property]) -> list[str]:
     for entry in entries:
         lines.setdefault(entry.key, []).append(entry.line)
     return [
-        f"{key} appears on lines {', '.join(map(str, found))}; the last value is used"
-        for key, found in lines.items()
-        if len(found) > 1
+        f"{key} appears on lines {', '.join(map(str, line_numbers))}; the last value is used"
+        for key, line_numbers in lines.items()
+        if len(line_numbers) > 1
     ]

@@ -12,13 +12,14 @@ This setting can be written as `tick_ms = 20` under `[ledger]`, as `--set ledger
 Invariants:
 - An unknown key or a value of the wrong type is an error, and the message names its source. Types
   are not converted: `1` is not a boolean, and `"20"` in a file is not a number.
-- An unknown key in the environment only produces a note, because other programs also set variables
-  with this prefix. Kubernetes does so for every service whose name starts with `dledger`.
+- An unknown key in the environment only produces a warning, because other programs also set
+  variables with this prefix. Kubernetes does so for every service whose name starts with `dledger`.
 - The file is TOML or is read by a `FileFormat`. `text_files` decodes it.
 - The environment and the command line provide only strings. A string setting uses the value as it
   is, a list may be separated by commas, and any other value is parsed as TOML.
-- Constraints between fields belong in the `__attrs_post_init__` of their class. Its `ValueError` is
-  reported with the sources of the settings that it names, or else of all settings in the class.
+- Constraints between fields belong in the `__attrs_post_init__` of their class. If that method
+  raises ValueError, the error is reported with the source of each setting that it names. If it
+  names no setting, the sources of all settings in the class are reported.
 - Each component receives only its own part of the tree.
 """
 
@@ -53,9 +54,7 @@ NOT_SETTINGS = frozenset(
         *("ACCESS_KEY", "SECRET_KEY", "CREDENTIALS_FILE", "TLS_CA", "TLS_CERTIFICATE", "TLS_KEY"),
     )
 )
-"""Variables that have the same prefix but are not server settings. This process or clients use them
-for other purposes.
-"""
+"""Environment variables that have the `DLEDGER_` prefix but are not server settings."""
 
 KUBERNETES_VARIABLES: Final = re.compile(
     r"DLEDGER_(\w*_)?"
@@ -220,8 +219,8 @@ class _Merge(Generic[T]):
             raise
         except ValueError as error:  # This covers `NotText` and invalid TOML.
             raise SettingsError(f"{source}: {error}") from error
-        for given in other.given:
-            self._put(given.key, given.value, f"{source}: {given.source}")
+        for file_setting in other.given:
+            self._put(file_setting.key, file_setting.value, f"{source}: {file_setting.source}")
         return tuple(f"{source}: {note}" for note in other.notes)
 
     def take_environment(self, environ: Mapping[str, str]) -> tuple[str, ...]:
@@ -236,14 +235,20 @@ class _Merge(Generic[T]):
             elif key in self.fields or self._is_entry(key):
                 self.take_text(key, text, source=f"environment {name}")
             else:
-                close = self._closest(key)
-                hint = f" (did you mean {variable_of(close)}?)" if close else ""
+                similar_name = self._closest(key)
+                hint = f" (did you mean {variable_of(similar_name)}?)" if similar_name else ""
                 ignored.append(name + hint)
         if not ignored:
             return ()
-        shown = ignored[:NAMES_SHOWN_MAX]
-        more = f" and {len(ignored) - len(shown)} more" if len(ignored) > len(shown) else ""
-        return (f"ignored environment variables that are not settings: {', '.join(shown)}{more}",)
+        listed_names = ignored[:NAMES_SHOWN_MAX]
+        more = (
+            f" and {len(ignored) - len(listed_names)} more"
+            if len(ignored) > len(listed_names)
+            else ""
+        )
+        return (
+            f"ignored environment variables that are not settings: {', '.join(listed_names)}{more}",
+        )
 
     def take_table(self, table: Mapping[str, Any], source: str, prefix: Key = ()) -> None:
         for name, value in table.items():
@@ -284,46 +289,54 @@ class _Merge(Generic[T]):
         built: T = self._build(self.cls, (), base)
         return built
 
-    def _build(self, cls: type[Any], above: Key, base: Any) -> Any:
+    def _build(self, cls: type[Any], prefix: Key, base: Any) -> Any:
         """Build a `cls` from the collected values, taking the rest from `base` or the defaults."""
         arguments: dict[str, Any] = {}
         for attribute in attrs.fields(cls):
-            key = (*above, attribute.name)
-            before = getattr(base, attribute.name, None)
+            key = (*prefix, attribute.name)
+            base_value = getattr(base, attribute.name, None)
             if _is_settings(_type(attribute)):
-                arguments[attribute.name] = self._build(_type(attribute), key, before)
+                arguments[attribute.name] = self._build(_type(attribute), key, base_value)
             elif key in self.values:
                 arguments[attribute.name] = self.values[key]
             elif base is not None:
-                arguments[attribute.name] = before
+                arguments[attribute.name] = base_value
         try:
             return cls(**arguments)
         except SettingsError:
             raise
         except (ValueError, TypeError) as error:
-            inside = {k: o for k, o in self.origins.items() if k[: len(above)] == above}
-            named = {o for k, o in inside.items() if re.search(rf"\b{k[-1]}\b", str(error))}
-            involved = named or set(inside.values())
-            section = f"[{'.'.join(above)}] " if above else ""
-            sources = ", ".join(sorted(involved)) or DEFAULT
+            section_origins = {k: o for k, o in self.origins.items() if k[: len(prefix)] == prefix}
+            named_origins = {
+                o for k, o in section_origins.items() if re.search(rf"\b{k[-1]}\b", str(error))
+            }
+            relevant_origins = named_origins or set(section_origins.values())
+            section = f"[{'.'.join(prefix)}] " if prefix else ""
+            sources = ", ".join(sorted(relevant_origins)) or DEFAULT
             raise SettingsError(f"{section}{error} (from {sources})") from error
 
     def _put(self, key: Key, value: Any, source: str) -> None:
-        wanted = _type(self.fields[key])
+        expected_type = _type(self.fields[key])
         try:
-            if get_origin(wanted) is tuple and not isinstance(value, list | tuple):
+            if get_origin(expected_type) is tuple and not isinstance(value, list | tuple):
                 raise TypeError(type(value).__name__)  # cattrs would split a string into letters.
-            self.values[key] = _CONVERTER.structure(value, wanted)
+            self.values[key] = _CONVERTER.structure(value, expected_type)
         except Exception as error:  # cattrs and its hooks raise many exception types.
-            reasons = ", ".join(_reasons(error)) if _is_tables(wanted) and _tables(value) else ""
-            if isinstance(value, str) and _is_unquoted(value, wanted):
+            reasons = (
+                ", ".join(_reasons(error)) if _is_tables(expected_type) and _tables(value) else ""
+            )
+            if isinstance(value, str) and _is_unquoted(value, expected_type):
                 reasons = "write it without quotes"
-            elif _is_tables(wanted) and isinstance(value, dict):
+            elif _is_tables(expected_type) and isinstance(value, dict):
                 reasons = f"write [[{'.'.join(key)}]], in double brackets"
-            elif isinstance(value, str) and get_origin(wanted) is tuple and not _is_tables(wanted):
-                reasons = f"write {_to_toml(_value_of_text(value, wanted, source))}"
+            elif (
+                isinstance(value, str)
+                and get_origin(expected_type) is tuple
+                and not _is_tables(expected_type)
+            ):
+                reasons = f"write {_to_toml(_value_of_text(value, expected_type, source))}"
             raise SettingsError(
-                f"{source}: {'.'.join(key)} = {value!r}: expected {_describe(wanted)}"
+                f"{source}: {'.'.join(key)} = {value!r}: expected {_describe(expected_type)}"
                 + (f" ({reasons})" if reasons else "")
             ) from error
         self.origins[key] = source
@@ -343,8 +356,8 @@ class _Merge(Generic[T]):
         return next(iter(difflib.get_close_matches(".".join(key), known, n=1)), "")
 
     def _unknown(self, key: Key, source: str, *, section: bool = False) -> SettingsError:
-        close = self._closest(key, section=section)
-        hint = f"; did you mean {close}?" if close else ""
+        similar_name = self._closest(key, section=section)
+        hint = f"; did you mean {similar_name}?" if similar_name else ""
         if self.other_format is not None:
             hint = self.other_format.hint(key[-1]) or hint
         return SettingsError(f"{source}: there is no setting {'.'.join(key)}{hint}")
@@ -462,8 +475,8 @@ def _describe(kind: Any) -> str:
     if isinstance(kind, type) and issubclass(kind, enum.Enum):
         return "one of " + ", ".join(repr(choice.value) for choice in kind)
     if _is_tables(kind):
-        known = ", ".join(attribute.name for attribute in attrs.fields(get_args(kind)[0]))
-        return f"tables with {known}"
+        field_names = ", ".join(attribute.name for attribute in attrs.fields(get_args(kind)[0]))
+        return f"tables with {field_names}"
     if get_origin(kind) is tuple:
         return f"a list in which each item is {_describe(get_args(kind)[0])}"
     if get_origin(kind) is dict:
@@ -472,10 +485,10 @@ def _describe(kind: Any) -> str:
 
 
 def _exactly(*accepted: type) -> Any:
-    def structure(value: Any, wanted: Any) -> Any:
+    def structure(value: Any, expected_type: Any) -> Any:
         if type(value) not in accepted:  # `isinstance` would accept True as an int.
             raise TypeError(type(value).__name__)
-        return wanted(value)
+        return expected_type(value)
 
     return structure
 
@@ -511,8 +524,8 @@ def _print_class(
         doc, key = attribute.metadata.get("doc", ""), (*prefix, attribute.name)
         if attribute.metadata.get("reloadable", False):
             doc += " (reloadable)"
-        same = value == getattr(defaults, attribute.name)
-        origin = origins.get(key, DEFAULT if same else DERIVED)
+        is_default = value == getattr(defaults, attribute.name)
+        origin = origins.get(key, DEFAULT if is_default else DERIVED)
         yield f"# {doc}"
         if value is None:
             yield f"# {attribute.name} =  # {origin}"

@@ -58,7 +58,7 @@ def open_signals() -> Iterator[Signals]:
     """Receive signals in the main thread's event loop for the duration of the block."""
     under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     _RELOAD.set(trio.lowlevel.ParkingLot())
-    # This works even if the event loop is stuck.
+    # faulthandler dumps the stacks even if the event loop is stuck.
     faulthandler.register(signal.SIGQUIT, file=STDERR)
     try:
         with trio.open_signal_receiver(*STOP_SIGNALS, *IGNORED_SIGNALS, signal.SIGHUP) as received:

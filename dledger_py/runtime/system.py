@@ -1,8 +1,8 @@
 """Chooses between Linux system calls and their equivalents on other systems, such as macOS.
 
 Each function checks whether the call exists, so a test on Linux can exercise the fallback by
-removing the call. On Linux, a call that this Python was built without is made through the C library
-(`linux_calls`).
+removing the call. On Linux, a call that is missing from this Python build is made through the C
+library (`linux_calls`).
 
 Invariant: outside this module, only `dledger_py.cluster` requires Linux, and it reports that
 requirement. The modules that read /proc or /sys (`owner_lookup`, `interfaces`, `machine_memory`)
@@ -55,7 +55,7 @@ def boot_id() -> str:
 
 
 def sync_data(fd: int) -> None:
-    """Flush a file's content and size to disk. On macOS, they may remain in the disk's cache."""
+    """Flush a file's content and size to disk. On macOS, the data may stay in the drive's cache."""
     getattr(os, "fdatasync", os.fsync)(fd)
 
 
@@ -104,12 +104,12 @@ def signal_pidfd(pidfd: int, number: int) -> None:
 def set_file_limit(hard: int) -> int:
     """Set the soft limit on open files as close to the hard limit as possible, and return it."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for wanted in (hard, max(soft, OPEN_MAX)):
+    for limit in (hard, max(soft, OPEN_MAX)):
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
         except (ValueError, OSError):
             continue
-        return wanted
+        return limit
     return soft
 
 

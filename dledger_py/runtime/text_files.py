@@ -1,9 +1,9 @@
 """Decodes the text files that a server reads.
 
-These files should be UTF-8. Byte-order marks, UTF-16 and UTF-32 (with or without a mark), and the
-line endings of any system are also accepted, because they can be detected reliably. A legacy code
-page cannot be detected reliably, so such a file is rejected. The error gives the line and suggests
-a likely code page (see `code_pages`).
+These files should be UTF-8. UTF-16 and UTF-32 are also accepted, because they can be detected
+reliably. A byte-order mark is optional, and any style of line ending is allowed. A legacy code page
+cannot be detected reliably, so such a file is rejected. The error gives the line and suggests a
+likely code page (see `code_pages`).
 """
 
 import codecs
@@ -22,7 +22,7 @@ SHOWN_MAX: Final = 60
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # This must precede UTF-16, whose mark is its prefix.
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # Before UTF-16, whose mark is a prefix of this mark.
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -34,8 +34,9 @@ _UNMARKED: Final = (
     ((False, True, False, True), "utf-16-le"),
     ((True, False, True, False), "utf-16-be"),
 )
-"""For each encoding, which of the first four bytes are zero if the text starts with two ASCII
-characters.
+"""For each encoding, the pattern of zeros in the first four bytes of a file.
+
+The patterns assume that the text starts with two ASCII characters.
 """
 
 
@@ -115,18 +116,18 @@ def _utf8(data: bytes) -> str:
         before = data[: error.start].replace(b"\r\n", b"\n").replace(b"\r", b"\n")
         line = before.count(b"\n") + 1
         start = max(data.rfind(b"\n", 0, error.start), data.rfind(b"\r", 0, error.start)) + 1
-        shown = data[start:].splitlines()[0]
+        line_bytes = data[start:].splitlines()[0]
         where = f"line {line}: byte {data[error.start]:#04x} is not UTF-8"
         pages = likely_code_pages(data)
         if not pages:
             raise NotText(f"{where}; save the file as UTF-8 (in the editor's 'Save as')") from error
-        reads = " or ".join(
-            f"{page} (the line reads {shown.decode(page, 'replace').strip()[:SHOWN_MAX]!r})"
+        readings = " or ".join(
+            f"{page} (the line reads {line_bytes.decode(page, 'replace').strip()[:SHOWN_MAX]!r})"
             for page in pages
         )
         raise NotText(
-            f"{where}. The file was probably saved in the code page {reads}. Convert it to UTF-8 "
-            f"with the editor's 'Save as', or with iconv -f {pages[0]} -t UTF-8"
+            f"{where}. The file was probably saved in the code page {readings}. Convert it to "
+            f"UTF-8 with the editor's 'Save as', or with iconv -f {pages[0]} -t UTF-8"
         ) from error
 
 

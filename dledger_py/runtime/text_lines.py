@@ -61,7 +61,7 @@ class LineSplitter:
         return [line.removeprefix(codecs.BOM_UTF8) for line in lines]
 
     def check(self) -> None:
-        """Raise NotText if the stream is corrupt after the lines that were returned so far."""
+        """Raise NotText if a decoding error follows the lines that were returned so far."""
         if self._damage:
             raise NotText(
                 f"line {self._count + 1}: the input is {str(self._encoding).upper()}, but damaged"

@@ -5,7 +5,7 @@ their contents to and from a socket.
 
 Invariants:
 - No socket method blocks. As with a plain socket, the bytes that `send` reports as sent have left
-  this process, and the caller must pass the rest again.
+  this process, and the caller must pass the remaining bytes to the next call.
 - A read leaves no readable data buffered, so a task can safely wait on the socket afterwards. This
   requires a read buffer that is large enough for at least two records.
 - Connections between members (`TlsFiles.load`) use TLS 1.3 or newer with the library's default
@@ -44,18 +44,22 @@ READ_MIN_BYTES: Final = 2 * RECORD_MAX_BYTES
 """The minimum size of a read buffer."""
 
 HANDSHAKE_READ_BYTES: Final = 4 << 10
-"""The read size during the handshake. It keeps any data that is buffered after the handshake
-smaller than one record.
+"""The read size during the handshake.
+
+With this size, less than one record of data remains buffered after the handshake.
 """
 
 ENCRYPT_BYTES: Final = 256 << 10
-"""The number of bytes that are encrypted before they are sent. This much data is in memory twice if
-the socket does not accept it.
+"""The number of bytes that are encrypted before they are sent.
+
+If the socket does not accept them, both the plain text and the encrypted copy stay in memory.
 """
 
 PIECE_BYTES: Final = 16 << 10
-"""The number of bytes passed to the library at a time. Its two buffers never shrink, so an idle
-connection retains the memory for the largest piece.
+"""The maximum number of bytes passed to the `ssl` module in one write.
+
+Its two memory buffers never shrink, so an idle connection retains enough memory for the largest
+write.
 """
 
 _NOTHING: Final = memoryview(b"")
@@ -97,9 +101,9 @@ class TlsFiles:
 
         **Raises** ValueError, naming the missing settings, if only some are set.
         """
-        given = {"tls_certificate": certificate, "tls_key": key, "tls_ca": ca}
-        missing = [name for name, file in given.items() if not file]
-        if len(missing) == len(given):
+        files = {"tls_certificate": certificate, "tls_key": key, "tls_ca": ca}
+        missing = [name for name, file in files.items() if not file]
+        if len(missing) == len(files):
             return None
         if missing:
             raise ValueError(
@@ -111,8 +115,8 @@ class TlsFiles:
     def load(self, name: str) -> Contexts:
         """Load the files, and verify with a local handshake that they are valid for `name`.
 
-        **Blocks** on file I/O. **Raises** ValueError, naming the setting and the file, if they are
-        not.
+        **Blocks** on file I/O. **Raises** ValueError, naming the setting and the file, if the files
+        are invalid.
         """
         dialling = self._member_context(ssl.PROTOCOL_TLS_CLIENT)
         listening = self._member_context(ssl.PROTOCOL_TLS_SERVER)
@@ -265,34 +269,35 @@ class TlsSocket:
 
     def recv_into(self, buffer: memoryview, /) -> int:
         """Receive like a socket, but also raise BlockingIOError while a record is incomplete."""
-        # Data is decrypted in place. The gap leaves room for a record that an earlier read started.
-        arrived = buffer[RECORD_MAX_BYTES:]
-        assert len(arrived) >= RECORD_MAX_BYTES, "the buffer must hold two records"
+        # Data is decrypted in place. The gap at the start of the buffer leaves room for the plain
+        # text of a record that was partly received by an earlier read.
+        ciphertext = buffer[RECORD_MAX_BYTES:]
+        assert len(ciphertext) >= RECORD_MAX_BYTES, "the buffer must hold two records"
         if self._failure is not None:
             raise self._failure
         if self._close_notified:
             return 0
         try:
-            size = self._socket.recv_into(arrived)
+            size = self._socket.recv_into(ciphertext)
         except BlockingIOError:
             if not self._received.pending:  # Data is pending only right after the handshake.
                 raise
             size = 0
         if not size and not self._received.pending:
             return 0
-        filled = self._decrypt(arrived[:size], buffer)
+        filled = self._decrypt(ciphertext[:size], buffer)
         if filled or self._close_notified:
             return filled
         if self._failure is not None:
             raise self._failure
         raise BlockingIOError
 
-    def _decrypt(self, arrived: memoryview, buffer: memoryview) -> int:
+    def _decrypt(self, ciphertext: memoryview, buffer: memoryview) -> int:
         received = self._received
-        filled = taken = 0
-        while taken < len(arrived) or received.pending:
+        filled = consumed = 0
+        while consumed < len(ciphertext) or received.pending:
             if not received.pending:
-                taken += received.write(arrived[taken : taken + RECORD_MAX_BYTES])
+                consumed += received.write(ciphertext[consumed : consumed + RECORD_MAX_BYTES])
             try:
                 count = self._read(RECORD_MAX_BYTES, buffer[filled:])
             except ssl.SSLWantReadError:
@@ -329,9 +334,9 @@ class TlsSocket:
         sent = min(self._ahead, len(view))
         self._ahead -= sent
         while sent < len(view):
-            piece = view[sent : sent + ENCRYPT_BYTES]
-            written = len(piece)
-            self._unsent = memoryview(self._encrypt(piece))
+            chunk = view[sent : sent + ENCRYPT_BYTES]
+            written = len(chunk)
+            self._unsent = memoryview(self._encrypt(chunk))
             try:
                 self.push()
             except BlockingIOError:

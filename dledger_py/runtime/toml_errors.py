@@ -34,9 +34,9 @@ _PLACE: Final = re.compile(r"\(at line (\d+), column \d+\)")
 
 def toml_error(text: str, error: Exception) -> str:
     """Return a one-sentence explanation of an error that `tomllib` raised."""
-    found = _PLACE.search(str(error))
+    location = _PLACE.search(str(error))
     lines = text.split("\n")
-    number = int(found[1]) if found else len(lines)
+    number = int(location[1]) if location else len(lines)
     line = lines[number - 1] if number <= len(lines) else ""
     if line.lstrip().startswith(FENCES):
         return f"line {number}: {line.strip()!r} is a Markdown code fence; delete the line"
@@ -46,5 +46,5 @@ def toml_error(text: str, error: Exception) -> str:
                 f"line {number}, column {column}: {character!r} (U+{ord(character):04X}) is"
                 f" {LOOKALIKES[character]}"
             )
-    shown = f": {line.strip()[:80]}" if line.strip() else ""
-    return f"invalid TOML: {error or type(error).__name__}{shown}"
+    excerpt = f": {line.strip()[:80]}" if line.strip() else ""
+    return f"invalid TOML: {error or type(error).__name__}{excerpt}"

@@ -44,8 +44,8 @@ class _MessageFilter:
         )
 
     def __str__(self) -> str:
-        given = {"body": self.body, "key": self.key, "tag": self.tag}
-        parts = [f"{name} {value!r:.80}" for name, value in given.items() if value is not None]
+        criteria = {"body": self.body, "key": self.key, "tag": self.tag}
+        parts = [f"{name} {value!r:.80}" for name, value in criteria.items() if value is not None]
         return f"message with {' and '.join(parts)}" if parts else "message"
 
 
@@ -59,9 +59,9 @@ class Assertions:
 
     async def messages(self, topic: str) -> list[Message]:
         """Return the messages that consumers can currently read from *topic*, oldest first."""
-        wanted = _MessageFilter(topic, None)
+        message_filter = _MessageFilter(topic, None)
         stored = await self.backend.read(topic, None)
-        return _kept(_delivered(wanted, stored), stored)
+        return _kept(_delivered(message_filter, stored), stored)
 
     async def dead_letters(self, group: str | None = None) -> list[Message]:
         """Return the dead letters of consumer group *group*, or of all groups, oldest first."""
@@ -91,9 +91,11 @@ class Assertions:
         **Raises** AssertionError, with the history of the stored messages, if no message matches in
         time.
         """
-        wanted = _MessageFilter(topic, to, body, key, tag)
-        claim = f"no {wanted} {_delivery(topic, to)}"
-        return await self._wait(wanted, partial(_delivered, wanted), claim, within, timeout_s)
+        message_filter = _MessageFilter(topic, to, body, key, tag)
+        failure_text = f"no {message_filter} {_delivery(topic, to)}"
+        return await self._wait(
+            message_filter, partial(_delivered, message_filter), failure_text, within, timeout_s
+        )
 
     async def assert_not_delivered(
         self,
@@ -110,10 +112,12 @@ class Assertions:
 
         **Raises** AssertionError if a message matches.
         """
-        wanted = _MessageFilter(topic, to, body, key, tag)
+        message_filter = _MessageFilter(topic, to, body, key, tag)
         stored = await self.backend.read(topic, to)
-        if _delivered(wanted, stored):
-            raise self._failure(f"a {wanted} {_delivery(topic, to)}", wanted, stored)
+        if _delivered(message_filter, stored):
+            raise self._failure(
+                f"a {message_filter} {_delivery(topic, to)}", message_filter, stored
+            )
 
     async def assert_dead_letter(
         self,
@@ -129,9 +133,11 @@ class Assertions:
 
         The other arguments and the errors are the same as for `assert_delivered`.
         """
-        wanted = _MessageFilter(None, group, body, key, tag)
-        claim = f"no {wanted} is a dead letter of {group}"
-        return await self._wait(wanted, partial(_dead, wanted), claim, within, timeout_s)
+        message_filter = _MessageFilter(None, group, body, key, tag)
+        failure_text = f"no {message_filter} is a dead letter of {group}"
+        return await self._wait(
+            message_filter, partial(_dead, message_filter), failure_text, within, timeout_s
+        )
 
     async def report(self) -> str:
         if self._has_failed or self.backend.cluster is None:
@@ -141,9 +147,9 @@ class Assertions:
 
     async def _wait(
         self,
-        wanted: _MessageFilter,
+        message_filter: _MessageFilter,
         find: Callable[[ClusterSnapshot], list[Message]],
-        claim: str,
+        failure_text: str,
         within: timedelta,
         timeout_s: float | None,
     ) -> Message:
@@ -154,53 +160,53 @@ class Assertions:
         deadline = trio.current_time() + timeout_s
         while True:
             is_last = trio.current_time() >= deadline
-            stored = await self.backend.read(wanted.topic, wanted.group)
-            if found := find(stored):
-                return found[0]
+            stored = await self.backend.read(message_filter.topic, message_filter.group)
+            if matches := find(stored):
+                return matches[0]
             if left_ms and cluster and await cluster.clock.wait_for_step(left_ms):
                 # Do not advance the clock if a client's reaction has produced the message.
-                if not find(await self.backend.read(wanted.topic, wanted.group)):
+                if not find(await self.backend.read(message_filter.topic, message_filter.group)):
                     left_ms -= await cluster.clock.advance_to_next(left_ms)
                 deadline = trio.current_time() + timeout_s
             elif is_last:
-                raise self._failure(f"{claim} after {timeout_s:g} s", wanted, stored)
+                raise self._failure(f"{failure_text} after {timeout_s:g} s", message_filter, stored)
             else:
                 await trio.sleep(self.backend.poll_s)
 
     def _failure(
-        self, claim: str, wanted: _MessageFilter, stored: ClusterSnapshot
+        self, failure_text: str, message_filter: _MessageFilter, stored: ClusterSnapshot
     ) -> AssertionError:
         self._has_failed = True
-        shown = list(filter(wanted.matches, stored.copies))
-        if stored.copies and not shown:
-            claim += "\nNo matching message was sent. These messages were sent:"
-        return AssertionError(f"{claim}\n{describe(shown or stored.copies, stored)}")
+        matches = list(filter(message_filter.matches, stored.copies))
+        if stored.copies and not matches:
+            failure_text += "\nNo matching message was sent. These messages were sent:"
+        return AssertionError(f"{failure_text}\n{describe(matches or stored.copies, stored)}")
 
 
 def _delivery(topic: str, group: str | None) -> str:
     return f"of {topic} was acknowledged by {group}" if group else f"was delivered to {topic}"
 
 
-def _delivered(wanted: _MessageFilter, stored: ClusterSnapshot) -> list[Message]:
-    found = filter(wanted.matches, stored.copies)
-    if not (group := wanted.group):
-        return [copy for copy in found if copy.queue.topic == wanted.topic]
+def _delivered(message_filter: _MessageFilter, stored: ClusterSnapshot) -> list[Message]:
+    matches = filter(message_filter.matches, stored.copies)
+    if not (group := message_filter.group):
+        return [copy for copy in matches if copy.queue.topic == message_filter.topic]
     failed = failures(group, stored.copies)
     return [
         copy
-        for copy in found
-        if copy.queue.topic == wanted.topic or is_for(group, copy)
+        for copy in matches
+        if copy.queue.topic == message_filter.topic or is_for(group, copy)
         if copy.offset_message_id in stored.passed[group]
         if (copy.message_id, copy.reconsume_times) not in failed
     ]
 
 
-def _dead(wanted: _MessageFilter, stored: ClusterSnapshot) -> list[Message]:
+def _dead(message_filter: _MessageFilter, stored: ClusterSnapshot) -> list[Message]:
     return [
         copy
-        for copy in filter(wanted.matches, stored.copies)
+        for copy in filter(message_filter.matches, stored.copies)
         if names.is_dead_letter_topic(copy.queue.topic)
-        if wanted.group in (None, copy.queue.topic.removeprefix(names.DEAD_LETTER_PREFIX))
+        if message_filter.group in (None, copy.queue.topic.removeprefix(names.DEAD_LETTER_PREFIX))
     ]
 
 

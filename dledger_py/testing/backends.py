@@ -86,10 +86,10 @@ class Backend(ABC):
         arguments are the same as for `Client.send`.
         """
         checked_group(producer_group)
-        half = {props.TRANSACTION_PREPARED: "true", props.PRODUCER_GROUP: producer_group}
+        half_properties = {props.TRANSACTION_PREPARED: "true", props.PRODUCER_GROUP: producer_group}
         async with connect(self.address, timeout_s=TIMEOUT_S) as mq:
-            half = {**(properties or {}), **half}
-            return await mq.send(topic, body, tag=tag, keys=keys, properties=half)
+            half_properties = {**(properties or {}), **half_properties}
+            return await mq.send(topic, body, tag=tag, keys=keys, properties=half_properties)
 
 
 class EmbeddedBackend(Backend):
@@ -125,15 +125,15 @@ def _add_progress(stored: ClusterSnapshot, progress: ConsumerProgress) -> None:
     group = progress.group
     passed = stored.passed[group] = set()
     for copy in stored.copies:
-        wanted = progress.subscription_for(copy) is not None
-        if not wanted and is_for(group, copy) and copy.topic in progress.subscriptions:
+        is_subscribed = progress.subscription_for(copy) is not None
+        if not is_subscribed and is_for(group, copy) and copy.topic in progress.subscriptions:
             remark = f"{group} subscribes to {progress.subscriptions[copy.topic].sub_string!r} only"
         elif progress.has_passed(copy):
             passed.add(copy.offset_message_id)
             continue
         elif progress.in_flight(copy) is not None:
             remark = f"popped by {group}, and invisible"
-        elif wanted:
+        elif is_subscribed:
             remark = f"not acknowledged by {group}"
         else:
             continue
@@ -182,16 +182,18 @@ class ExternalBackend(Backend):
         )
 
     async def _stored_in(self, topic: str) -> list[Message]:
-        found = []
+        messages = []
         for state in await self._admin.topic_status(topic):
             if state.max_offset > state.min_offset:
                 queue = Queue(topic, state.broker_name, state.queue_id)
                 first = await self._client.search_offset(
                     topic, queue.queue_id, self.began, broker=queue.broker
                 )
-                reading = read_range(self._client, queue, first, state.max_offset)
-                found += [message async for message in reading if message.stored_at >= self.began]
-        return found
+                message_range = read_range(self._client, queue, first, state.max_offset)
+                messages += [
+                    message async for message in message_range if message.stored_at >= self.began
+                ]
+        return messages
 
 
 @asynccontextmanager

@@ -17,10 +17,10 @@ class _Fixture(Handle):
 
     def _bound(self, name: str) -> Any:
         __tracebackhide__ = True
-        site = self._target.backend
-        for owner in (self._target, site, site.cluster):
-            if (found := getattr(owner, name, None)) is not None:
-                return found
+        backend = self._target.backend
+        for owner in (self._target, backend, backend.cluster):
+            if (attribute := getattr(owner, name, None)) is not None:
+                return attribute
         pytest.skip(f"{name} is not available on the external cluster given by --rocketmq")
 
 
@@ -46,7 +46,10 @@ class RocketMQ(_Fixture, BlockingCluster):
         return AsyncRocketMQ(self._thread, self._target)
 
     def report(self) -> str:
-        """Return the history of the newest messages, or "" if a failed assertion has shown it."""
+        """Return the history of the newest messages.
+
+        Return an empty string if a failed assertion has already shown the history.
+        """
         try:
             return self._thread.call(self._target.report)
         except ClusterError as error:

@@ -16,9 +16,9 @@ SHOWN_MAX: Final = 10
 BODY_BYTES_MAX: Final = 60
 
 
-def describe(chosen: Sequence[Message], stored: ClusterSnapshot) -> str:
-    """Return the history of the newest *chosen* messages, with times relative to the test start."""
-    ids = list(dict.fromkeys(copy.message_id for copy in chosen))
+def describe(messages: Sequence[Message], stored: ClusterSnapshot) -> str:
+    """Return the history of the newest *messages*, with times relative to the start of the test."""
+    ids = list(dict.fromkeys(copy.message_id for copy in messages))
     lines = [] if ids else ["No messages are stored."]
     if len(ids) > SHOWN_MAX:
         lines.append(f"({len(ids) - SHOWN_MAX} older messages are omitted)")
@@ -45,7 +45,7 @@ def _history_lines(copies: Sequence[Message], stored: ClusterSnapshot) -> Iterat
                 parts.append(f"failed in {group}" if failed else f"acknowledged by {group}")
         if offset_id in stored.deleted and copy.queue.topic not in WAITING_TOPICS:
             parts.append("later deleted")
-        if parts != last:  # A long delay moves the message through several waiting queues.
+        if parts != last:  # A long delay moves the message through several delay queues.
             yield f"  {_time(copy.stored_at, stored)}  {'; '.join(parts)}"
         last = parts
 

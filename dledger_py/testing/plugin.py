@@ -96,7 +96,7 @@ def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator["RocketMQ |
 
 
 def _settings_of(item: pytest.Item) -> dict[str, object]:
-    """Return the merged marker settings. A test's marker overrides its class's and module's."""
+    """Return the merged marker settings. A test's marker overrides class and module markers."""
     settings: dict[str, object] = {}
     for marker in item.iter_markers("rocketmq"):
         if marker.args:

@@ -16,7 +16,10 @@ STALLED_S = 10.0
 """How long a consumer at its concurrency limit waits for an acknowledgement before warning."""
 
 BLOCKED_S = 3.0
-"""The event loop delay that triggers a warning. Heartbeats and locks tolerate about 30 s."""
+"""The event loop delay that triggers a warning.
+
+Heartbeats and queue locks tolerate a delay of about 30 s.
+"""
 
 UNMATCHED_MAX = 1000
 """How many messages a filter may skip, without matching any, before a warning is logged."""

@@ -2,17 +2,17 @@
 
 Invariants:
 
-* Every consumer computes the assignment independently with the same algorithm (see `rebalance`). It
-  does so whenever a broker reports a change in the group, and every `REBALANCE_S`. A consumer that
-  cannot list the other consumers keeps its queues.
-* A consumer counts as having left when no responding broker lists it.
+* Every consumer computes the assignment independently with the same algorithm (see `rebalance`).
+  The assignment is recomputed whenever a broker reports a change in the group, and every
+  `REBALANCE_S`. A consumer that cannot list the other consumers keeps its queues.
+* A consumer is considered to have left the group when none of the reachable brokers lists it.
 * A queue's committed offset never passes an unacknowledged message, so a crash or a rebalance may
   repeat messages but never skips any.
 * When a queue is revoked, the consumer stops reading it and waits for the messages that are being
-  handled (up to `DRAIN_TIMEOUT_S`, or indefinitely in ordered mode). It then commits the final
-  offset, after which the next consumer may read the queue (see `handover`).
-* If a message is still being handled at that point and later messages were acknowledged, it is sent
-  back to the broker, so that only that message is repeated.
+  handled (up to `DRAIN_TIMEOUT_S`, or indefinitely in ordered mode). The consumer then commits the
+  final offset, after which the next consumer may read the queue (see `handover`).
+* If a message is still unfinished at that point, it is sent back to the broker if any later message
+  was acknowledged. The later messages are then not delivered again.
 * A consumer that leaves the group first gives up all its queues in the same way.
 * In broadcast mode, every consumer reads every queue and keeps its positions in memory.
 
@@ -126,7 +126,10 @@ class QueueAssignment:
             for topic, subscription in subscriptions.items()
         }
         self._stopped_at: dict[Queue, int | None] = {}
-        """In broadcast mode, the position in each queue that disappeared and may reappear."""
+        """In broadcast mode, the last position in each queue that was removed from the route.
+
+        Reading resumes at that position if the queue reappears.
+        """
         self._known_members: dict[str, set[str]] = {}
         """The consumers in the last assignment, keyed by topic."""
         self._locks: QueueLocks | None = None
@@ -236,8 +239,8 @@ class QueueAssignment:
     async def _check_expressions(self) -> bool:
         """Have the brokers validate the SQL filters, and return False if one is rejected.
 
-        Java does the same, because brokers may silently drop a heartbeat with an invalid filter. If
-        no broker is available, the first pull reports the error instead.
+        Java's client does the same, because brokers may silently drop a heartbeat with an invalid
+        filter. If no broker is available, the first pull reports the error instead.
         """
         client_id = self._services.membership.client_id
         for subscription in self._subscriptions.values():
@@ -292,13 +295,14 @@ class QueueAssignment:
     # --- assigning -------------------------------------------------------------------------------
 
     async def _rebalance(self) -> bool:
-        """Assign and revoke queues. Return False if that is incomplete for any topic."""
+        """Assign and revoke queues, and return whether every topic was fully rebalanced."""
         balanced = True
         for subscription in self._subscriptions.values():
             try:
                 balanced &= await self._rebalance_topic(subscription)
             except NoRoute as error:
-                # The first heartbeat creates a retry topic, and the first message any other topic.
+                # The topic may not exist yet. A retry topic is created by the first heartbeat, and
+                # any other topic by its first message.
                 logger.debug("%s: %s", self.group, error)
                 balanced = False
             except (ClientClosed, *NOT_ADMITTED):
@@ -338,7 +342,7 @@ class QueueAssignment:
         completed = True
         for queue in difference.gained:
             if queue in self._retiring:
-                completed = False  # Its last message is still being handled.
+                completed = False  # An earlier reader is still finishing.
             else:
                 self._assign(queue, subscription)
         return completed
@@ -373,7 +377,7 @@ class QueueAssignment:
         return decode_body(ConsumerIds, reply.body).consumer_id_list
 
     async def _first_list(self, route: TopicRoute) -> tuple[str, tuple[str, ...]]:
-        """Return the first broker in *route* that lists the consumers, and its list."""
+        """Return the first broker in *route* that responds, and the consumer ids that it lists."""
         failure: ClientError = NoRoute(route.topic, "the route contains no brokers")
         for address in route.addresses:
             try:

@@ -1,18 +1,18 @@
 """Queue handover: the next reader of a queue waits for the previous reader's final commit.
 
-Every consumer computes the queue assignment independently. A consumer could therefore start on a
-queue that another is still reading, fetch an outdated offset, and repeat acknowledged messages.
-This client prevents that with a lock on the broker. A reader holds the lock until its final commit
-is confirmed, and the next reader waits for it.
+Every consumer computes the queue assignment independently. A consumer could therefore start reading
+a queue that another consumer is still reading. It would then fetch an outdated offset and redeliver
+acknowledged messages. This client prevents that with a lock on the broker. A reader holds the lock
+until its final commit is confirmed, and the next reader waits for the lock.
 
 Invariants:
 
 * The locks use a separate group name (`lock_group`), because brokers assume that a group which
   locks queues under its own name consumes in order.
-* Locks are advisory. If the broker does not support them, or the queue's reader is hung or uses
-  another client library, reading starts after at most `PATIENCE_S`, and some messages may be
-  repeated.
-* A consumer that disappears does not delay the others, because one of them releases its locks.
+* Locks are advisory. The broker may not support them, and the previous reader may be hung or use
+  another client library. In these cases, reading starts after at most `PATIENCE_S`, and some
+  messages may be delivered twice.
+* If a consumer disappears, another consumer releases the abandoned locks, so there is no delay.
 
 See also: `queue_locks` implements the locks, and `assignment` decides who reads each queue.
 """
@@ -122,7 +122,8 @@ class Handover:
     ) -> None:
         """Update the list of consumers that read *topic*.
 
-        The first of the remaining consumers releases the locks of any that have left.
+        If consumers have left, the remaining consumer with the lowest client id releases their
+        locks.
         """
         ranked = tuple(sorted(set(members)))
         before = self._members.get(topic, ())

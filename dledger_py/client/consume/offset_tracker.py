@@ -1,7 +1,8 @@
 """Computes the offset to commit for one queue. This module does no I/O.
 
-Invariant: the offset to commit is the lowest unfinished one, or the next one to read if all are
-complete. It never passes an unacknowledged message, so a crash may repeat messages but loses none.
+Invariant: the offset to commit is the lowest unfinished offset, or the next offset to read if all
+messages are complete. It never passes an unacknowledged message, so a crash may repeat messages but
+loses none.
 """
 
 from collections import deque
@@ -39,9 +40,10 @@ class OffsetTracker:
 
     @property
     def stragglers(self) -> list[int]:
-        """The unfinished offsets that precede a completed one.
+        """The unfinished offsets that precede a completed offset.
 
-        They hold back the commit, so another reader would repeat completed messages.
+        The committed offset cannot move past these offsets, so another reader would receive the
+        completed messages again.
         """
         last = max(self._completed, default=-1)
         return [offset for offset in self._open if offset < last and offset not in self._completed]

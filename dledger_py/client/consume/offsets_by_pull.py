@@ -26,7 +26,7 @@ async def find_by_pulls(
     """
 
     async def pull(offset: int) -> Reply[PullReply]:
-        request = pull_request(queue, offset, group=group, max_messages=1, wanted="*", wait_s=0)
+        request = pull_request(queue, offset, group=group, max_messages=1, selection="*", wait_s=0)
         return await asker.ask(queue, request, timeout_s, PULL_CODES)
 
     bounds = (await pull(BEYOND_THE_END)).header
@@ -38,6 +38,6 @@ async def find_by_pulls(
         found = records(queue, (await pull(middle)).body)
         if found and found[0].store_timestamp_ms < as_timestamp_ms(where):
             low = middle + 1
-        else:  # This includes empty results, because starting too early skips no messages.
+        else:  # An empty result also moves the search back, as starting early skips no messages.
             high = middle
     return low

@@ -4,11 +4,11 @@ Invariants:
 
 * At most one request is in flight to each broker group. Acknowledgements made in the meantime go
   into the next batch (request code 200151). No acknowledgement waits for a batch to fill, and a
-  single one is sent as an ordinary request.
+  single acknowledgement is sent as an ordinary request.
 * Each caller receives the result of its request. In a batch, the broker silently skips expired
-  handles, since the client could do nothing about them.
-* If a broker does not support batches (before RocketMQ 5.1), it receives one request per message
-  from then on.
+  handles, because the client could not act on such an error.
+* If a broker does not support batches (before RocketMQ 5.1), the client falls back to one request
+  per message.
 """
 
 from collections import deque
@@ -34,13 +34,18 @@ from dledger_py.remoting.commands.pop import (
 from dledger_py.remoting.wire.codes import ResponseCode
 
 COMPLETE_S = 5.0
-"""How long to try reporting a message's outcome. If that fails, the broker redelivers it."""
+"""How long to retry reporting a message's outcome.
+
+If the report fails, the broker redelivers the message.
+"""
 
 BATCH_MAX = 1024
 """The maximum number of messages per request. This project's broker accepts 16,384."""
 
 SPAN_MAX = 8 * BATCH_BYTES_MAX
-"""The range of offsets that one batch row can cover. A filter may leave larger gaps within a pop.
+"""The range of offsets that one row of a batch can cover.
+
+With a filter, the messages of one pop can be further apart than this.
 """
 
 

@@ -25,7 +25,9 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
 StoredQueue = tuple[Queue, Origin]
-"""Identifies a queue in the topic, or the queue with the same id in one of the retry topics."""
+"""Identifies where a popped message is stored: a queue, and whether that queue belongs to the
+original topic or to a retry topic.
+"""
 
 
 @define(eq=False, kw_only=True)
@@ -91,7 +93,9 @@ class PoppedMessage:
 
 
 def handles_of(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, int]]:
-    """Return each message's handle and, in ordered mode, its number of earlier pops.
+    """Return a (handle, earlier pop count) pair for each message in the response.
+
+    The count is meaningful only in ordered mode.
 
     **Raises** Malformed if a handle is missing or invalid.
     """

@@ -3,10 +3,11 @@
 Invariants:
 
 * The broker withholds the rest of a queue until every popped message is acknowledged or visible
-  again, so a queue's messages here all come from one pop. A later pop replaces them, because
-  another consumer may have read the queue in between.
+  again. The buffered messages of a queue therefore all come from one pop. A later pop replaces
+  them, because another consumer may have read the queue in between.
 * Only the first message of each queue is delivered, and the others follow one at a time.
-* If the first message is not handled, the others are returned with it and redelivered after it.
+* If the first message is not handled, all messages of the queue are returned to the broker, which
+  redelivers them in order.
 """
 
 from collections import deque
@@ -39,7 +40,7 @@ class PopOrder(Generic[ItemT]):
         return waiting[0]
 
     def done(self, queue: Hashable, item: ItemT) -> ItemT | None:
-        """Complete *item*. If it was first in its queue, return the next message to deliver."""
+        """Complete *item*, and return the next message to deliver if *item* was at the front."""
         waiting = self._by_queue.get(queue)
         if waiting is None or waiting[0] is not item:
             return None

@@ -3,13 +3,15 @@
 Invariants:
 
 * A message is delivered with nearly all of its invisible time left. If more than `FRESH_PART` of
-  that time has passed, it is renewed first. A renewal does not count as a delivery attempt.
+  that time has passed, the message is renewed first. A renewal does not count as a delivery
+  attempt.
 * A delivered message is not renewed, because its invisible time is the handler's time limit.
 * Renewals indicate that too many messages were prefetched. Each renewed message halves the prefetch
-  window, down to zero, and each promptly received message increases it by one.
+  window, down to zero, and each message that the application receives promptly increases the window
+  by one.
 * If the application receives nothing for a full invisible time, the waiting messages are released
-  to other consumers (see `overdue`). So are the messages queued after an ordered message whose
-  handler overruns.
+  to other consumers (see `overdue`). In ordered mode, if a handler exceeds the invisible time, the
+  later messages of its queue are released too.
 * An expired message is never delivered, because another consumer may have received it.
 """
 
@@ -29,12 +31,16 @@ from dledger_py.client.transport.tasks import Starter
 logger = logging.getLogger(__name__)
 
 FRESH_PART = 0.05
-"""The fraction of its invisible time that a message may have used on delivery. Fast handlers stay
-below it and need no renewals.
+"""The fraction of the invisible time that may have passed when a message is delivered.
+
+Fast handlers stay below this limit, so their messages need no renewals.
 """
 
 RENEW_PART = 1 / 3
-"""The fraction after which a waiting message is renewed. The rest leaves time for an election."""
+"""The fraction of the invisible time after which a waiting message is renewed.
+
+The remaining time is enough for a leader election.
+"""
 
 CHECK_PART = 0.1
 """How often waiting messages are checked, as a fraction of the invisible time."""
@@ -78,7 +84,7 @@ class Prefetch:
 
     @property
     def is_limited(self) -> bool:
-        """Whether `wanted` depends on the number of receivers."""
+        """Whether the prefetch window has shrunk, so that pops depend on waiting receivers."""
         return self._window < self.waiting_max
 
     def wanted(self, receivers: int) -> int:
@@ -112,8 +118,10 @@ class Prefetch:
                 self.release(popped)  # The messages after it also become visible.
                 continue
             # Allow more time after a renewal, so that slow renewals do not repeat forever.
-            part = RENEW_PART if popped is self._awaited else FRESH_PART
-            if age_s > self.invisible_s * part and self._renew(FRESH_PART, advanced_to_ms, popped):
+            fraction = RENEW_PART if popped is self._awaited else FRESH_PART
+            if age_s > self.invisible_s * fraction and self._renew(
+                FRESH_PART, advanced_to_ms, popped
+            ):
                 return None
             del self._waiting[self._ready.popleft()]
             self._taken(popped, now)
@@ -171,15 +179,18 @@ class Prefetch:
         return [waiting for handed in late for waiting in self.release(handed)]
 
     def keep_invisible(self) -> None:
-        """Renew the messages that have waited too long. Call this every `CHECK_PART`."""
+        """Renew the messages that have waited too long.
+
+        Call this periodically, at the interval that `CHECK_PART` specifies.
+        """
         self._renew(RENEW_PART, 0)
 
     def _renew(
-        self, part: float, advanced_to_ms: int, awaited: PoppedMessage | None = None
+        self, fraction: float, advanced_to_ms: int, awaited: PoppedMessage | None = None
     ) -> bool:
-        """Renew all messages that have used more than the fraction *part* of their time.
+        """Renew all messages that have used more than *fraction* of their invisible time.
 
-        Renewing them together lets them share a log entry. Return whether *awaited* is being
+        Renewals that are sent together can share a log entry. Return whether *awaited* is being
         renewed.
         """
         now = anyio.current_time()
@@ -188,7 +199,7 @@ class Prefetch:
                 popped.is_renewable
                 and not popped.is_renewing
                 and now < popped.until
-                and _age_s(popped, now, advanced_to_ms) > self.invisible_s * part
+                and _age_s(popped, now, advanced_to_ms) > self.invisible_s * fraction
             ):
                 popped.is_renewing = True
                 self.renewing += 1

@@ -34,10 +34,13 @@ OWNED_S = 30.0
 """How long the client trusts a lock, as in Java. Brokers keep a lock for 60 s."""
 
 RENEW_S = 10.0
-"""How often locks are renewed. Java's period of 20 s allows only one attempt."""
+"""How often locks are renewed. Java's period of 20 s would leave no time for a second attempt."""
 
 REQUEST_TIMEOUT_S = 8.0
-"""The timeout for a lock request. It exceeds an election, and two attempts fit in `OWNED_S`."""
+"""The timeout for a lock request.
+
+It is longer than an election, and short enough for two attempts within `OWNED_S`.
+"""
 
 UNLOCK_TIMEOUT_S = 2.0
 
@@ -107,11 +110,11 @@ class QueueLocks:
 
         If the broker cannot be reached, the locks expire after a minute.
         """
-        unlocked = list(queues)
-        for queue in unlocked:
+        released = list(queues)
+        for queue in released:
             self._until.pop(queue, None)
         async with anyio.create_task_group() as tasks:
-            for broker_queues in self.by_broker(unlocked):
+            for broker_queues in self.by_broker(released):
                 tasks.start_soon(self._release, broker_queues)
 
     async def _release(self, queues: list[Queue]) -> None:
@@ -141,16 +144,18 @@ class QueueLocks:
         )
 
     def _body(self, queues: Sequence[Queue]) -> bytes:
-        wanted = tuple(
+        message_queues = tuple(
             MessageQueue(topic=queue.topic, broker_name=queue.broker, queue_id=queue.queue_id)
             for queue in queues
         )
-        body = QueuesOfClient(client_id=self._client_id, consumer_group=self._group, mq_set=wanted)
+        body = QueuesOfClient(
+            client_id=self._client_id, consumer_group=self._group, mq_set=message_queues
+        )
         return encode_body(body)
 
     def by_broker(self, queues: Iterable[Queue]) -> Iterable[list[Queue]]:
         """Split *queues* into one list per broker group."""
-        found: defaultdict[str, list[Queue]] = defaultdict(list)
+        queues_by_broker: defaultdict[str, list[Queue]] = defaultdict(list)
         for queue in sorted(queues):
-            found[queue.broker].append(queue)
-        return found.values()
+            queues_by_broker[queue.broker].append(queue)
+        return queues_by_broker.values()

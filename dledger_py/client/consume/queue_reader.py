@@ -5,17 +5,17 @@ Invariants:
 * Reading starts at the group's committed offset, or at `from_` if there is none. The offset is
   fetched once per assignment.
 * Unfinished messages are limited to `UNFINISHED_MAX` messages and `UNFINISHED_BYTES_MAX` bytes. The
-  reader runs at most `SPAN_MAX` offsets ahead of the oldest one, which limits the number repeated
-  after a crash.
-* Reading starts when the broker knows of no other consumer reading the queue (see `handover`). A
-  reader's commits are sequential, so an older offset never overwrites a newer one.
+  reader runs at most `SPAN_MAX` offsets ahead of the oldest unfinished message, which limits the
+  number of duplicates after a crash.
+* Reading starts only after the previous reader has released the queue (see `handover`). A reader's
+  commits are sequential, so an older offset never overwrites a newer one.
 * Tags are compared again as strings, because the broker compares hashes, which may collide.
 * In broadcast mode, nothing is committed. Reading starts at `from_`, or where this consumer's
   previous reader stopped.
 * A stopped reader never delivers or completes another message.
 * In ordered mode (with `locks`), nothing is read, delivered, completed or committed unless this
-  consumer owns the queue. After regaining ownership, it waits for the messages that are being
-  handled, and then resumes from the committed offset.
+  consumer owns the queue. After regaining ownership, the reader waits for the messages that are
+  being handled, and then resumes from the committed offset.
 * A retiring reader delivers no new messages, but the messages that are being handled can still be
   completed.
 """
@@ -100,8 +100,9 @@ LAGGING_PAUSE_S = 0.2
 """The delay before pulling again from a broker that lags behind its leader."""
 
 LOCKED_PAUSE_S = 1.0
-"""The delay before retrying a queue that another consumer owns. Java rebalances at this rate while
-it is missing queues.
+"""The delay before trying again to lock a queue that another consumer owns.
+
+Java's client retries at the same interval.
 """
 
 # The consumer is not registered yet: its heartbeat is in flight, or the broker has restarted.
@@ -280,7 +281,7 @@ class QueueReader:
         """Drop all unfinished messages."""
         self._held.clear()
         self._held_bytes = 0
-        if self._locks is not None:  # Two messages of an ordered queue must never overlap.
+        if self._locks is not None:  # An ordered queue has at most one message in progress.
             await self._consumer.wait_completed(self)
             self._consumer.forget(self)
 
@@ -312,7 +313,7 @@ class QueueReader:
             progress.next_offset,
             group=self._group,
             max_messages=min(PULL_MESSAGES, UNFINISHED_MAX - progress.unfinished),
-            wanted=self._subscription.selection,
+            selection=self._subscription.selection,
             wait_s=PULL_WAIT_S,
         )
         requested_at = anyio.current_time()
@@ -334,21 +335,23 @@ class QueueReader:
                     await anyio.sleep(UNHELD_PAUSE_S)
 
     def _accept(self, progress: OffsetTracker, reply: Reply[PullReply]) -> None:
-        found = [
+        pulled_messages = [
             as_message(record, self.queue, self._consumer)
             for record in records(self.queue, reply.body)
             # Earlier messages were already delivered, or belong to another reader.
             if record.queue_offset >= progress.next_offset
         ]
-        wanted = [message for message in found if self._subscription.wants(message.tag)]
-        for message in wanted:
+        matching_messages = [
+            message for message in pulled_messages if self._subscription.wants(message.tag)
+        ]
+        for message in matching_messages:
             self._held[message.queue_offset] = message
             self._held_bytes += len(message.stored_body)
         next_offset = max(reply.header.next_begin_offset, progress.next_offset)
-        progress.record_read([message.queue_offset for message in wanted], next_offset)
-        if wanted:
+        progress.record_read([message.queue_offset for message in matching_messages], next_offset)
+        if matching_messages:
             self._matches.found()
-            self._consumer.deliver(self, wanted)
+            self._consumer.deliver(self, matching_messages)
 
     def _skip_to(self, progress: OffsetTracker, next_offset: int) -> None:
         # A broker that lags behind its leader may return an offset that was already read.
@@ -359,9 +362,10 @@ class QueueReader:
     async def _move(self, progress: OffsetTracker, reply: PullReply) -> None:
         """Move to the offset that the broker returned, after an expiry or an offset reset."""
         if reply.max_offset < progress.next_offset:
-            # Either messages were lost or this broker is lagging. The leader can tell which.
+            # The queue ends before the read position, so either messages were lost or this broker is
+            # lagging. Query the leader to find out.
             latest = reply.max_offset
-            with suppress(AccessDenied):  # Do not fall back to a pull, which would end a reset.
+            with suppress(AccessDenied):  # A pull would clear the pending offset reset.
                 latest = await self._query_position("last")
             if latest >= progress.next_offset:
                 await anyio.sleep(LAGGING_PAUSE_S)

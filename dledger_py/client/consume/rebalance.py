@@ -2,7 +2,8 @@
 
 Invariants: the order of the input queues and consumers does not matter. Each queue has exactly one
 reader. The shares are contiguous, and differ by at most one queue. A group may include clients in
-other languages, so this is RocketMQ's AVG strategy (`AllocateMessageQueueAveragely` in Java).
+other languages, so this module implements RocketMQ's AVG strategy (`AllocateMessageQueueAveragely`
+in Java).
 
 See also: `assignment`, which applies the result.
 """
@@ -17,9 +18,10 @@ from dledger_py.client.queues import Queue
 def allocate_evenly(
     queues: Collection[Queue], members: Collection[str], member: str
 ) -> tuple[Queue, ...] | None:
-    """Return the queues of *member*, or None if it is not in *members* and should keep its queues.
+    """Return the queues that are assigned to the consumer *member*.
 
-    With seven queues and three consumers, the shares are 0-2, 3-4 and 5-6.
+    With seven queues and three consumers, the shares are 0-2, 3-4 and 5-6. Return None if *member*
+    is not in *members*, in which case the consumer should keep its current queues.
     """
     ranked = sorted(set(members))
     if member not in ranked:
@@ -43,7 +45,9 @@ class AssignmentChange:
         return bool(self.lost or self.gained)
 
 
-def change(held: Collection[Queue], wanted: Collection[Queue]) -> AssignmentChange:
-    """Return the difference between the *held* and the *wanted* queues, in queue order."""
-    held, wanted = set(held), set(wanted)
-    return AssignmentChange(lost=tuple(sorted(held - wanted)), gained=tuple(sorted(wanted - held)))
+def change(current: Collection[Queue], target: Collection[Queue]) -> AssignmentChange:
+    """Return the queues that are lost and gained between *current* and *target*, in queue order."""
+    current, target = set(current), set(target)
+    return AssignmentChange(
+        lost=tuple(sorted(current - target)), gained=tuple(sorted(target - current))
+    )

@@ -9,7 +9,10 @@ import re
 from typing import Final
 
 SHOWN_MAX: Final = 200
-"""The number of characters of a filter that are examined and shown, out of up to 32,767."""
+"""The number of characters of a filter that are examined and shown.
+
+A filter can have up to 32,767 characters.
+"""
 
 _SQL: Final = re.compile(r"[=<>]|\s(?:is\s+(?:not\s+)?null|between\s|like\s|in\s*\()", re.I)
 _AND: Final = re.compile(r"&|\sand\s", re.I)

@@ -5,7 +5,7 @@ Invariants:
 * Every attempt of a send carries the same unique id, so a broker or a consumer can recognise
   duplicates.
 * One deadline covers the whole send, including the route lookup, connecting, and all attempts and
-  delays. Until then, every transient failure is retried after refreshing the route.
+  delays. Before the deadline, every transient failure is retried after refreshing the route.
 * A failed send raises `SendUncertain` if any attempt had an unknown outcome, and `SendRefused` if
   every attempt was rejected.
 
@@ -84,7 +84,10 @@ class EncodedSend:
 
 
 def receipt_of(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
-    """Return the receipt in a response. **Raises** SendUncertain if it is malformed."""
+    """Build the receipt from a send response.
+
+    **Raises** SendUncertain if the response is malformed.
+    """
     fields = frame.fields
     try:
         return Receipt(
@@ -122,9 +125,9 @@ class _Attempts:
         self.reason = reason
 
     def not_admitted(self, encoded: EncodedSend, error: ClientError, attempts_max: int) -> None:
-        """Record an access or TLS error, and raise after *attempts_max* of them.
+        """Record an access or TLS error, and raise the final error after *attempts_max* of them.
 
-        Retrying can only succeed on a different server.
+        After such an error, a retry can succeed only on a different server.
         """
         self.record(str(error), uncertain=False)
         self.denials += 1
@@ -184,9 +187,9 @@ class Producer:
             if route is None:
                 route = await self._find_route(encoded, attempts, left_s)
             if route is not None:
-                found = await self._attempt(encoded, route, attempts, budget_s)
-                if found is not None:
-                    return found
+                result = await self._attempt(encoded, route, attempts, budget_s)
+                if result is not None:
+                    return result
             spent_s = self._now() - due + timeout_s
             self._give_up_on_unknown(encoded, attempts, spent_s)
             await self._pause(encoded.topic, route, attempts, due)
@@ -282,8 +285,10 @@ class Producer:
             unknown_topic=frame.code == ResponseCode.TOPIC_NOT_EXIST,
         )
         broker_groups = {writable.broker for writable in route.write_queues}
-        bound = encoded.key is not None or len(broker_groups) == 1
-        if decision is RetryDecision.GIVE_UP or (decision is RetryDecision.TRY_ELSEWHERE and bound):
+        has_no_alternative = encoded.key is not None or len(broker_groups) == 1
+        if decision is RetryDecision.GIVE_UP or (
+            decision is RetryDecision.TRY_ELSEWHERE and has_no_alternative
+        ):
             raise attempts.final_error(encoded, retryable=False)
         attempts.avoid = queue.broker
         if retry.member_failed(frame.code):
@@ -301,10 +306,10 @@ class Producer:
         if encoded.queue_id is not None:
             queues = tuple(queue for queue in queues if queue.queue_id == encoded.queue_id)
         if not queues:
-            wanted = encoded.queue_id
-            if wanted is None:
+            queue_id = encoded.queue_id
+            if queue_id is None:
                 raise NoRoute(encoded.topic, "it has no writable queues")
-            raise no_such_queue(encoded.topic, wanted, len(route.write_queues))
+            raise no_such_queue(encoded.topic, queue_id, len(route.write_queues))
         if encoded.key is not None:
             return queue_choice.by_key(queues, encoded.key)
         if len(queues) == 1:
@@ -320,10 +325,10 @@ class Producer:
         """Return the encoded frame without its body."""
         if self._credentials is not None:
             return self._signed_head(self._credentials, encoded, queue, opaque, flag)
-        known = self._heads[encoded.code, flag, encoded.sys_flag]
-        render = known.get(queue)
+        renderers = self._heads[encoded.code, flag, encoded.sys_flag]
+        render = renderers.get(queue)
         if render is None:
-            render = known[queue] = request_renderer(
+            render = renderers[queue] = request_renderer(
                 encoded.code, flag, self._template(queue, encoded)
             )
         return render(len(encoded.body), int(self._now_s() * 1000), encoded.properties, opaque)
@@ -331,11 +336,11 @@ class Producer:
     def _signed_head(
         self, credentials: Credentials, encoded: EncodedSend, queue: Queue, opaque: int, flag: int
     ) -> bytes:
-        known = self._heads[encoded.code, flag, encoded.sys_flag]
-        render = known.get(queue)
+        renderers = self._heads[encoded.code, flag, encoded.sys_flag]
+        render = renderers.get(queue)
         if render is None:
             template = self._template(queue, encoded)
-            render = known[queue] = SendSigner(credentials, encoded.code, flag, template).head
+            render = renderers[queue] = SendSigner(credentials, encoded.code, flag, template).head
         return render(encoded.body, int(self._now_s() * 1000), encoded.properties, opaque)
 
     def _template(self, queue: Queue, encoded: EncodedSend) -> bytes:
@@ -383,14 +388,14 @@ class Producer:
         except ClientError:
             pass  # Try the old route again, because its brokers may have recovered.
 
-    async def _refresh_provisional_route(self, known: TopicRoute) -> None:
-        """Refresh a provisional route after a successful send, with a rate limit."""
+    async def _refresh_provisional_route(self, route: TopicRoute) -> None:
+        """Refresh a provisional route after a send, at most once per `PROVISIONAL_REFRESH_S`."""
         now = self._now()
         if (
-            now - self._refreshed_at.get(known.topic, -PROVISIONAL_REFRESH_S)
+            now - self._refreshed_at.get(route.topic, -PROVISIONAL_REFRESH_S)
             < PROVISIONAL_REFRESH_S
         ):
             return
-        self._refreshed_at[known.topic] = now
+        self._refreshed_at[route.topic] = now
         with anyio.move_on_after(PROVISIONAL_REFRESH_S):
-            await self._refresh_route(known.topic, known)
+            await self._refresh_route(route.topic, route)

@@ -1,8 +1,8 @@
 """Request-reply messaging, for both the requester and the replier.
 
 A request is a message that identifies its sender. The consumer sends the reply to a broker, which
-pushes it over the sender's connection. The reply is not stored, so it is lost if the sender is not
-waiting for it.
+pushes it over the sender's connection. The reply is not stored, so it is lost if the sender has
+stopped waiting.
 
 Invariants:
 
@@ -50,7 +50,7 @@ REPLY = "reply"
 
 @define(eq=False)
 class PendingReply:
-    """A pending reply."""
+    """A reply that a requester is waiting for."""
 
     _arrived: anyio.Event = field(factory=anyio.Event)
     _reply: Message | None = None
@@ -94,9 +94,9 @@ class Requests:
     @asynccontextmanager
     async def expecting(self, correlation_id: str) -> AsyncIterator["PendingReply"]:
         """Accept a reply with *correlation_id* for the duration of the block."""
-        expected = self._expected[correlation_id] = PendingReply()
+        pending_reply = self._expected[correlation_id] = PendingReply()
         try:
-            yield expected
+            yield pending_reply
         finally:
             self._expected.pop(correlation_id, None)
 
@@ -108,12 +108,12 @@ class Requests:
             connection.respond_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=str(error))
             return
         properties = property_text.decode(pushed.properties or "")
-        expected = self._expected.pop(properties.get(property_text.CORRELATION_ID, ""), None)
-        if expected is None:
+        pending_reply = self._expected.pop(properties.get(property_text.CORRELATION_ID, ""), None)
+        if pending_reply is None:
             remark = "the client has stopped waiting for this reply"
             connection.respond_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=remark)
             return
-        expected.arrive(_message(pushed, properties, frame.body, connection.address))
+        pending_reply.arrive(_message(pushed, properties, frame.body, connection.address))
         connection.respond_nowait(frame, ResponseCode.SUCCESS)
 
 
@@ -181,14 +181,18 @@ class Replier:
     async def _queues(self, topic: str, first: str) -> list[Queue]:
         """Return one queue per broker group, starting with the broker group named *first*."""
         route = await self.routes.get(topic)
-        found = {queue.broker: queue for queue in reversed(route.write_queues)}
-        if not found:
+        queue_by_broker = {queue.broker: queue for queue in reversed(route.write_queues)}
+        if not queue_by_broker:
             raise NoRoute(topic, "it has no writable queues")
-        return sorted(found.values(), key=lambda queue: (queue.broker != first, queue))
+        return sorted(queue_by_broker.values(), key=lambda queue: (queue.broker != first, queue))
 
 
 def _classify_reply_code(code: int) -> RetryDecision:
-    """Classify a response code. An unknown or unwilling requester is a permanent failure."""
+    """Classify the response code of a reply.
+
+    SYSTEM_ERROR is permanent here, because it means that the requester is unknown or has rejected
+    the reply.
+    """
     return RetryDecision.GIVE_UP if code == ResponseCode.SYSTEM_ERROR else retry.classify_read(code)
 
 

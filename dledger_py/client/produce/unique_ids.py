@@ -7,9 +7,9 @@
     2 bytes  counter
 
 Servers treat ids as opaque, but tools estimate the send time from them, so the layout matters. A
-forked child draws new random bytes, so that two processes never share a prefix. The same happens
-when the clock goes backwards, because a broker would treat messages with repeated ids as
-duplicates.
+forked child draws new random bytes, so that two processes never share a prefix. The random bytes
+also change when the clock goes backwards, because a broker would treat messages with repeated ids
+as duplicates.
 """
 
 import os
@@ -19,13 +19,15 @@ from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
 from dledger_py.remoting.wire.message import pack_host, unique_key
 
 _forks = 0
-"""The number of forks that led to this process. It replaces checking the process id, a system call
-that would take a tenth of a send.
+"""The number of forks between the process that loaded this module and this process.
+
+Comparing this counter is cheaper than calling `getpid`, which would add about 10% to the cost of a
+send.
 """
 
 
 def forks() -> int:
-    """Return the number of forks that led to this process since this module was loaded."""
+    """Return a counter that increases in the child process after each fork."""
     return _forks
 
 
@@ -73,7 +75,7 @@ class UniqueIds:
         if now_ms != self._moment_ms:
             self._start_moment(now_ms)
         self._count = count = (self._count + 1) & 0xFFFF
-        return "%s%04X" % (self._stem, count)  # noqa: UP031 - half an f-string's time
+        return "%s%04X" % (self._stem, count)  # noqa: UP031 - twice as fast as an f-string
 
     def _start_moment(self, now_ms: int) -> None:
         """Compute the part of the id that stays constant within a millisecond."""

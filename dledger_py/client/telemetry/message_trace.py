@@ -57,10 +57,10 @@ FLUSH_S = 1.0
 BATCH_RECORDS = 100
 BATCH_CHARACTERS = 100_000
 KEYS_CHARACTERS = 16_000
-"""The limit for a batch's keys, which must fit in the 32,767 bytes allowed for properties."""
+"""The maximum total length of a batch's keys. Message properties are limited to 32,767 bytes."""
 
 QUEUED_MAX = 10_000
-"""The maximum number of queued records, which take a few megabytes."""
+"""The maximum number of queued records. A full queue uses a few megabytes of memory."""
 
 CLOSE_S = 1.0
 SEND_S = 5.0

@@ -118,14 +118,17 @@ def open_metrics(
 
 @define(eq=False)
 class _MessageTimers:
-    """Tracks how long messages have been in a stage. Dropped messages are removed automatically."""
+    """Measures how long each message spends in one stage, such as the buffer or the handler.
+
+    An entry is removed automatically when its message is garbage-collected.
+    """
 
     _entries: dict[int, tuple[float, int, ref[Received]]] = field(factory=dict)
 
     def add(self, message: Received) -> None:
         key, entries = id(message), self._entries
-        dropped = ref(message, lambda _: entries.pop(key, None))
-        entries[key] = time.monotonic(), len(message.stored_body), dropped
+        weak_reference = ref(message, lambda _: entries.pop(key, None))
+        entries[key] = time.monotonic(), len(message.stored_body), weak_reference
 
     def take_ms(self, message: Received) -> float | None:
         entry = self._entries.pop(id(message), None)
@@ -141,7 +144,7 @@ class _MessageTimers:
 
 @define(eq=False)
 class ClientMetrics:
-    """Records what one client sends and consumes."""
+    """Records the send and consume metrics of one client."""
 
     _instruments: _Instruments
     _client_id: str

@@ -1,8 +1,8 @@
 """Exposes the state of in-process clients to an embedded cluster.
 
-The cluster uses it to avoid advancing its clock while a client is still reacting. Clients of other
-clusters are not watched. The cluster reads from another thread, so it copies each collection before
-iterating over it.
+The cluster uses this state to avoid advancing its clock while a client is still processing
+messages. Clients of other clusters are not watched. The cluster reads from another thread, so it
+copies each collection before iterating over it.
 
 See also: `dledger_py.embedded.reactions`.
 """
@@ -69,9 +69,9 @@ class Probe:
             }
 
     def has_other_receiver(self, caller: Caller) -> bool:
-        """Check whether another task or thread receives the messages while *caller* waits."""
-        known = tuple(self._receivers) or (self._opener or caller,)
-        return any(receiver != caller and _is_alive(receiver) for receiver in known)
+        """Check whether a live task or thread other than *caller* receives from this consumer."""
+        receivers = tuple(self._receivers) or (self._opener or caller,)
+        return any(receiver != caller and _is_alive(receiver) for receiver in receivers)
 
 
 @define(eq=False)
@@ -83,7 +83,9 @@ class Watch:
     subscriptions: dict[str, Mapping[str, Subscription]] = field(factory=dict)
     """The subscriptions of each consumer group. They remain after its consumers have left."""
     checks: Counter[int] = field(factory=Counter)
-    """The number of the last finished transaction check, keyed by the half message's log position.
+    """The number of the last completed check of each transaction.
+
+    The key is the log position of the half message.
     """
     advanced_to_ms: int = 0
     """The cluster's time when its clock was last advanced."""

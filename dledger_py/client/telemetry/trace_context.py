@@ -27,7 +27,8 @@ def with_context(properties: Mapping[str, str] | None) -> Mapping[str, str] | No
 class ProcessSpan:
     """The span in which a consumer handles a message.
 
-    It is linked to the producer's span, and is also its child unless another span is current.
+    The span is linked to the producer's span. If no other span is active, the producer's span is
+    also its parent.
     """
 
     _open: ExitStack | None = None
@@ -37,11 +38,11 @@ class ProcessSpan:
             return
         from opentelemetry import context, propagate, trace
 
-        sent = propagate.extract(properties)
-        sender = trace.get_current_span(sent).get_span_context()
+        sender_context = propagate.extract(properties)
+        sender = trace.get_current_span(sender_context).get_span_context()
         with ExitStack() as stack:
             if not trace.get_current_span().get_span_context().is_valid:
-                stack.callback(context.detach, context.attach(sent))
+                stack.callback(context.detach, context.attach(sender_context))
             span = trace.get_tracer("dledger_py").start_as_current_span(
                 f"process {topic}",
                 kind=trace.SpanKind.CONSUMER,

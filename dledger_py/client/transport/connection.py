@@ -12,12 +12,12 @@ Invariants:
 * One task checks all deadlines every `SWEEP_S`, because a cancel scope per call would cost as much
   as the call itself. A call may therefore time out up to `SWEEP_S` late.
 * A cancelled call leaves the connection usable, and its response is dropped on arrival.
-* The connection is aborted if a call times out after at least `SILENT_S`, and the server has sent
-  nothing either since the call was made or in the last `ALIVE_S`. This stops long polls from
-  waiting for a dead server and undelivered requests from arriving late. It also lets the next
-  attempt at a stable address reach another member.
-* When the connection breaks, every pending call fails with `ConnectionLost`, which is indefinite.
-  `Unreachable` (never connected) and `ClientClosed` (nothing written) are definite.
+* The connection is aborted if a call times out after at least `SILENT_S` and the server is silent.
+  A server is silent if it has sent nothing since the call was made, or nothing in the last
+  `ALIVE_S`. Aborting ends long polls to a dead server, and prevents undelivered requests from
+  arriving late. It also lets the next attempt at a stable address reach another member.
+* When the connection breaks, every pending call fails with `ConnectionLost`, and its outcome is
+  unknown. `Unreachable` and `ClientClosed` mean that the request was not sent.
 * Data that is invalid in this protocol closes the connection immediately with `GarbageReceived`.
 
 See also: `pool` reopens connections, and `retry` decides which requests to repeat.
@@ -87,13 +87,16 @@ CALL_TIMEOUT_S = 3.0
 """The default request timeout, as in Java and Go."""
 
 SILENT_S = 2.0
-"""How long a call must have waited for its timeout to abort the connection. Java is stricter, and
-closes the socket whenever a synchronous call times out.
+"""The minimum duration of a timed-out call that causes the connection to be aborted.
+
+Java's client is stricter, and closes the socket whenever a synchronous call times out.
 """
 
 ALIVE_S = 1.0
-"""How long a response to another call counts as proof that the server is alive. A busy server that
-hangs has usually sent one last response just after the failing call was made.
+"""How long a response to another call counts as proof that the server is alive.
+
+The proof must expire, because a busy server usually responds to a few earlier calls just before it
+hangs.
 """
 
 SWEEP_S = 0.05
@@ -148,7 +151,7 @@ class ConnectionStatistics:
 
 
 class Connection:
-    """A connection created by `open_connection`. `closed` says whether it is still usable."""
+    """A connection created by `open_connection`. It is usable until `closed` is true."""
 
     def __init__(
         self,
@@ -223,9 +226,9 @@ class Connection:
         if frame.code not in accept:
             self.is_closing |= CLOSING in frame.fields
             raise self.refusal(frame)
-        kind = schema.reply_type(type(request))
+        header_type = schema.reply_type(type(request))
         try:
-            header = schema.decode(kind, frame.fields) if kind is not None else None
+            header = schema.decode(header_type, frame.fields) if header_type is not None else None
         except schema.MalformedHeader as error:
             raise MalformedAnswer(self.address, str(error)) from error
         # `schema` guarantees that this type matches the parameter of Request[...].
@@ -244,7 +247,7 @@ class Connection:
         """Forward *frame* with a new opaque, and return the response unchanged, whatever its code.
 
         The frame keeps any signature it has, and is not signed again. The response carries the new
-        opaque, not that of *frame*.
+        opaque instead of the original one.
         """
         opaque = self.next_opaque()
         data = encode_frame(msgspec.structs.replace(frame, opaque=opaque))
@@ -341,7 +344,7 @@ class Connection:
             while self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX:
                 if self._reason is not None:
                     raise self._reason()
-                # Otherwise, other callers are already waiting on it.
+                # Replace the event only if it is set, as other callers may be waiting on it.
                 if self._capacity_freed.is_set():
                     self._capacity_freed = anyio.Event()
                 await self._capacity_freed.wait()
@@ -452,7 +455,7 @@ class Connection:
                 await self._stream.send(data)
             except (*_STREAM_ENDED, ssl.SSLError) as error:
                 why = f"the connection to {self.address} broke: {error.__cause__ or error}"
-                self.end(lambda: ConnectionLost(why))  # noqa: B023 - left at once
+                self.end(lambda: ConnectionLost(why))  # noqa: B023 - the loop exits here
                 tasks_scope.cancel()
                 return
 
@@ -463,9 +466,9 @@ class Connection:
                 await self._to_sweep.wait()
             await anyio.sleep(SWEEP_S)
             now = self._now()
-            late = [opaque for opaque, call in self._pending.items() if call.due <= now]
+            expired = [opaque for opaque, call in self._pending.items() if call.due <= now]
             silent = False
-            for opaque in late:
+            for opaque in expired:
                 call = self._pending.pop(opaque)
                 call.fail(CallTimedOut(f"{self.address} did not respond in time"))
                 is_quiet = self._heard_at < max(call.asked_at, now - ALIVE_S)
@@ -473,7 +476,7 @@ class Connection:
             if silent:
                 silent_s = now - self._heard_at
                 why = f"{self.address} has been silent for {silent_s:.1f} s"
-                self.abort(lambda: ConnectionLost(why))  # noqa: B023 - left at once
+                self.abort(lambda: ConnectionLost(why))  # noqa: B023 - the loop exits here
                 tasks_scope.cancel()
                 return
 
@@ -540,8 +543,9 @@ def _reason(error: BaseException) -> str:
     """Return the operating system's description of *error*, without the address."""
     if not isinstance(error, OSError) or error.errno is None:
         return str(error)
-    looked_up = isinstance(error, socket.gaierror)  # Resolver errors have their own numbers.
-    return (error.strerror if looked_up else os.strerror(error.errno)) or str(error)
+    # Resolver errors have their own numbers, which `os.strerror` does not know.
+    is_resolver_error = isinstance(error, socket.gaierror)
+    return (error.strerror if is_resolver_error else os.strerror(error.errno)) or str(error)
 
 
 _HOST = re.compile(r"[^/\s]+(/[0-9a-f]*[.:][0-9a-f.:]+)?")

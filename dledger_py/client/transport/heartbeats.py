@@ -6,9 +6,9 @@ Invariants:
   when the client joins a group or opens a connection. As in Java, this includes followers, because
   the next leader must already know the consumers. Brokers forget a client when its connection
   closes.
-* If another client uses the same id, both receive every message, and the broker reports the
-  conflict in its response. The error is logged, and a consumer that joined within the last
-  `NEWCOMER_S` fails, so that the older one continues.
+* If another client uses the same id, both clients receive every message, and the broker reports the
+  conflict in its response. Both clients log the error. A consumer that joined within the last
+  `NEWCOMER_S` also fails, so that only the older consumer continues.
 * A transactional producer sends heartbeats to every broker in the cluster. A new leader can check
   transactions only with producers that it knows, and a process that restarts after a crash must be
   reachable before it has sent anything.
@@ -103,14 +103,14 @@ class Heartbeats:
 
         Failures are only logged.
         """
-        unknown = [
+        unregistered = [
             address
             for address in addresses
             if address not in self._registered
             or self._registered[address] is not self._pool.opened(address)
         ]
-        if unknown:
-            await self.heartbeat(unknown)
+        if unregistered:
+            await self.heartbeat(unregistered)
 
     def join(
         self,
@@ -235,14 +235,14 @@ class Heartbeats:
             level = logging.WARNING if is_new_error else logging.DEBUG
             logger.log(level, "%s rejected this client's heartbeat: %s", address, remark)
             return
-        taken = ClientIdTaken(self.client_id, (error.remark or "").strip())
+        conflict = ClientIdTaken(self.client_id, (error.remark or "").strip())
         if is_new_error:
-            logger.error("%s", taken)
+            logger.error("%s", conflict)
         now = anyio.current_time()
         for group, joined in self._joined.items():
             is_affected = f"group {group!r}" in remark
             if is_affected and joined.on_taken is not None and now - joined.at <= NEWCOMER_S:
-                joined.on_taken(taken)
+                joined.on_taken(conflict)
 
     def _brokers(self) -> tuple[str, ...]:
         """Return the brokers that need a heartbeat.
@@ -250,12 +250,12 @@ class Heartbeats:
         For a consumer, these are all brokers in its routes. For a producer, they are the connected
         ones.
         """
-        routed = dict.fromkeys(self._routes.addresses())
+        route_addresses = dict.fromkeys(self._routes.addresses())
         if self._everywhere:
-            return tuple(routed | dict.fromkeys(self._others))
+            return tuple(route_addresses | dict.fromkeys(self._others))
         if self._joined:
-            return tuple(routed)
-        return tuple(address for address in routed if self._pool.opened(address))
+            return tuple(route_addresses)
+        return tuple(address for address in route_addresses if self._pool.opened(address))
 
     async def _all_brokers(self) -> tuple[str, ...]:
         try:
@@ -279,7 +279,7 @@ class Heartbeats:
             with anyio.move_on_after(max(0.0, next_round - anyio.current_time())):
                 await self._wake.wait()
             self._wake = anyio.Event()
-            new, self._new = self._new, set()
+            new_addresses, self._new = self._new, set()
             try:
                 if anyio.current_time() >= next_round or sent_everywhere != self._everywhere:
                     sent_everywhere = self._everywhere
@@ -288,6 +288,8 @@ class Heartbeats:
                         self._others = await self._all_brokers()
                     await self.heartbeat()
                 else:
-                    await self.heartbeat(address for address in self._brokers() if address in new)
+                    await self.heartbeat(
+                        address for address in self._brokers() if address in new_addresses
+                    )
             except ClientClosed:
                 return

@@ -27,8 +27,8 @@ T = TypeVar("T")
 class LoopThread:
     """A handle through which other threads use the event loop thread.
 
-    AnyIO's context manager for this is unsuitable. When garbage-collected in a forked child, its
-    generator would stop or wait for the parent's loop.
+    AnyIO's `start_blocking_portal` is unsuitable here. If it were garbage-collected in a forked
+    child, it would try to stop the parent's loop and wait for it.
     """
 
     def __init__(self, backend: str) -> None:
@@ -118,6 +118,6 @@ class _BlockingContext(Generic[T]):
         try:
             return self._wrapped.__exit__(kind, error, trace)
         except (RuntimeError, CancelledError):
-            if self._thread.ended:  # The manager exited when the loop stopped.
+            if self._thread.ended:  # Stopping the loop has already exited the context manager.
                 return None
             raise

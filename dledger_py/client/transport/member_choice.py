@@ -1,12 +1,13 @@
 """Chooses which member of a broker group receives the next request.
 
-Normally that is the leader in the route. After a failure it is the next member, because followers
-forward writes and serve reads, and one of them will be the next leader. A failed member is avoided
-until the route names another leader, or for at most `AVOID_S`, so that requests do not go through a
-follower forever.
+Requests normally go to the leader that the route names. After a failure, they go to the next
+member. This works because followers forward writes and serve reads, and one of them will be the
+next leader. A failed member is avoided until the route names another leader, but for at most
+`AVOID_S`, so that requests eventually return to the leader.
 
-Two kinds of route do not reset this. A route without a leader often lists the deposed leader first.
-A route whose leader failed a moment ago may predate the failure.
+The member is still avoided if the new route has no leader, because such a route often lists the
+deposed leader first. It is also still avoided if the new route names a leader that has just failed,
+because the route may predate that failure.
 """
 
 import anyio
@@ -20,7 +21,10 @@ refresh interval.
 """
 
 STALE_S = 1.0
-"""How far a route may lag behind a leader change. Members register as soon as they see one."""
+"""How far a route may lag behind a leader change.
+
+Members register with the name servers as soon as they see a new leader.
+"""
 
 
 @define
@@ -54,7 +58,10 @@ class MemberChooser:
         avoided.until[address] = anyio.current_time() + AVOID_S
 
     def _avoided_now(self, group: BrokerGroup) -> _FailedMembers | None:
-        """Return the members to avoid, after dropping expired entries or all after an election."""
+        """Return the members to avoid.
+
+        Expired entries are dropped first, and all entries are dropped if a new leader was elected.
+        """
         avoided = self._avoided.get(group.name)
         if avoided is None:
             return None
@@ -71,8 +78,8 @@ class MemberChooser:
         return avoided
 
     def _best(self, group: BrokerGroup, avoided: _FailedMembers) -> str:
-        ring = group.addresses
-        for address in ring:
+        addresses = group.addresses
+        for address in addresses:
             if address not in avoided.until:
                 return address
-        return next((member for member in avoided.until if member in ring), ring[0])
+        return next((member for member in avoided.until if member in addresses), addresses[0])

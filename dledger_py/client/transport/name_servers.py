@@ -5,8 +5,8 @@ Invariants:
 * The client uses the first address that responds as a name server. An open port is not enough,
   because brokers, web servers and TLS ports also accept connections.
 * If every address fails immediately (closed port, unknown host, closed connection), the name server
-  may still be starting, so the client logs a warning and retries for `STARTUP_WAIT_S`. A silent
-  address may be busy, and is retried until the deadline.
+  may still be starting, so the client logs a warning and retries for `STARTUP_WAIT_S`. A server
+  that does not respond may be busy, so it is retried until the deadline.
 * A server that speaks another protocol, denies access or fails the TLS handshake is not retried.
 """
 
@@ -53,8 +53,10 @@ HINT = (
 
 
 LINE_END = b"\r\n\r\n"
-"""The request body, which name servers ignore. It makes servers of line-based protocols respond
-with an error immediately, instead of waiting for the end of the line.
+"""The body of the probe request, which name servers ignore.
+
+A server with a line-based protocol, such as HTTP, responds to it with an error immediately instead
+of waiting for the end of the line.
 """
 
 
@@ -80,9 +82,10 @@ async def find_name_server(
 ) -> Connection:
     """Return a connection to the first of *addresses* that responds as a name server.
 
-    **Raises** NoNameServer immediately if all addresses belong to other kinds of server, after
-    *startup_wait_s* if all refuse connections, and otherwise after *timeout_s*. Raises AccessDenied
-    or TlsFailed instead if an address failed for that reason.
+    **Raises** NoNameServer if no name server responds within *timeout_s*. The error is raised
+    immediately if all addresses belong to other kinds of server, and after *startup_wait_s* if all
+    refuse connections. Raises AccessDenied or TlsFailed instead if an address failed for that
+    reason.
     """
     wait_s = min(timeout_s, STARTUP_WAIT_S) if startup_wait_s is None else startup_wait_s
     started = anyio.current_time()

@@ -1,7 +1,7 @@
-"""Pending requests and a clock, implemented directly on the running event loop.
+"""Provides pending requests and a clock that use the running event loop directly.
 
-AnyIO's events and clock look up the running loop on every use, which would cost a third of each
-send. A connection uses this module to look it up only once.
+AnyIO's events and clock look up the running loop on every use, which would account for a third of
+the cost of a send. With this module, a connection looks up the loop only once.
 """
 
 import sys

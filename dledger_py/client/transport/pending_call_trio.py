@@ -27,7 +27,7 @@ class TrioCall:
 
     def wait(self) -> Awaitable[Frame]:
         self._task = current_task()
-        return wait_task_rescheduled(self._abort)  # noqa: ASYNC105 - by the caller
+        return wait_task_rescheduled(self._abort)  # noqa: ASYNC105 - the caller awaits it
 
     def answer(self, frame: Frame) -> None:
         self._wake(outcome.Value(frame))

@@ -3,16 +3,16 @@
 Invariants:
 
 * A response code says whether the request was executed. `GIVE_UP` and `TRY_AGAIN` mean that it was
-  not, and `DONE` that it was. `UNCERTAIN` means that it may have been; retrying is safe only
-  because every attempt of a send carries the same unique id.
+  not, and `DONE` that it was. `UNCERTAIN` means that the outcome is unknown. Retrying is then safe
+  only because every attempt of a send carries the same unique id.
 * One deadline covers all attempts of a call, and the number of attempts is unlimited. A call
   therefore survives an election if its timeout is long enough.
 * Delays start at 20 ms and double up to 200 ms. An election takes a few hundred milliseconds, so
   longer delays would prolong the outage. Each delay is randomised between 50% and 100%, so that
   waiting producers do not all retry at the same moment.
 
-The codes are RocketMQ's. Like the Java 5 client, this module retries after 1, 2, 14, 16, 17, 204,
-205 and 1500. However, it retries 16 (NO_PERMISSION) only on another *broker group*.
+The codes are RocketMQ's. Like the Java 5 client, this module retries after codes 1, 2, 14, 16, 17,
+204, 205 and 1500. However, it retries 16 (NO_PERMISSION) only on another *broker group*.
 """
 
 from bisect import bisect_left
@@ -26,8 +26,10 @@ FIRST_PAUSE_S = 0.02
 LONGEST_PAUSE_S = 0.2
 
 ATTEMPT_TIMEOUT_S = 2.0
-"""The timeout for one attempt. If a leader hangs, another has been elected by then. Java and Go
-allow 3 s, which is also their timeout for the whole call.
+"""The timeout for one attempt.
+
+It is long enough for a broker group to replace a hung leader. Java and Go allow 3 s, which is also
+their timeout for the whole call.
 """
 
 CALL_TIMEOUT_S = 10.0
@@ -75,7 +77,10 @@ _MEMBER_FAILED = frozenset({1, 14})
 
 
 def member_failed(code: int) -> bool:
-    """Check whether another member may succeed, as this one lost or does not know the leader."""
+    """Check whether *code* means that another member of the broker group may succeed.
+
+    These codes mean that the member has lost its leadership or does not know the leader.
+    """
     return code in _MEMBER_FAILED
 
 
@@ -97,7 +102,10 @@ class BackOff:
     longest_s: float = LONGEST_PAUSE_S
 
     def pause_s(self, failures: int, roll: float) -> float:
-        """Return the delay after *failures* (at least 1) failures. *roll* is random in [0, 1)."""
+        """Return the delay after *failures* failed attempts.
+
+        *failures* must be at least 1, and *roll* is a random number in [0, 1).
+        """
         assert failures >= 1, failures
         assert 0 <= roll < 1, roll
         doublings = min(failures - 1, 30)
@@ -114,14 +122,15 @@ CONSUME_BACK_OFF = BackOff(first_s=0.1, longest_s=3.0)
 """The backoff for a consumer's background loops. Java and Go always wait 3 s."""
 
 QUICK_RECONNECTS = 50
-"""The number of reconnection attempts, lasting about four seconds, before a consumer's delay starts
-to grow. A load balancer needs a few health checks to find the next leader, and growing delays could
-double the outage.
+"""The number of reconnection attempts before a consumer's delay starts to grow.
+
+These attempts take about four seconds. A load balancer needs a few health checks to find the next
+leader, and growing delays could double the outage.
 """
 
 
 def consumer_pause_s(error: ClientError, failures: int, roll: float) -> float:
-    """Return a consumer's delay after *failures* consecutive failures, ending with *error*."""
+    """Return a consumer's delay after *failures* consecutive failures. *error* is the latest."""
     if isinstance(error, Unreachable | ConnectionLost):
         failures = max(1, failures - QUICK_RECONNECTS)
     return CONSUME_BACK_OFF.pause_s(failures, roll)

@@ -69,23 +69,23 @@ def parse_route(topic: str, body: bytes) -> TopicRoute:
     **Raises** ValueError if the body is not a valid JSON route.
     """
     try:
-        found = decode_body(RouteBody, body)
+        route_body = decode_body(RouteBody, body)
     except MalformedBody as error:
         raise ValueError(f"the route for topic {topic!r} is malformed: {error}") from error
     groups = {
         broker.broker_name: BrokerGroup(broker.broker_name, broker.broker_addrs)
-        for broker in found.broker_datas
+        for broker in route_body.broker_datas
         if broker.broker_addrs
     }
-    known = [queues for queues in found.queue_datas if queues.broker_name in groups]
+    queue_entries = [queues for queues in route_body.queue_datas if queues.broker_name in groups]
     return TopicRoute(
         topic=topic,
         groups=groups,
         write_queues=_queues(
-            topic, [(q.broker_name, q.write_queue_nums) for q in known if q.perm & WRITABLE]
+            topic, [(q.broker_name, q.write_queue_nums) for q in queue_entries if q.perm & WRITABLE]
         ),
         read_queues=_queues(
-            topic, [(q.broker_name, q.read_queue_nums) for q in known if q.perm & READABLE]
+            topic, [(q.broker_name, q.read_queue_nums) for q in queue_entries if q.perm & READABLE]
         ),
     )
 

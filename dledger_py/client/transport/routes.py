@@ -45,7 +45,10 @@ DEFAULT_PORT = 9876
 """The default port of name servers."""
 
 LOOKUP_TIMEOUT_S = 1.0
-"""The timeout for one name server. It responds from memory, and another one may be available."""
+"""The timeout for a request to one name server.
+
+It is short, because name servers respond from memory and the client may have others to try.
+"""
 
 
 def parse_name_servers(text: str | Sequence[str]) -> tuple[str, ...]:
@@ -53,23 +56,23 @@ def parse_name_servers(text: str | Sequence[str]) -> tuple[str, ...]:
 
     **Raises** InvalidAddress if there is no address, or one is malformed.
     """
-    given = text.replace(",", ";").split(";") if isinstance(text, str) else text
-    pieces = list(given) if isinstance(given, Iterable) else None
+    entries = text.replace(",", ";").split(";") if isinstance(text, str) else text
+    pieces = list(entries) if isinstance(entries, Iterable) else None
     if pieces is None or not all(isinstance(piece, str) for piece in pieces):
         raise TypeError(
             f"name_servers must be a string such as 'localhost:{DEFAULT_PORT}' or a list of such"
             f" strings, not {text!r}"
         )
-    found = tuple(dict.fromkeys(piece.strip() for piece in pieces if piece.strip()))
-    if not found:
+    addresses = tuple(dict.fromkeys(piece.strip() for piece in pieces if piece.strip()))
+    if not addresses:
         raise InvalidAddress(
             f"name_servers must contain at least one host:port, but is {text!r}",
             hint=f"for example, 'localhost:{DEFAULT_PORT}' or "
             f"'mq1:{DEFAULT_PORT};mq2:{DEFAULT_PORT}'",
         )
-    for address in found:
+    for address in addresses:
         parse_address(address)
-    return found
+    return addresses
 
 
 class _Lookup:
@@ -108,19 +111,23 @@ class RouteCache:
         **Raises** NoRoute if the name servers have no route, and Unreachable, CallTimedOut or
         ConnectionLost if none of them responded.
         """
-        known = self._known.get(topic)
-        if known is not None and (publish or not known.inherited):
-            return known
-        return await self.refresh(topic, known, publish=publish)
+        cached_route = self._known.get(topic)
+        if cached_route is not None and (publish or not cached_route.inherited):
+            return cached_route
+        return await self.refresh(topic, cached_route, publish=publish)
 
     async def refresh(
         self, topic: str, stale: TopicRoute | None, *, publish: bool = False
     ) -> TopicRoute:
-        """Return a route that is newer than *stale*, fetching it unless another caller has."""
+        """Return a route that is newer than *stale*. Concurrent callers share one lookup."""
         while True:
-            known = self._known.get(topic)
-            if known is not None and known is not stale and (publish or not known.inherited):
-                return known
+            cached_route = self._known.get(topic)
+            if (
+                cached_route is not None
+                and cached_route is not stale
+                and (publish or not cached_route.inherited)
+            ):
+                return cached_route
             lookup = self._lookups.get(topic)
             if lookup is None:
                 return await self._look_up(topic, publish)
@@ -151,9 +158,9 @@ class RouteCache:
         route = await self._query(topic)
         if route is not None:
             return route
-        kept = self._known.get(topic)
-        if kept is not None and not kept.inherited:
-            return kept
+        cached_route = self._known.get(topic)
+        if cached_route is not None and not cached_route.inherited:
+            return cached_route
         if publish:
             template = await self._query(DEFAULT_TOPIC)
             if template is not None:

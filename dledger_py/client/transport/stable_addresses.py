@@ -1,11 +1,12 @@
 """Keeps connections to stable addresses alive, for clients that receive requests from brokers.
 
 Without a stable address, a client is connected to every member, so the next leader can reach it
-with a reply or a transaction check. With a stable address, it has only one connection. This module
-reopens that connection when it closes, and aborts it when the member behind it goes silent.
+with a reply or a transaction check. With a stable address (one load-balanced address for the whole
+broker group), the client has only one connection. This module reopens that connection when it
+closes, and aborts it when the connected member stops responding.
 
-A route does not say whether its only address is a stable one, so the client queries a name server
-once for each such address. Other addresses cause no additional requests.
+If a route lists only one address for a broker group, that may or may not be a stable address. The
+client queries a name server once to find out. Other addresses cause no additional requests.
 
 See also: `heartbeats`, which sends a heartbeat on each new connection.
 """
@@ -84,7 +85,10 @@ class StableConnections:
 
 
 async def _probe_when_idle(connection: Connection) -> None:
-    """Wait up to `PROBE_S`, and probe an idle connection. **Raises** ClientError if it failed."""
+    """Wait up to `PROBE_S`, and then probe the connection if it is idle.
+
+    **Raises** ClientError if the connection has closed or the probe fails.
+    """
     with anyio.move_on_after(max(0.0, PROBE_S - connection.silent_s())):
         await connection.wait_closed()
     if connection.closed or connection.silent_s() >= PROBE_S:

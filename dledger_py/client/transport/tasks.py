@@ -2,9 +2,9 @@
 
 They differ from a plain task group in two ways. First, an exception from the block is not wrapped
 in an ExceptionGroup, so the application's ValueError stays a ValueError. Second, an outer
-cancellation reaches only the block. The tasks are cancelled after it, because its cleanup
-(committing offsets, leaving a group) still needs the connections. An unexpected error in a task is
-still raised in an ExceptionGroup.
+cancellation reaches only the block. The tasks are cancelled only after the block has exited,
+because its cleanup (committing offsets, leaving a group) still needs the connections. An unexpected
+error in a task is still raised in an ExceptionGroup.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
