@@ -37,7 +37,7 @@ from dledger_py.client.messages import (
     timeout_or_default,
 )
 from dledger_py.client.pop_consumer import PopConsumer, open_pop_consumer
-from dledger_py.client.produce.producer import EncodedSend, Producer, Sender, receipt_of
+from dledger_py.client.produce.producer import EncodedSend, Producer, Sender, parse_receipt
 from dledger_py.client.produce.recall import recall
 from dledger_py.client.produce.request_reply import Replier, Requests
 from dledger_py.client.produce.unique_ids import UniqueIds
@@ -150,11 +150,11 @@ class Client:
         """Handle a request that a server sends to this client."""
         match frame.code:
             case RequestCode.NOTIFY_CONSUMER_IDS_CHANGED:
-                self._membership.changed(frame.fields.get("consumerGroup", ""))
+                self._membership.handle_group_change(frame.fields.get("consumerGroup", ""))
             case RequestCode.CHECK_TRANSACTION_STATE:
                 self._transactions.handle_check(connection, frame)
             case RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT:
-                self._requests.arrived(connection, frame)
+                self._requests.handle_reply(connection, frame)
             case _:
                 remark = f" request type {frame.code} not supported"
                 code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
@@ -211,7 +211,7 @@ class Client:
         frame, stored_in = await self._producer.send(
             encoded, timeout_or_default(timeout_s, self._timeout_s)
         )
-        return receipt_of(encoded, frame, stored_in)
+        return parse_receipt(encoded, frame, stored_in)
 
     async def recall(self, receipt: Receipt) -> None:
         """Cancel a delayed message that is not due yet.
@@ -279,7 +279,7 @@ class Client:
         frame, stored_in = await self._producer.send(
             encoded, timeout_or_default(timeout_s, self._timeout_s)
         )
-        first = receipt_of(encoded, frame, stored_in)
+        first = parse_receipt(encoded, frame, stored_in)
         offset_ids = first.offset_message_id.split(",")
         if len(offset_ids) != len(ids):
             raise SendUncertain(
@@ -318,7 +318,7 @@ class Client:
         **Raises** ClientError if no broker could be reached.
         """
         encoded = self._encode(topic, body, tag, keys, group, properties, queue)
-        await self._producer.tell(encoded, timeout_or_default(timeout_s, self._timeout_s))
+        await self._producer.send_oneway(encoded, timeout_or_default(timeout_s, self._timeout_s))
         return encoded.unique_id
 
     async def request(

@@ -64,16 +64,16 @@ logger = logging.getLogger(__name__)
 CLOSE_S = 5.0
 """The time allowed for committing and leaving the group on close, even after a cancellation."""
 
-SEND_BACK_S = 5.0
+SEND_BACK_TIMEOUT_S = 5.0
 """How long to try sending a message back to the broker before redelivering it locally."""
 
-DEAD_LETTER = -1
+DEAD_LETTER_LEVEL = -1
 """The delay level that makes a message a dead letter."""
 
-SOON = 1
+SHORTEST_DELAY_LEVEL = 1
 """The shortest delay level: 1 s."""
 
-NEVER_DEAD = 2**31 - 1
+UNLIMITED_RETRIES = 2**31 - 1
 """The retry limit for sending back a message that did not fail.
 
 It is high enough that the message never becomes a dead letter.
@@ -108,15 +108,15 @@ class Consumer:
         self._assignment = QueueAssignment(services, tasks, group, subscriptions, options, self)
         self._stall = StallDetector(group, options.concurrency)
         self._ready: deque[tuple[Message, QueueReader]] = deque()
-        self._handed: dict[int, tuple[Message, QueueReader]] = {}
-        self._returning: dict[int, QueueReader] = {}
+        self._in_progress: dict[int, tuple[Message, QueueReader]] = {}
+        self._sending_back: dict[int, QueueReader] = {}
         self._by_queue: OrderedBuffer[QueueReader, Message] | None = (
             OrderedBuffer() if options.ordered else None
         )
         self._deferred: list[tuple[float, int, Message, QueueReader]] = []
-        self._tick = count()
+        self._sequence = count()
         self._changed = anyio.Event()
-        self._to_redeliver = anyio.Event()
+        self._redelivery_added = anyio.Event()
         self._failure: ConsumerFailed | None = None
         self._stopping = False
         self._ended = False
@@ -160,20 +160,20 @@ class Consumer:
                 raise self._failure
             if self._ended or self._stopping:
                 raise StopAsyncIteration
-            if len(self._handed) + len(self._returning) < self._options.concurrency:
+            if len(self._in_progress) + len(self._sending_back) < self._options.concurrency:
                 while self._ready:
                     message, reader = self._ready.popleft()
                     if reader.delivers(message):
-                        self._handed[id(message)] = (message, reader)
+                        self._in_progress[id(message)] = (message, reader)
                         if self._tracer is not None:
-                            self._tracer.handed_out(message, self.group)
+                            self._tracer.record_delivery(message, self.group)
                         if self._metrics is not None:
-                            self._metrics.handed_out(message, self.group)
+                            self._metrics.record_delivery(message, self.group)
                         return message
             if self._changed.is_set():
                 self._changed = anyio.Event()
             held_back = self._by_queue is not None and self._by_queue.holds_back
-            await self._stall.wait(self._changed, len(self._handed), held_back=held_back)
+            await self._stall.wait(self._changed, len(self._in_progress), held_back=held_back)
 
     def stop(self) -> None:
         """Stop delivering messages. Each loop over this consumer ends after its current message.
@@ -187,7 +187,7 @@ class Consumer:
     async def drain(self) -> None:
         """Wait for the messages that are still being handled after `stop`."""
         with anyio.move_on_after(DRAIN_TIMEOUT_S):
-            while self._stopping and self._handed:
+            while self._stopping and self._in_progress:
                 if self._changed.is_set():
                     self._changed = anyio.Event()
                 await self._changed.wait()
@@ -199,34 +199,34 @@ class Consumer:
         if self._metrics is not None:
             self._metrics.completed(message, self.group, success=True)
         self._stall.completed += 1
-        handed = self._handed.pop(id(message), None)
-        if handed is not None:
-            self._complete(*handed)
+        delivery = self._in_progress.pop(id(message), None)
+        if delivery is not None:
+            self._complete(*delivery)
 
     def give_back(self, message: Received, after_s: float | None) -> None:
         """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
-        handed = self._end_delivery(message)
-        if handed is None:
+        delivery = self._end_delivery(message)
+        if delivery is None:
             return
         if self._by_queue is None and not self._options.broadcast:
             level = 0 if after_s is None else retry.delay_level(after_s)
-            self._return(*handed, level, after_s)
+            self._return(*delivery, level, after_s)
             return
         retries_max = self._options.max_reconsume_times
         if retries_max is None or message.delivery_attempt <= retries_max:
-            self._deliver_again(*handed, after_s)
+            self._deliver_again(*delivery, after_s)
         else:
-            self._dead_letter(*handed, after_s)
+            self._dead_letter(*delivery, after_s)
 
     def give_up(self, message: Received) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
-        if (handed := self._end_delivery(message)) is not None:
-            self._dead_letter(*handed, None)
+        if (delivery := self._end_delivery(message)) is not None:
+            self._dead_letter(*delivery, None)
 
     def put_back(self, message: Received) -> None:
         """Redeliver an unhandled message to this consumer, without counting a failure."""
-        if (handed := self._end_delivery(message)) is not None:
-            self._deliver_again(*handed, None, failed=False)
+        if (delivery := self._end_delivery(message)) is not None:
+            self._deliver_again(*delivery, None, failed=False)
 
     def _end_delivery(self, message: Received) -> tuple[Message, QueueReader] | None:
         """End an unsuccessful delivery, and return its message and reader.
@@ -238,7 +238,7 @@ class Consumer:
         if self._metrics is not None:
             self._metrics.completed(message, self.group, success=False)
         self._stall.completed += 1
-        return self._handed.pop(id(message), None)
+        return self._in_progress.pop(id(message), None)
 
     async def reply(
         self,
@@ -260,7 +260,7 @@ class Consumer:
 
     def _dead_letter(self, message: Message, reader: QueueReader, after_s: float | None) -> None:
         if not self._options.broadcast:
-            self._return(message, reader, DEAD_LETTER, after_s)
+            self._return(message, reader, DEAD_LETTER_LEVEL, after_s)
             return
         logger.error(
             "consumer group %s dropped failed message %s from %s",
@@ -275,7 +275,7 @@ class Consumer:
     ) -> None:
         if self._ended:
             return  # The consumer has left the group, so the queue's next reader gets the message.
-        self._returning[id(message)] = reader
+        self._sending_back[id(message)] = reader
         name = f"{self.group} sends {message.message_id} back"
         self._tasks.start_soon(self._send_back, message, reader, level, after_s, name=name)
 
@@ -296,7 +296,7 @@ class Consumer:
         else:
             self._complete(message, reader)
         finally:
-            del self._returning[id(message)]
+            del self._sending_back[id(message)]
             self._changed.set()
 
     async def _request_send_back(self, message: Message, level: int, times_max: int | None) -> None:
@@ -309,7 +309,7 @@ class Consumer:
             max_reconsume_times=times_max,
             broker_name=message.queue.broker,
         )
-        await self._services.asker.ask(message.queue, request, SEND_BACK_S)
+        await self._services.asker.ask(message.queue, request, SEND_BACK_TIMEOUT_S)
 
     async def return_stragglers(self, reader: QueueReader) -> None:
         """Send back the unfinished messages that precede acknowledged ones in their queue.
@@ -322,7 +322,7 @@ class Consumer:
 
         async def send_back(message: Message) -> None:
             try:
-                await self._request_send_back(message, SOON, NEVER_DEAD)
+                await self._request_send_back(message, SHORTEST_DELAY_LEVEL, UNLIMITED_RETRIES)
             except ClientError as error:
                 logger.debug(
                     "consumer group %s could not send message %s back: %s",
@@ -348,8 +348,8 @@ class Consumer:
             failures = message.delivery_attempt
             after_s = retry.REDELIVERY_BACK_OFF.pause_s(failures, random.random())
         due = anyio.current_time() + after_s
-        heapq.heappush(self._deferred, (due, next(self._tick), redelivery, reader))
-        self._to_redeliver.set()
+        heapq.heappush(self._deferred, (due, next(self._sequence), redelivery, reader))
+        self._redelivery_added.set()
 
     def deliver(self, reader: QueueReader, messages: Sequence[Message]) -> None:
         """Accept the *messages* that *reader* has fetched."""
@@ -370,8 +370,8 @@ class Consumer:
 
     async def wait_completed(self, reader: QueueReader) -> None:
         """Wait until no message from *reader* is being handled or sent back to the broker."""
-        while any(owner is reader for _, owner in self._handed.values()) or any(
-            owner is reader for owner in self._returning.values()
+        while any(owner is reader for _, owner in self._in_progress.values()) or any(
+            owner is reader for owner in self._sending_back.values()
         ):
             if self._changed.is_set():
                 self._changed = anyio.Event()
@@ -386,8 +386,8 @@ class Consumer:
 
     def _activity(self) -> Activity:
         return Activity(
-            handling=bool(self._ready or self._handed or self._deferred),
-            reporting=bool(self._returning),
+            handling=bool(self._ready or self._in_progress or self._deferred),
+            reporting=bool(self._sending_back),
             positions={
                 reader.queue: reader.position for reader in tuple(self._delivering.values())
             },
@@ -408,13 +408,13 @@ class Consumer:
     async def _redeliver(self) -> None:
         while True:
             if not self._deferred:
-                self._to_redeliver = anyio.Event()
-                await self._to_redeliver.wait()
+                self._redelivery_added = anyio.Event()
+                await self._redelivery_added.wait()
             left_s = self._deferred[0][0] - anyio.current_time()
             if left_s > 0:
                 with anyio.move_on_after(left_s):
-                    self._to_redeliver = anyio.Event()
-                    await self._to_redeliver.wait()
+                    self._redelivery_added = anyio.Event()
+                    await self._redelivery_added.wait()
                 continue
             _, _, message, reader = heapq.heappop(self._deferred)
             self._ready.append((message, reader))
@@ -425,7 +425,7 @@ class Consumer:
         self._ended = True
         self._changed.set()
         with anyio.move_on_after(CLOSE_S / 2, shield=True):
-            while self._returning:
+            while self._sending_back:
                 if self._changed.is_set():
                     self._changed = anyio.Event()
                 await self._changed.wait()
@@ -452,8 +452,8 @@ async def open_consumer(
     async with open_tasks() as tasks:
         consumer = Consumer(services, tasks, group, all_subscriptions, options, metrics)
         data = consumer_data(group, all_subscriptions, options, version)
-        on_taken = None if options.broadcast else consumer.fail
-        services.membership.join(data, consumer.rebalance_soon, on_taken)
+        on_id_conflict = None if options.broadcast else consumer.fail
+        services.membership.join(data, consumer.rebalance_soon, on_id_conflict)
         tasks.start_soon(consumer.run, name=f"consumer {group}")
         try:
             with watched(services.pool.watch, consumer, group, subscriptions) as consumer._probe:

@@ -429,8 +429,8 @@ def _check_properties(text: str) -> None:
     except UnicodeEncodeError:
         size = None
     if size is None:
-        for piece in text.split("\x02"):
-            name, _, value = piece.partition("\x01")
+        for part in text.split("\x02"):
+            name, _, value = part.partition("\x01")
             checked_text("the property name", name)
             checked_text(_ARGUMENTS.get(name) or f"property {name!r}:", value)
     elif size > property_text.PROPERTIES_SIZE_MAX + _RESENT_EXTRA_BYTES * _is_resent(text):

@@ -35,10 +35,10 @@ from attrs import evolve
 from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
-from dledger_py.client.consume.pop_acks import COMPLETE_S, Acknowledger
-from dledger_py.client.consume.pop_handles import PoppedMessage, StoredQueue, handles_of
+from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S, Acknowledger
+from dledger_py.client.consume.pop_handles import PoppedMessage, StoredQueue, parse_handles
 from dledger_py.client.consume.pop_order import PopOrder
-from dledger_py.client.consume.pop_prefetch import CHECK_PART, Prefetch
+from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch
 from dledger_py.client.errors import (
     NOT_ADMITTED,
     ClientClosed,
@@ -50,7 +50,7 @@ from dledger_py.client.errors import (
     subscription_refused,
 )
 from dledger_py.client.messages import Message, Received, as_message, timeout_or_default
-from dledger_py.client.pull import HELD_SLACK_S, records
+from dledger_py.client.pull import LONG_POLL_MARGIN_S, records
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.client.telemetry.metrics import ClientMetrics
@@ -77,25 +77,25 @@ logger = logging.getLogger(__name__)
 POP_MESSAGES = 32
 """The maximum number of messages that brokers return for one pop."""
 
-POLL_S = 15.0
+POLL_TIMEOUT_S = 15.0
 """How long the broker may suspend a pop that finds no messages. Java uses the same value."""
 
-ROUTE_CHECK_S = 20.0
+ROUTE_CHECK_INTERVAL_S = 20.0
 """How often to check whether a topic has new brokers."""
 
-CLOSE_S = 5.0
+CLOSE_TIMEOUT_S = 5.0
 
-RESPONSE_S = 0.1
+RESPONSE_WAIT_S = 0.1
 """How long a closing consumer waits for a pop response.
 
 After this time, it assumes that the broker has suspended the pop as a long poll.
 """
 
-UNHELD_PAUSE_S = 0.05
-PUT_BACK_S = 1.0
+EMPTY_RESPONSE_PAUSE_S = 0.05
+PUT_BACK_DELAY_S = 1.0
 """The delay before redelivering a message whose handler was cancelled."""
 
-FOUND = (
+POP_CODES = (
     ResponseCode.SUCCESS,
     ResponseCode.PULL_NOT_FOUND,
     ResponseCode.POLLING_FULL,
@@ -146,14 +146,14 @@ class PopConsumer:
             on_renewed=self._notify,
         )
         self._stall = StallDetector(group, concurrency)
-        self._late = False
-        self._missed: set[str] = set()
+        self._warned_late = False
+        self._missing_topics: set[str] = set()
         self._receivers = 0  # The number of tasks waiting for a message.
-        self._handed: dict[int, PoppedMessage] = {}
+        self._in_progress: dict[int, PoppedMessage] = {}
         self._completing = 0
         self._popping: set[Queue] = set()
         self._requested_at: dict[Queue, float] = {}  # The start times of the pops in flight.
-        self._sends_own_time: set[Queue] = set()
+        self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
         self._loops = anyio.CancelScope()
         self._failure: ConsumerFailed | None = None
@@ -173,7 +173,7 @@ class PopConsumer:
         if self._probe is not None:
             self._probe.record_receiver(anyio.get_current_task())
         await anyio.lowlevel.checkpoint()
-        if (message := self._hand_out()) is not None:
+        if (message := self._next_message()) is not None:
             return message
         self._receivers += 1
         try:
@@ -182,18 +182,18 @@ class PopConsumer:
             while True:
                 if self._changed.is_set():
                     self._changed = anyio.Event()
-                await self._stall.wait(self._changed, len(self._handed))
-                if (message := self._hand_out()) is not None:
+                await self._stall.wait(self._changed, len(self._in_progress))
+                if (message := self._next_message()) is not None:
                     return message
         finally:
             self._receivers -= 1
 
-    def _hand_out(self) -> Message | None:
+    def _next_message(self) -> Message | None:
         if self._failure is not None:
             raise self._failure
         if self._stopping:
             raise StopAsyncIteration
-        if len(self._handed) + self._completing >= self._concurrency or not self._prefetch:
+        if len(self._in_progress) + self._completing >= self._concurrency or not self._prefetch:
             return None
         waiting = len(self._prefetch)
         popped = self._prefetch.take(self._probe.watch.advanced_to_ms if self._probe else 0)
@@ -201,9 +201,9 @@ class PopConsumer:
             self._notify()
         if popped is None:
             return None
-        self._handed[id(popped.message)] = popped
+        self._in_progress[id(popped.message)] = popped
         if self._metrics is not None:
-            self._metrics.handed_out(popped.message, self.group)
+            self._metrics.record_delivery(popped.message, self.group)
         return popped.message
 
     def stop(self) -> None:
@@ -218,7 +218,7 @@ class PopConsumer:
     async def drain(self) -> None:
         """Wait for the messages that are still being handled after `stop`."""
         with anyio.move_on_after(DRAIN_TIMEOUT_S):
-            while self._stopping and self._handed:
+            while self._stopping and self._in_progress:
                 await self._wait()
 
     def acknowledge(self, message: Received) -> None:
@@ -235,13 +235,13 @@ class PopConsumer:
             if after_s is None:
                 after_s = self._pause_s(message.reconsume_times)
             self._return_successors(popped)
-            self._complete(popped, self._change, after_s)
+            self._complete(popped, self._change_invisible_time, after_s)
 
     def put_back(self, message: Received) -> None:
         """Redeliver an unhandled message soon, without counting a failure."""
         if (popped := self._end_delivery(message)) is not None:
             self._return_successors(popped)
-            self._complete(popped, self._suspend, PUT_BACK_S)
+            self._complete(popped, self._suspend, PUT_BACK_DELAY_S)
 
     def give_up(self, message: Received) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
@@ -262,7 +262,7 @@ class PopConsumer:
 
     def _activity(self) -> Activity:
         return Activity(
-            handling=self._prefetch.has_ready or bool(self._handed),
+            handling=self._prefetch.has_ready or bool(self._in_progress),
             reporting=self._completing + self._prefetch.renewing > 0,
         )
 
@@ -281,9 +281,9 @@ class PopConsumer:
         if self._metrics is not None:
             self._metrics.completed(message, self.group, success=False)
         self._stall.completed += 1
-        popped = self._handed.pop(id(message), None)
-        if popped is not None and not self._late and popped.until < anyio.current_time():
-            self._late = True
+        popped = self._in_progress.pop(id(message), None)
+        if popped is not None and not self._warned_late and popped.until < anyio.current_time():
+            self._warned_late = True
             logger.warning(
                 "consumer group %s finished message %s after its invisible time of %g s, so "
                 "another consumer may have received it. Set invisible_s= higher than the time "
@@ -342,7 +342,7 @@ class PopConsumer:
     async def _ack(self, popped: PoppedMessage) -> None:
         await self._acknowledger.acknowledge(popped.message.queue, popped.handle)
 
-    async def _change(self, popped: PoppedMessage, after_s: float) -> None:
+    async def _change_invisible_time(self, popped: PoppedMessage, after_s: float) -> None:
         await popped.change_time(self._services.asker, self.group, after_s)
 
     async def _suspend(self, popped: PoppedMessage, after_s: float) -> None:
@@ -360,7 +360,7 @@ class PopConsumer:
             origin_topic=message.topic,
             broker_name=message.queue.broker,
         )
-        await self._services.asker.ask(message.queue, request, COMPLETE_S)
+        await self._services.asker.ask(message.queue, request, REPORT_TIMEOUT_S)
         await self._ack(popped)
 
     # --- popping ---------------------------------------------------------------------------------
@@ -379,12 +379,12 @@ class PopConsumer:
                         if queue not in self._popping:
                             self._popping.add(queue)
                             self._services.tasks.start_soon(self._pop_loop, queue, subscription)
-                with anyio.move_on_after(ROUTE_CHECK_S if self._popping else 1.0):
+                with anyio.move_on_after(ROUTE_CHECK_INTERVAL_S if self._popping else 1.0):
                     await anyio.sleep_forever()
 
     async def _keep_waiting_messages(self) -> None:
         while True:
-            await anyio.sleep(self._invisible_ms / 1000 * CHECK_PART)
+            await anyio.sleep(self._invisible_ms / 1000 * CHECK_FRACTION)
             for popped in self._prefetch.overdue():
                 self._complete(popped, self._suspend, 0.0)
             self._prefetch.keep_invisible()
@@ -400,8 +400,8 @@ class PopConsumer:
             self._fail(consumer_not_admitted(self.group, error))
             return []
         except ClientError as error:
-            level = logging.DEBUG if topic in self._missed else logging.WARNING
-            self._missed.add(topic)
+            level = logging.DEBUG if topic in self._missing_topics else logging.WARNING
+            self._missing_topics.add(topic)
             logger.log(
                 level, "consumer group %s is waiting for topic %r: %s", self.group, topic, error
             )
@@ -461,8 +461,8 @@ class PopConsumer:
 
     def _capacity(self) -> int:
         """Return how many more messages may be popped."""
-        unfinished = len(self._handed) + len(self._prefetch) + self._completing
-        return max(0, min(self._concurrency - unfinished, self._prefetch.wanted(self._receivers)))
+        unfinished = len(self._in_progress) + len(self._prefetch) + self._completing
+        return max(0, min(self._concurrency - unfinished, self._prefetch.demand(self._receivers)))
 
     async def _pop(self, queue: Queue, subscription: Subscription, attempt_id: str | None) -> None:
         requested_at = anyio.current_time()
@@ -472,10 +472,10 @@ class PopConsumer:
             queue_id=ANY_QUEUE,
             max_msg_nums=min(POP_MESSAGES, self._capacity()),
             invisible_time=self._invisible_ms,
-            poll_time=int(POLL_S * 1000),
+            poll_time=int(POLL_TIMEOUT_S * 1000),
             # With 0, the broker uses its own clock. Early RocketMQ 5 brokers interpret 0 as 1970
             # and respond immediately. In that case, the next pop carries this machine's time.
-            born_time=int(self._now_s() * 1000) if queue in self._sends_own_time else 0,
+            born_time=int(self._now_s() * 1000) if queue in self._needs_client_time else 0,
             init_mode=self._init_mode,
             exp_type=subscription.expression_type,
             exp=subscription.expression,
@@ -484,27 +484,29 @@ class PopConsumer:
         )
         self._requested_at[queue] = requested_at
         try:
-            reply = await self._services.asker.once(queue, request, POLL_S + HELD_SLACK_S, FOUND)
+            reply = await self._services.asker.once(
+                queue, request, POLL_TIMEOUT_S + LONG_POLL_MARGIN_S, POP_CODES
+            )
         finally:
             del self._requested_at[queue]
             if self._stopping:
                 self._notify()
         if reply.code == ResponseCode.SUCCESS:
-            popped_messages = self._messages_of(queue, reply)
+            popped_messages = self._parse_messages(queue, reply)
             if self._is_leaving:
                 await self._return_now(popped_messages)
             else:
                 self._accept(subscription, popped_messages)
-        elif anyio.current_time() - requested_at < UNHELD_PAUSE_S:
+        elif anyio.current_time() - requested_at < EMPTY_RESPONSE_PAUSE_S:
             if reply.code == ResponseCode.POLLING_TIMEOUT:
-                self._sends_own_time ^= {queue}
-            await anyio.sleep(UNHELD_PAUSE_S)
+                self._needs_client_time ^= {queue}
+            await anyio.sleep(EMPTY_RESPONSE_PAUSE_S)
 
-    def _messages_of(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:
+    def _parse_messages(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:
         now = anyio.current_time()
         until = now + reply.header.invisible_time / 1000
         try:
-            handles = handles_of(queue, reply)
+            handles = parse_handles(queue, reply)
         except Malformed as error:
             raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
         popped_messages = []
@@ -545,27 +547,29 @@ class PopConsumer:
 
         A broker may still have a suspended pop from this consumer, and would deliver the returned
         messages to that pop. The messages therefore stay invisible until all pops have completed,
-        but for at most `POLL_S`.
+        but for at most `POLL_TIMEOUT_S`.
         """
         self.stop()
         self._loops.cancel()
         parked: Sequence[PoppedMessage] = ()
-        with anyio.move_on_after(CLOSE_S / 2, shield=True):
-            await self._wait_for_pops(max(self._requested_at.values(), default=0.0) + RESPONSE_S)
+        with anyio.move_on_after(CLOSE_TIMEOUT_S / 2, shield=True):
+            await self._wait_for_pops(
+                max(self._requested_at.values(), default=0.0) + RESPONSE_WAIT_S
+            )
             self._is_leaving = True
             ready, later = self._prefetch.remove_all()
             parked = ready if self._requested_at else ()
             for popped in later:
                 self._complete(popped, self._suspend, 0.0)
             for popped in ready:
-                self._complete(popped, self._suspend, POLL_S if parked else 0.0)
+                self._complete(popped, self._suspend, POLL_TIMEOUT_S if parked else 0.0)
             while self._completing:
                 await self._wait()
         self._ended = True
-        with anyio.move_on_after(CLOSE_S, shield=True):
+        with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
             await self._services.membership.leave(self.group)
             if parked:
-                await self._wait_for_pops(anyio.current_time() + RESPONSE_S)
+                await self._wait_for_pops(anyio.current_time() + RESPONSE_WAIT_S)
                 if not self._requested_at:
                     await self._return_now(parked)
 

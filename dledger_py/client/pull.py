@@ -44,7 +44,7 @@ PULL_CODES = (
 )
 """The pull response codes that come with an offset to continue from."""
 
-HELD_SLACK_S = 7.0
+LONG_POLL_MARGIN_S = 7.0
 """The timeout margin for long polls. Apache's brokers may respond up to 5 s late."""
 
 
@@ -133,7 +133,7 @@ class Puller:
             queue, offset, group=group, max_messages=max_messages, selection=tags, wait_s=wait_s
         )
         if wait_s:
-            reply = await self._asker.once(queue, request, wait_s + HELD_SLACK_S, PULL_CODES)
+            reply = await self._asker.once(queue, request, wait_s + LONG_POLL_MARGIN_S, PULL_CODES)
         else:
             reply = await self._asker.ask(queue, request, timeout_s, PULL_CODES)
         return PullResult(

@@ -62,7 +62,7 @@ class SharedClient(Client):
         tls: Tls = None,
         backend: Literal["trio", "asyncio"] = "trio",
     ) -> None:
-        self._connecting = partial(
+        self._open_client = partial(
             connect,
             name_servers,
             producer_group=producer_group,
@@ -79,10 +79,10 @@ class SharedClient(Client):
             backend=backend,
         )
         self._closed = False
-        self._start_over()
+        self._reset()
         _clients.add(self)
 
-    def _start_over(self) -> None:
+    def _reset(self) -> None:
         """Reset to the unconnected state. After a fork, the connection belongs to the parent."""
         self._lock = threading.Lock()
         self._connected: Client | None = None
@@ -96,7 +96,7 @@ class SharedClient(Client):
             if self._closed:
                 raise ClientClosed
             if self._connected is None:
-                self._connected = self._stack.enter_context(self._connecting())
+                self._connected = self._stack.enter_context(self._open_client())
             return self._connected
 
     def __getattr__(self, name: str) -> Any:
@@ -116,7 +116,7 @@ _clients: WeakSet[SharedClient] = WeakSet()
 
 def _forked() -> None:
     for client in list(_clients):
-        client._start_over()
+        client._reset()
 
 
 def _close_all() -> None:

@@ -231,7 +231,7 @@ class _Messages:
         This method is safe to call from a signal handler. On exit, the `with` block waits up to
         10 s for messages that other threads are still handling.
         """
-        self._thread.tell(self._messages.stop)
+        self._thread.call_soon(self._messages.stop)
 
     async def _receive(self, timeout_s: float | None) -> async_messages.Message | None:
         with anyio.move_on_after(timeout_s):

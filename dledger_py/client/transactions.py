@@ -29,7 +29,7 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.client.errors import ClientError, CommitUncertain, ResponseError, SendUncertain
 from dledger_py.client.messages import Message, Receipt, as_message
-from dledger_py.client.produce.producer import EncodedSend, Sender, receipt_of
+from dledger_py.client.produce.producer import EncodedSend, Sender, parse_receipt
 from dledger_py.client.queues import Queue
 from dledger_py.client.telemetry.message_trace import Tracer
 from dledger_py.client.transport import retry
@@ -61,7 +61,7 @@ logger = logging.getLogger(__name__)
 
 END_OF_TIME_MS = 2**63 - 1
 
-ROLL_BACK_S = 2.0
+ROLLBACK_TIMEOUT_S = 2.0
 """The timeout for a rollback. If it expires, the broker checks the transaction later."""
 
 ENDED_MAX = 10_000
@@ -94,7 +94,7 @@ class TransactionState(Enum):
     """The outcome is not known yet, so the broker will check again."""
 
 
-TRACED = {
+TRACE_STATE_NAMES = {
     TransactionState.COMMIT: "COMMIT_MESSAGE",
     TransactionState.ROLLBACK: "ROLLBACK_MESSAGE",
     TransactionState.UNKNOWN: "UNKNOW",
@@ -208,7 +208,7 @@ class TransactionProducer:
         self, encoded: EncodedSend, timeout_s: float
     ) -> tuple[Receipt, _HalfMessage]:
         frame, queue = await self._producer.send(encoded, timeout_s)
-        receipt = receipt_of(encoded, frame, queue)
+        receipt = parse_receipt(encoded, frame, queue)
         try:
             position = parse_offset_message_id(receipt.offset_message_id)[2]
         except MalformedRecord as error:
@@ -262,9 +262,9 @@ class TransactionProducer:
         return bool(reply.body)
 
     async def _roll_back(self, half: _HalfMessage) -> None:
-        with anyio.move_on_after(ROLL_BACK_S, shield=True):
+        with anyio.move_on_after(ROLLBACK_TIMEOUT_S, shield=True):
             try:
-                await self._end(half, TransactionState.ROLLBACK, ROLL_BACK_S)
+                await self._end(half, TransactionState.ROLLBACK, ROLLBACK_TIMEOUT_S)
             except ClientError as error:
                 logger.warning(
                     "the rollback of transaction %s was not confirmed, so the broker will check "
@@ -277,19 +277,21 @@ class TransactionProducer:
         self._record_outcome(half.unique_id, state)
         refusals = 0
 
-        def judge(code: int) -> RetryDecision:
+        def classify(code: int) -> RetryDecision:
             nonlocal refusals
             refusals += code == ResponseCode.SYSTEM_ERROR
             return RetryDecision.GIVE_UP if refusals >= REFUSALS_MAX else retry.classify_read(code)
 
         request = evolve(half.end, commit_or_rollback=state.value)
-        await self._asker.ask(half.queue, request, timeout_s, judge=judge)
+        await self._asker.ask(half.queue, request, timeout_s, classify=classify)
         self._trace(half, state)
 
     def _trace(self, half: _HalfMessage, state: TransactionState) -> None:
         if self._tracer is not None:
             identity = (half.queue.topic, half.unique_id)
-            self._tracer.ended(*identity, TRACED[state], half.offset_message_id, asked=False)
+            self._tracer.record_transaction_end(
+                *identity, TRACE_STATE_NAMES[state], half.offset_message_id, from_check=False
+            )
 
     def _record_outcome(self, unique_id: str, state: TransactionState) -> None:
         self._open.discard(unique_id)
@@ -346,7 +348,9 @@ class TransactionProducer:
             if self._tracer is not None:
                 identity = (message.topic, unique_id)
                 offset_id = message.offset_message_id
-                self._tracer.ended(*identity, TRACED[state], offset_id, asked=True)
+                self._tracer.record_transaction_end(
+                    *identity, TRACE_STATE_NAMES[state], offset_id, from_check=True
+                )
         except ClientError as error:
             logger.info("could not report the outcome of transaction %s: %s", unique_id, error)
         finally:

@@ -24,7 +24,7 @@ from dledger_py.runtime.port_checks import CannotListen, ListenAddress, is_loopb
 from dledger_py.runtime.settings import SettingsError
 
 METRICS_PORT: Final = 5557
-SOURCES_S: Final = 1.0
+SOURCE_REFRESH_INTERVAL_S: Final = 1.0
 EXPECTED_WARNINGS: Final = (
     "leader.lost",  # Logged on every Ctrl-C.
     "members.all_moved",  # Logged on every restart, because the members get new peer ports.
@@ -91,8 +91,10 @@ async def _serve_console_and_metrics(
             grpc=cluster.grpc_address,
             console=f"http://{address(local, pages.getsockname()[1])}/",
             metrics=f"http://{address(local, metrics.getsockname()[1])}/metrics",
-            from_outside=_external_address(options, arguments.advertise, config.listen_address[1]),
-            open_to_all=not config.access.enforces,
+            external_address=_external_address(
+                options, arguments.advertise, config.listen_address[1]
+            ),
+            is_unprotected=not config.access.enforces,
         )
         process.freeze_heap()
         gc.enable()
@@ -110,7 +112,7 @@ async def _serve_metrics(cluster: Cluster, listener: socket.socket) -> None:
         while True:  # A member gets a new broker object when it repairs or replaces its log.
             brokers = [member.broker.monitor for member in cluster.group.members.values()]
             endpoint.sources = [cluster.name_server.monitor, *brokers]
-            await trio.sleep(SOURCES_S)
+            await trio.sleep(SOURCE_REFRESH_INTERVAL_S)
 
 
 def _external_address(options: Options, advertise: str | None, port: int) -> str | None:

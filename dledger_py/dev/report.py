@@ -32,9 +32,9 @@ class Report:
     grpc: str
     console: str
     metrics: str
-    from_outside: str | None
+    external_address: str | None
     """The name server's address for other machines, or None if they cannot reach it."""
-    open_to_all: bool
+    is_unprotected: bool
 
     def as_json(self) -> str:
         names = ("namesrv", "brokers", "grpc", "console", "metrics")
@@ -44,7 +44,7 @@ class Report:
         data, several = self.arguments.data, len(self.brokers) > 1
         rows = {
             "name server": self.namesrv,
-            "from outside": self.from_outside,
+            "from outside": self.external_address,
             "Raft group" if several else "broker": ", ".join(self.brokers),
             "gRPC": self.grpc,
             "console": self.console,
@@ -57,7 +57,7 @@ class Report:
             "",
             _CONNECT.format(program=self.arguments.program, namesrv=self.namesrv, grpc=self.grpc),
         ]
-        if self.from_outside and self.open_to_all:
+        if self.external_address and self.is_unprotected:
             lines.append(
                 "Warning: any machine that can reach these ports can read and change all data."
             )

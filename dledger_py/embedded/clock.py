@@ -23,18 +23,18 @@ import trio
 from dledger_py.broker.app import Broker
 from dledger_py.client.telemetry.probes import Caller, Watch
 from dledger_py.embedded.errors import ClusterError
-from dledger_py.embedded.group import POLL_S, TIMEOUT_S, Group
+from dledger_py.embedded.group import POLL_INTERVAL_S, TIMEOUT_S, Group
 from dledger_py.embedded.journal import Journal
 from dledger_py.embedded.logs import LogSource, logged_as, logger
 from dledger_py.embedded.reactions import Reaction, Reactions
-from dledger_py.embedded.virtual_time import ClockOffset, controls_of
+from dledger_py.embedded.virtual_time import ClockOffset, time_controls
 from dledger_py.storage.formats import End
 
 CALLER: Final[ContextVar[Caller]] = ContextVar("caller")
 """The task or thread outside this event loop on whose behalf the current task runs."""
 
-PATIENCE_S: Final = 2.0
-CERTAIN_S: Final = 10.0  # Long enough for a client to find a new topic or leader.
+REACTION_TIMEOUT_S: Final = 2.0
+CERTAIN_TIMEOUT_S: Final = 10.0  # Long enough for a client to find a new topic or leader.
 ROUND_MAX_S: Final = 0.05  # A longer round means that the whole process stalled.
 SHORTEST_PAUSE_MS: Final = 1_000  # The delay of level 1.
 EXTRA_WAITS_MAX: Final = 3  # Per step, so that a stream of delayed messages cannot stop the clock.
@@ -70,7 +70,7 @@ class Clock:
         hours: float = 0,
         minutes: float = 0,
         seconds: float = 0,
-        patience_s: float = PATIENCE_S,
+        patience_s: float = REACTION_TIMEOUT_S,
     ) -> None:
         """Advance the clock, and wait until all work that became due has been applied.
 
@@ -85,7 +85,7 @@ class Clock:
         left_ms = span_ms(span + extra_span if isinstance(span, timedelta) else span)
         if not patience_s >= 0:
             raise ValueError(f"patience_s must be 0 or greater, not {patience_s}")
-        async with self._moving():
+        async with self._advancing():
             await self._wait_reactions(patience_s)
             while left_ms:
                 broker = await self._run_due()
@@ -107,12 +107,12 @@ class Clock:
         with logged_as(LogSource("clock")):
             if _next_due_in_ms(await self._run_due(), limit_ms + 1) > limit_ms:
                 return False
-            await self._wait_reactions(PATIENCE_S)
+            await self._wait_reactions(REACTION_TIMEOUT_S)
             return True
 
     async def advance_to_next(self, limit_ms: int) -> int:
         """Advance to the next due time within *limit_ms*, and return the step in ms, or 0."""
-        async with self._moving():
+        async with self._advancing():
             broker = await self._run_due()
             if (step_ms := _next_due_in_ms(broker, limit_ms + 1)) > limit_ms:
                 return 0
@@ -121,23 +121,23 @@ class Clock:
 
     async def wait_arrived(self) -> Broker:
         """Wait until requests from in-process clients are applied, and return the leader."""
-        with trio.move_on_after(CERTAIN_S):
+        with trio.move_on_after(CERTAIN_TIMEOUT_S):
             while any(self._reactions(await self._leader()).pending_requests()):  # noqa: ASYNC110
-                await trio.sleep(POLL_S)
-        await trio.sleep(POLL_S)  # Let the servers read their sockets.
+                await trio.sleep(POLL_INTERVAL_S)
+        await trio.sleep(POLL_INTERVAL_S)  # Let the servers read their sockets.
         broker = await self._group.wait_applied()
         self.journal.catch_up(broker.context)
         return broker
 
     @asynccontextmanager
-    async def _moving(self) -> AsyncIterator[None]:
+    async def _advancing(self) -> AsyncIterator[None]:
         async with self._lock:
             with logged_as(LogSource("clock")):
                 try:
                     yield
                 finally:
                     for member in self._group.members.values():
-                        controls_of(member.broker).selection.pause(set())
+                        time_controls(member.broker).selection.pause(set())
                 await self._trim()
 
     async def _step(self, broker: Broker, step_ms: int) -> bool:
@@ -147,7 +147,7 @@ class Clock:
         self._marks.setdefault(end, context.now_ms())
         # Withhold messages from idle consumers, or their prefetched messages would expire at every
         # step.
-        controls_of(broker).selection.pause(self._reactions(broker).idle_groups())
+        time_controls(broker).selection.pause(self._reactions(broker).idle_groups())
         self._offset.ms += step_ms
         self.watch.advanced_to_ms = context.now_ms()
         ordered_queues = [key for key, queue in context.state.pops.queues() if queue.order.held]
@@ -164,7 +164,7 @@ class Clock:
                 broker = await self._leader()
                 now_ms = broker.context.now_ms()
                 await broker.check_back.scan_if_leader()
-                schedulers = controls_of(broker).schedulers
+                schedulers = time_controls(broker).schedulers
                 for scheduler in schedulers:
                     scheduler.clock_moved()
                 if await self._group.wait_applied() is broker and not any(
@@ -182,7 +182,7 @@ class Clock:
             self._awaited_work = _finished_work(broker)
             if not (expected := set(self._reactions(broker).expected()) - self.missed):
                 return
-            if any(reaction.certain for reaction in expected) and certain_s < CERTAIN_S:
+            if any(reaction.certain for reaction in expected) and certain_s < CERTAIN_TIMEOUT_S:
                 certain_s += trio.current_time() - started_s
             elif uncertain_s < patience_s:
                 uncertain_s += min(trio.current_time() - started_s, ROUND_MAX_S)
@@ -195,7 +195,7 @@ class Clock:
         broker = await self._leader()
         self.journal.catch_up(broker.context)
         if (
-            trimmed := await controls_of(broker).retention.trim_with_marks(self._marks)
+            trimmed := await time_controls(broker).retention.trim_with_marks(self._marks)
         ) is not None:
             self._marks = {end: ms for end, ms in self._marks.items() if end.index > trimmed.index}
         await self._group.wait_applied()
@@ -227,7 +227,7 @@ def span_ms(span: object) -> int:
 
 
 def _finished_work(broker: Broker) -> int:
-    return sum(scheduler.finished for scheduler in controls_of(broker).schedulers)
+    return sum(scheduler.finished for scheduler in time_controls(broker).schedulers)
 
 
 def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:
@@ -238,7 +238,7 @@ def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:
         for scheduler in (broker.deliveries, broker.redelivery)
         if scheduler.due
     ]
-    if (check_ms := controls_of(broker).check_back.next_check_ms()) is not None:
+    if (check_ms := time_controls(broker).check_back.next_check_ms()) is not None:
         times_ms.append(check_ms)
     blocked = (queue.order.blocked_until_ms() for _key, queue in broker.context.state.pops.queues())
     times_ms += [until_ms for until_ms in blocked if until_ms > now_ms]

@@ -26,7 +26,7 @@ from dledger_py.runtime.port_checks import CannotListen
 
 NAME_SERVER: Final = "name server"
 PROXY: Final = "gRPC"
-MEMORY_FOLDER: Final = "/dev/shm"
+MEMORY_DIRECTORY: Final = "/dev/shm"
 
 
 class Cluster:
@@ -179,5 +179,5 @@ async def open_cluster(options: Options | None = None) -> AsyncIterator[Cluster]
 
 def _index_directory() -> TemporaryDirectory[str]:
     """Create a directory for the consume queues and the key index, which need real files."""
-    parent = MEMORY_FOLDER if os.access(MEMORY_FOLDER, os.W_OK) else None
+    parent = MEMORY_DIRECTORY if os.access(MEMORY_DIRECTORY, os.W_OK) else None
     return TemporaryDirectory(prefix="dledger-", dir=parent)

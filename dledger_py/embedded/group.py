@@ -18,7 +18,7 @@ TIMEOUT_S: Final = 30.0
 They normally take at most one election, so the timeout expires only if the machine stalls.
 """
 
-POLL_S: Final = 0.001
+POLL_INTERVAL_S: Final = 0.001
 
 
 @frozen(eq=False)
@@ -34,7 +34,7 @@ class Group:
             raise ValueError(f"there is no node {name!r}; the nodes are {', '.join(self.members)}")
         return self.members[name]
 
-    def reached_by(self, member: Member) -> list[Member]:
+    def reachable_from(self, member: Member) -> list[Member]:
         """Return the members that *member* can reach, including itself."""
         blocks = self.network.blocks
         return [
@@ -52,10 +52,10 @@ class Group:
         """
         for member in filter(self._has_majority, self.members.values()):
             if member.broker.context.leadership.leads and all(
-                peer.serves
+                peer.is_serving
                 and peer.broker.context.view().leader == member.name
                 and peer.broker.context.registrar.statistics().registered
-                for peer in self.reached_by(member)
+                for peer in self.reachable_from(member)
             ):
                 return member
         return None
@@ -73,7 +73,7 @@ class Group:
                         "no leader can be elected, because no majority of the members is "
                         "connected; call heal() to restart and reconnect them"
                     )
-                await trio.sleep(POLL_S)
+                await trio.sleep(POLL_INTERVAL_S)
             return leader
         raise ClusterError(f"no leader was elected within {TIMEOUT_S:g} s")
 
@@ -89,10 +89,10 @@ class Group:
                         context.flush()
                         flushed_view = context.view()
                         last_index = context.ledger.parts.core.statistics().last_index
-                    ledgers = (peer.broker.context.ledger for peer in self.reached_by(leader))
+                    ledgers = (peer.broker.context.ledger for peer in self.reachable_from(leader))
                     if all(ledger.applied_index >= last_index for ledger in ledgers):
                         break
-                    await trio.sleep(POLL_S)
+                    await trio.sleep(POLL_INTERVAL_S)
             return leader.broker
         raise ClusterError(f"the members did not catch up within {TIMEOUT_S:g} s")
 
@@ -112,4 +112,4 @@ class Group:
             await broker.feature_levels.check()
 
     def _has_majority(self, member: Member) -> bool:
-        return 2 * len(self.reached_by(member)) > len(self.members)
+        return 2 * len(self.reachable_from(member)) > len(self.members)

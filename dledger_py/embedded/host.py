@@ -29,7 +29,7 @@ from dledger_py.runtime.pollers import Poller
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-JOIN_S: Final = 1.0  # Enough for a worker to finish, unless the disk hangs.
+JOIN_TIMEOUT_S: Final = 1.0  # Enough for a worker to finish, unless the disk hangs.
 
 
 class EmbeddedHost(RealHost):
@@ -138,7 +138,7 @@ class _Worker(RealWorker[Any]):
 
     def join(self) -> None:
         if self._thread is not None:
-            self._thread.join(JOIN_S)
+            self._thread.join(JOIN_TIMEOUT_S)
 
     def _run(self, work: Work[Any]) -> None:
         self._thread = threading.current_thread()

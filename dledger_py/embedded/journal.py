@@ -51,7 +51,7 @@ class Journal:
             self.copies.append(as_message(record, Queue(record.topic, name, record.queue_id)))
 
 
-def is_kept(broker: BrokerContext, copy: Message) -> bool:
+def is_stored(broker: BrokerContext, copy: Message) -> bool:
     """Check whether *copy* is still stored. Retention or an operator may have deleted it."""
     key = copy.queue.topic, copy.queue.queue_id
     return broker.queues.min_offset(*key) <= copy.queue_offset < broker.queues.next_offset(*key)
@@ -76,7 +76,7 @@ def _is_retry_of(group: str, copy: Message, stored_in: str) -> bool:
     return stored_in in own or (stored_in == shared and props.FIRST_POP_TIME in copy.properties)
 
 
-def is_for(group: str, copy: Message) -> bool:
+def is_readable_by(group: str, copy: Message) -> bool:
     """Check whether *group* would read this copy, given a subscription to `copy.topic`."""
     return copy.queue.topic == copy.topic or _is_retry_of(group, copy, copy.queue.topic)
 

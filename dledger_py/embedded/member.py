@@ -33,7 +33,7 @@ class Member:
     ) -> None:
         self.name = config.node
         self.config = config
-        self.serves = False
+        self.is_serving = False
         self._network = network
         self._offset = offset
         self._in_memory = in_memory
@@ -76,7 +76,7 @@ class Member:
                 reason = fail_stop_in(error) or repr(error)
                 raise ClusterError(f"{self.name} has stopped: {reason}") from error
             finally:
-                self._host, self.serves = None, False
+                self._host, self.is_serving = None, False
                 host.close()
 
     def kill(self) -> None:
@@ -84,7 +84,7 @@ class Member:
         if self._host is None or self._host.killed:
             return
         self._host.kill()
-        self.serves = False
+        self.is_serving = False
         self._source.silent = True
         ledger = self.broker.context.ledger
         if ledger.best_successor() is not None:
@@ -104,7 +104,7 @@ class Member:
             client=ClientEnvironment(dial=self._host.dial_as_client),
             memory=MemoryBudget(self.config.client_memory_bytes),
         )
-        self.serves = False
+        self.is_serving = False
         self.node = Node(
             self.config,
             on_ready=self._ready,
@@ -114,4 +114,4 @@ class Member:
         return self.node
 
     def _ready(self) -> None:
-        self.serves = self.alive
+        self.is_serving = self.alive

@@ -26,7 +26,7 @@ class Network:
     """The host at which the servers reach each other, regardless of the host they advertise."""
     owners: dict[int, str] = field(factory=dict, init=False)
     """The name of the server that owns each port."""
-    _held: dict[int, socket.socket] = field(factory=dict, init=False)
+    _reservations: dict[int, socket.socket] = field(factory=dict, init=False)
     _paused: set[str] = field(factory=set, init=False)
     _partitions: set[frozenset[str]] = field(factory=set, init=False)
     _waiting: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot, init=False)
@@ -46,25 +46,25 @@ class Network:
                 listener = listen_at(listen_address)
         port = int(listener.getsockname()[1])
         _recent_ports.append(port)
-        self.owners[port], self._held[port] = owner, listener
+        self.owners[port], self._reservations[port] = owner, listener
         return port
 
     def take(self, port: int) -> socket.socket | None:
         """Return the socket that reserves *port*, if any. The caller must close it."""
-        return self._held.pop(port, None)
+        return self._reservations.pop(port, None)
 
     def hold(self, family: int, address: Any) -> None:
         """Reserve the port of a listener that has just closed. The port refuses connections."""
         with suppress(OSError), ExitStack() as stack:  # A restart reports any failure.
-            holder = stack.enter_context(socket.socket(family))
-            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            holder.bind(address)
-            self._held[address[1]] = holder
+            reservation = stack.enter_context(socket.socket(family))
+            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            reservation.bind(address)
+            self._reservations[address[1]] = reservation
             stack.pop_all()
 
     def close(self) -> None:
-        while self._held:
-            self._held.popitem()[1].close()
+        while self._reservations:
+            self._reservations.popitem()[1].close()
 
     def pause(self, name: str) -> None:
         self._paused.add(name)

@@ -17,11 +17,11 @@ T = TypeVar("T")
 LOOPBACK: Final = "127.0.0.1"
 NODE_COUNTS: Final = (1, 3, 5)
 
-_FIXED: Final = (
+_FIXED_SETTINGS: Final = (
     *("node", "listen", "vip", "data_dir", "namesrv", "members", "learn_members", "groups"),
     *("ledger.peers", "ledger.listen", "ledger.join", "grpc.listen", "grpc.enabled"),
 )
-_IN_MEMORY: Final = {
+_IN_MEMORY_SETTINGS: Final = {
     "client_memory_bytes": 256 << 20,
     "disk_floor_bytes": 16 << 20,
     "ledger.segment_size_bytes": 8 << 20,
@@ -68,7 +68,7 @@ class Options:
             if not 0 <= port <= 65_535:
                 raise ValueError(f"port {port} is not between 0 and 65535")
         for name in (*self.settings, *self.namesrv_settings):
-            if any(f"{name}.".startswith(f"{fixed}.") for fixed in _FIXED):
+            if any(f"{name}.".startswith(f"{fixed}.") for fixed in _FIXED_SETTINGS):
                 raise ValueError(
                     f"setting {name} cannot be changed, because the embedded cluster sets it"
                 )
@@ -92,7 +92,7 @@ class Layout:
     def config_of(self, node: str) -> BrokerConfig:
         """Return a member's configuration. **Raises** ValueError if a setting is invalid."""
         options = self.options
-        settings = {**(_IN_MEMORY if options.data_dir is None else {}), **options.settings}
+        settings = {**(_IN_MEMORY_SETTINGS if options.data_dir is None else {}), **options.settings}
         # `preferred_leader` is validated against `members`, so both are set together below.
         preferred_leader = str(settings.pop("preferred_leader", ""))
         base = _broker_config(_overrides(settings))

@@ -4,7 +4,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.pops import Checkpoint, OrderedMessage, PopQueue
 from dledger_py.client.messages import Message
 from dledger_py.client.telemetry.probes import Watch
-from dledger_py.embedded.journal import is_for
+from dledger_py.embedded.journal import is_readable_by
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
 
 
@@ -28,7 +28,7 @@ class ConsumerProgress:
 
     def subscription_for(self, copy: Message) -> SubscriptionData | None:
         """Return the subscription that selects *copy*, if any. SQL92 filters are not evaluated."""
-        topic = copy.topic if is_for(self.group, copy) else copy.queue.topic
+        topic = copy.topic if is_readable_by(self.group, copy) else copy.queue.topic
         subscription = self.subscriptions.get(topic)
         return (
             subscription

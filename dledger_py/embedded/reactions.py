@@ -13,7 +13,7 @@ from attrs import field, frozen
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.produce.half_records import read_half
 from dledger_py.client.telemetry.probes import Caller, Watch
-from dledger_py.embedded.journal import Journal, failures, is_kept
+from dledger_py.embedded.journal import Journal, failures, is_stored
 from dledger_py.embedded.progress import ConsumerProgress
 from dledger_py.remoting.commands.heartbeats import TAG_EXPRESSION, MessageModel
 from dledger_py.remoting.wire import properties as props
@@ -49,8 +49,8 @@ class Reactions:
         self.journal.catch_up(self.broker)
         for group in self._groups():
             if not self._is_idle(group):
-                yield from self._of_consumers(group)
-        yield from self._of_producers()
+                yield from self._consumer_reactions(group)
+        yield from self._producer_reactions()
         yield from self.pending_requests()
 
     def idle_groups(self) -> set[str]:
@@ -73,7 +73,7 @@ class Reactions:
             probe.has_other_receiver(self.caller) for probe in group.probes
         )
 
-    def _of_consumers(self, group: ConsumerProgress) -> Iterator[Reaction]:
+    def _consumer_reactions(self, group: ConsumerProgress) -> Iterator[Reaction]:
         if group.connected and group.connected.message_model is MessageModel.BROADCASTING:
             return  # The broker never redelivers to a broadcasting group.
         ready = (
@@ -92,14 +92,14 @@ class Reactions:
                     and not group.has_passed(copy)
                     and (copy.message_id, copy.reconsume_times) not in failed
                     and not group.is_blocked(copy, now_ms)
-                    and is_kept(self.broker, copy)
+                    and is_stored(self.broker, copy)
                 )
             if is_open:
                 by_tag = subscription is not None and subscription.expression_type == TAG_EXPRESSION
                 text = f"group {group.group} to acknowledge or nack message {copy.message_id}"
                 yield Reaction(text, copy.offset_message_id, certain=ready and by_tag)
 
-    def _of_producers(self) -> Iterator[Reaction]:
+    def _producer_reactions(self) -> Iterator[Reaction]:
         broker = self.broker
         for position, half in broker.state.transactions.newest_first():
             group = read_half(broker.indexed_reader, position, half).property(props.PRODUCER_GROUP)

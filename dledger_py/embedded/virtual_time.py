@@ -150,7 +150,7 @@ class TimeControls:
     retention: MarkedRetention
 
 
-def controls_of(broker: Broker) -> TimeControls:
+def time_controls(broker: Broker) -> TimeControls:
     """Return the components through which the clock controls an embedded broker."""
     return TimeControls(
         cast(PausableSelection, broker.pop_queues.selection),

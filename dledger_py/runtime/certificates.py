@@ -90,7 +90,7 @@ class WatchedFiles(Generic[LoadedT]):
 
         **Blocks** on file I/O. **Raises** ValueError if the files are unusable.
         """
-        versions = [_version_of(file) for file in self._files]
+        versions = [_file_version(file) for file in self._files]
         if versions == self._versions:
             return
         try:
@@ -190,7 +190,7 @@ def _read(file: str) -> list[Certificate]:
         return []
 
 
-def _version_of(file: str) -> tuple[int, int, int] | None:
+def _file_version(file: str) -> tuple[int, int, int] | None:
     try:
         status = os.stat(file)
     except OSError:

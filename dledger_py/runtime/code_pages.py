@@ -10,7 +10,7 @@ from typing import Final
 SAMPLE_BYTES: Final = 64 << 10
 """The number of bytes at the start of a file that are examined."""
 
-NEAR_BEST: Final = 0.8
+RUNNER_UP_RATIO: Final = 0.8
 """A second code page is also suggested if its score exceeds this fraction of the best score.
 
 For example, a few Chinese words can also decode as plausible Korean.
@@ -24,9 +24,9 @@ def likely_code_pages(data: bytes) -> tuple[str, ...]:
     """
     lines = (line for line in data[:SAMPLE_BYTES].splitlines() if not _is_utf8(line))
     sample = b"\n".join(lines)
-    scores = {page: _plausible(sample, page) for page in _COMMON}
+    scores = {page: _plausibility(sample, page) for page in _SCORERS}
     best_pages = sorted(scores, key=lambda page: -scores[page])[:2]
-    return tuple(p for p in best_pages if scores[p] > NEAR_BEST * scores[best_pages[0]])
+    return tuple(p for p in best_pages if scores[p] > RUNNER_UP_RATIO * scores[best_pages[0]])
 
 
 def _is_utf8(line: bytes) -> bool:
@@ -37,7 +37,7 @@ def _is_utf8(line: bytes) -> bool:
     return True
 
 
-def _plausible(sample: bytes, page: str) -> float:
+def _plausibility(sample: bytes, page: str) -> float:
     """Return the fraction of non-ASCII characters that are common in the given code page."""
     try:
         text = sample.decode(page)
@@ -46,7 +46,7 @@ def _plausible(sample: bytes, page: str) -> float:
     non_ascii = [position for position, character in enumerate(text) if character > "\x7f"]
     if not non_ascii:
         return 0.0
-    return sum(_COMMON[page](text, position) for position in non_ascii) / len(non_ascii)
+    return sum(_SCORERS[page](text, position) for position in non_ascii) / len(non_ascii)
 
 
 def _western(text: str, position: int) -> float:
@@ -102,7 +102,7 @@ def _korean(text: str, position: int) -> float:
     return 0.95 if common else 0.2 if "\uac00" <= text[position] <= "\ud7a3" else 0.1
 
 
-_COMMON: Final = {
+_SCORERS: Final = {
     "cp1252": _western,
     "cp1251": _cyrillic,
     "gbk": _chinese,

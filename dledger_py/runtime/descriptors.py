@@ -30,7 +30,7 @@ PROCESS_DESCRIPTORS: Final = 96
 pollers, 32 probe connections, the resolver, late imports, and connections to other servers.
 """
 
-CLIENT_SHARE_MIN: Final = 4  # The divisor that guarantees clients a quarter of the limit.
+CLIENT_SHARE_DIVISOR: Final = 4  # The divisor that guarantees clients a quarter of the limit.
 FIRST_REQUEST_S: Final = 1.0  # Enough for a TLS handshake and a request on a long-distance link.
 LOG_INTERVAL_S: Final = 10.0  # Per port, because rejected clients would flood the log.
 
@@ -135,7 +135,7 @@ def reserve(descriptors: int = 0) -> None:
     """Reserve this many descriptors, plus `PROCESS_DESCRIPTORS`, for the server's own use."""
     limit, reserved = file_limit(), PROCESS_DESCRIPTORS + descriptors
     budget = connection_budget()
-    budget.limit = max(limit - reserved, limit // CLIENT_SHARE_MIN)
+    budget.limit = max(limit - reserved, limit // CLIENT_SHARE_DIVISOR)
     if budget.limit + reserved > limit:
         log.warning(
             "process.file_limit_low",

@@ -24,7 +24,7 @@ from dledger_py.runtime.owner_lookup import holder_of
 log = structlog.get_logger()
 
 RESOLVE_PAUSE_S: Final = 0.5
-REMINDER_S: Final = 30.0  # The interval between log lines about the same wait.
+REMINDER_INTERVAL_S: Final = 30.0  # The interval between log lines about the same wait.
 STALE_S: Final = 60.0
 """How long a name may resolve to another machine before that counts as a configuration error.
 
@@ -91,7 +91,7 @@ class NameWaiter:
                 f"the server is waiting for the name {host!r} ({listen_address.setting}), "
                 f"which {problem}"
             )
-            if reason != self.reason or trio.current_time() >= logged_s + REMINDER_S:
+            if reason != self.reason or trio.current_time() >= logged_s + REMINDER_INTERVAL_S:
                 self.reason, logged_s = reason, trio.current_time()
                 log.warning("address.waiting", host=host, reason=reason)
             await trio.sleep(RESOLVE_PAUSE_S)

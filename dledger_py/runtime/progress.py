@@ -75,9 +75,9 @@ class TimedProgress(ProgressReporter, ABC):
     def begin(self, what: str, total: int, unit: str = BYTES, *, done: int = 0) -> None:
         self.finish()
         self._what, self._unit, self._total, self._done = what, unit, total, done
-        self._first_rest = total - done
-        self._began_s = self._clock()
-        self._due_s = self._began_s + self._after_s
+        self._initial_remaining = total - done
+        self._started_s = self._clock()
+        self._due_s = self._started_s + self._after_s
 
     def update(self, done: int, total: int | None = None) -> None:
         self._done, self._total = done, max(done, self._total if total is None else total)
@@ -85,10 +85,10 @@ class TimedProgress(ProgressReporter, ABC):
         if now_s < self._due_s or not remaining:
             return
         self._due_s, self._shown = now_s + self._every_s, True
-        completed_amount = self._first_rest - remaining
+        completed_amount = self._initial_remaining - remaining
         self._show(
             done,
-            round((now_s - self._began_s) * remaining / completed_amount)
+            round((now_s - self._started_s) * remaining / completed_amount)
             if completed_amount > 0
             else None,
         )

@@ -164,7 +164,7 @@ class PropertyFormat:
                 else:
                     reasons.setdefault(ignored_keys.reason, []).append(key)
         for key in unknown:
-            self._refuse_typo(properties.entries[key])
+            self._reject_typo(properties.entries[key])
         self.combine(properties)
         properties.notes += [f"{', '.join(keys)}: {why}" for why, keys in reasons.items()]
         if unknown:
@@ -173,7 +173,7 @@ class PropertyFormat:
                 f"ignored keys that are not RocketMQ server settings: {key_list}"
             )
 
-    def _refuse_typo(self, entry: Property) -> None:
+    def _reject_typo(self, entry: Property) -> None:
         known = [*self.meanings, *self.combined]
         similar_keys = difflib.get_close_matches(entry.key, known, n=1, cutoff=TYPO_RATIO)
         if similar_keys:

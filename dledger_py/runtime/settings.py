@@ -163,10 +163,10 @@ def load_with_origins(
     merge = _Merge(cls, other_format)
     notes: list[str] = []
     if toml_path is not None:
-        notes += merge.take_file(toml_path)
-    notes += merge.take_environment(environ or {})
+        notes += merge.apply_file(toml_path)
+    notes += merge.apply_environment(environ or {})
     for override in overrides:
-        merge.take_override(override)
+        merge.apply_override(override)
     return LoadedSettings(config=merge.build(), origins=merge.origins, notes=tuple(notes))
 
 
@@ -178,7 +178,7 @@ def reload(config: T, overrides: Sequence[str]) -> T:
     """
     merge = _Merge(type(config))
     for override in overrides:
-        key = merge.take_override(override)
+        key = merge.apply_override(override)
         if not merge.fields[key].metadata.get("reloadable", False):
             raise SettingsError(f"{'.'.join(key)}: changing this setting requires a restart")
     return merge.build(config)
@@ -203,15 +203,15 @@ class _Merge(Generic[T]):
     def __attrs_post_init__(self) -> None:
         self.fields = dict(_leaves(self.cls))
 
-    def take_file(self, path: Path) -> tuple[str, ...]:
+    def apply_file(self, path: Path) -> tuple[str, ...]:
         """Apply the settings in a file, and return notes for the user."""
-        source = text_of_path(path)
+        source = path_to_text(path)
         try:
             data = read_file(path)
             other = self.other_format.translate(data, path) if self.other_format else None
             if other is None:
                 table = _parse_toml(decode_text(data))
-                self.take_table(table, source)
+                self.apply_table(table, source)
                 return () if table else (f"{source}: the file has no settings, so defaults apply",)
         except OSError as error:
             raise SettingsError(f"{source}: {error.strerror}") from error
@@ -223,7 +223,7 @@ class _Merge(Generic[T]):
             self._put(file_setting.key, file_setting.value, f"{source}: {file_setting.source}")
         return tuple(f"{source}: {note}" for note in other.notes)
 
-    def take_environment(self, environ: Mapping[str, str]) -> tuple[str, ...]:
+    def apply_environment(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         """Apply the settings in the environment, and return notes for the user."""
         ignored = []
         for name, text in sorted(environ.items()):
@@ -233,7 +233,7 @@ class _Merge(Generic[T]):
             if KUBERNETES_VARIABLES.fullmatch(name):
                 ignored.append(name)
             elif key in self.fields or self._is_entry(key):
-                self.take_text(key, text, source=f"environment {name}")
+                self.apply_text(key, text, source=f"environment {name}")
             else:
                 similar_name = self._closest(key)
                 hint = f" (did you mean {variable_of(similar_name)}?)" if similar_name else ""
@@ -250,40 +250,40 @@ class _Merge(Generic[T]):
             f"ignored environment variables that are not settings: {', '.join(listed_names)}{more}",
         )
 
-    def take_table(self, table: Mapping[str, Any], source: str, prefix: Key = ()) -> None:
+    def apply_table(self, table: Mapping[str, Any], source: str, prefix: Key = ()) -> None:
         for name, value in table.items():
             key = (*prefix, name)
             if key in self.fields:
                 self._put(key, value, source)
             elif isinstance(value, dict) and self._is_section(key):
-                self.take_table(value, source, key)
+                self.apply_table(value, source, key)
             else:
                 raise self._unknown(key, source, section=isinstance(value, dict))
 
-    def take_text(self, key: Key, text: str, source: str) -> Key:
+    def apply_text(self, key: Key, text: str, source: str) -> Key:
         """Apply a value given as a string, and return the key of the setting that changed.
 
         `key` may name a single entry of a table setting.
         """
         text = decode_os_text(text, source)
         if key in self.fields:
-            self._put(key, _value_of_text(text, _type(self.fields[key]), source), source)
+            self._put(key, _parse_value(text, _type(self.fields[key]), source), source)
             return key
         parent, entry = key[:-1], key[-1]
         if self._is_entry(key):
             entry_type = get_args(_type(self.fields[parent]))[1]
             table = dict(self.values.get(parent, {}))
-            table[entry] = _value_of_text(text, entry_type, source)
+            table[entry] = _parse_value(text, entry_type, source)
             self._put(parent, table, source)
             return parent
         raise self._unknown(key, source)
 
-    def take_override(self, override: str) -> Key:
+    def apply_override(self, override: str) -> Key:
         name, equals, text = override.partition("=")
         source = f"--set {name}"
         if not equals:
             raise SettingsError(f"{source}: expected key=value")
-        return self.take_text(tuple(name.strip().split(".")), text, source)
+        return self.apply_text(tuple(name.strip().split(".")), text, source)
 
     def build(self, base: T | None = None) -> T:
         built: T = self._build(self.cls, (), base)
@@ -323,18 +323,20 @@ class _Merge(Generic[T]):
             self.values[key] = _CONVERTER.structure(value, expected_type)
         except Exception as error:  # cattrs and its hooks raise many exception types.
             reasons = (
-                ", ".join(_reasons(error)) if _is_tables(expected_type) and _tables(value) else ""
+                ", ".join(_reasons(error))
+                if _is_table_list_type(expected_type) and _is_table_list(value)
+                else ""
             )
             if isinstance(value, str) and _is_unquoted(value, expected_type):
                 reasons = "write it without quotes"
-            elif _is_tables(expected_type) and isinstance(value, dict):
+            elif _is_table_list_type(expected_type) and isinstance(value, dict):
                 reasons = f"write [[{'.'.join(key)}]], in double brackets"
             elif (
                 isinstance(value, str)
                 and get_origin(expected_type) is tuple
-                and not _is_tables(expected_type)
+                and not _is_table_list_type(expected_type)
             ):
-                reasons = f"write {_to_toml(_value_of_text(value, expected_type, source))}"
+                reasons = f"write {_to_toml(_parse_value(value, expected_type, source))}"
             raise SettingsError(
                 f"{source}: {'.'.join(key)} = {value!r}: expected {_describe(expected_type)}"
                 + (f" ({reasons})" if reasons else "")
@@ -386,7 +388,7 @@ def decode_os_text(text: str, source: str) -> str:
         raise SettingsError(f"{source} = {text!r}: the value is not UTF-8") from error
 
 
-def text_of_path(path: Path) -> str:
+def path_to_text(path: Path) -> str:
     """Convert a path to a string for display or storage, regardless of the locale."""
     return os.fsencode(path).decode("utf-8", "replace")
 
@@ -417,16 +419,18 @@ def _parse_toml(text: str) -> dict[str, Any]:
         raise ValueError(toml_error(text, error)) from error
 
 
-def _value_of_text(text: str, kind: Any, source: str) -> Any:
+def _parse_value(text: str, kind: Any, source: str) -> Any:
     """Convert a string from the environment or the command line to a value of type `kind`."""
     if kind in (str, Path) or get_origin(kind) is Literal:
         return text
     if isinstance(kind, type) and issubclass(kind, enum.Enum):
         return text
-    if get_origin(kind) is tuple and not (_is_tables(kind) or text.lstrip().startswith("[")):
+    if get_origin(kind) is tuple and not (
+        _is_table_list_type(kind) or text.lstrip().startswith("[")
+    ):
         item = get_args(kind)[0]
         parts = (part.strip() for part in text.split(","))
-        return [_value_of_text(part, item, source) for part in parts if part]
+        return [_parse_value(part, item, source) for part in parts if part]
     try:
         (value,) = tomllib.loads(f"value = {text}").values()
     except ValueError as error:  # The value is not TOML, or has several lines.
@@ -436,11 +440,11 @@ def _value_of_text(text: str, kind: Any, source: str) -> Any:
     return value
 
 
-def _is_tables(kind: Any) -> bool:
+def _is_table_list_type(kind: Any) -> bool:
     return get_origin(kind) is tuple and _is_settings(get_args(kind)[0])
 
 
-def _tables(value: Any) -> bool:
+def _is_table_list(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(item, dict) for item in value)
 
 
@@ -454,7 +458,7 @@ def _is_unquoted(text: str, kind: Any) -> bool:
     if kind not in (int, float, bool):
         return False
     try:
-        _CONVERTER.structure(_value_of_text(text, kind, ""), kind)
+        _CONVERTER.structure(_parse_value(text, kind, ""), kind)
     except Exception:  # See `_put`.
         return False
     return True
@@ -474,7 +478,7 @@ def _describe(kind: Any) -> str:
         return "one of " + ", ".join(repr(choice) for choice in get_args(kind))
     if isinstance(kind, type) and issubclass(kind, enum.Enum):
         return "one of " + ", ".join(repr(choice.value) for choice in kind)
-    if _is_tables(kind):
+    if _is_table_list_type(kind):
         field_names = ", ".join(attribute.name for attribute in attrs.fields(get_args(kind)[0]))
         return f"tables with {field_names}"
     if get_origin(kind) is tuple:
@@ -547,7 +551,7 @@ def _to_toml(value: Any) -> str:
         case int() | float():
             return repr(value)
         case Path():
-            return _to_toml(text_of_path(value))
+            return _to_toml(path_to_text(value))
         case str():
             return json.dumps(str(value), ensure_ascii=False).replace("\x7f", "\\u007f")
         case tuple() | list():

@@ -46,7 +46,7 @@ class LineSplitter:
         if self._encoding is None:
             if not ended and _is_too_short(self._undecoded):
                 return []
-            self._encoding = _encoding_of(self._undecoded)
+            self._encoding = _detect_encoding(self._undecoded)
         first, *others = self._as_utf8(self._encoding, ended).split(b"\n")
         self._line += first
         lines = []
@@ -89,7 +89,7 @@ def _is_too_short(head: bytes) -> bool:
     return len(head) < _HEAD_BYTES and (b"\0" in head or b"\n" not in head[1:])
 
 
-def _encoding_of(head: bytes) -> str:
+def _detect_encoding(head: bytes) -> str:
     """Detect the encoding. Anything that is not UTF-16 or UTF-32 is reported as UTF-8."""
     _mark, encoding = marked_encoding(head)
     if encoding or b"\0" not in head:

@@ -55,14 +55,14 @@ ENCRYPT_BYTES: Final = 256 << 10
 If the socket does not accept them, both the plain text and the encrypted copy stay in memory.
 """
 
-PIECE_BYTES: Final = 16 << 10
+WRITE_CHUNK_BYTES: Final = 16 << 10
 """The maximum number of bytes passed to the `ssl` module in one write.
 
 Its two memory buffers never shrink, so an idle connection retains enough memory for the largest
 write.
 """
 
-_NOTHING: Final = memoryview(b"")
+_EMPTY_VIEW: Final = memoryview(b"")
 
 _FIRST_BYTES: Final = b"\x15\x16"
 """The possible first bytes of a TLS connection, which starts with an alert or a handshake."""
@@ -124,7 +124,7 @@ class TlsFiles:
         names = self.do_tls_handshake(dialling, listening)
         if name not in names:
             raise ValueError(
-                f"{self._shown('certificate')} is for {listed(names)}: {name!r} must be"
+                f"{self._label('certificate')} is for {listed(names)}: {name!r} must be"
                 " a DNS entry of its subjectAltName"
             )
         return Contexts(dialling, listening, first_expiry(self.certificate, self.ca))
@@ -147,13 +147,13 @@ class TlsFiles:
                 if file := getattr(self, setting):
                     open(file, "rb").close()
             except OSError as error:
-                raise ValueError(f"{self._shown(setting)}: {error.strerror}") from error
+                raise ValueError(f"{self._label(setting)}: {error.strerror}") from error
         try:
             if self.certificate:
                 context.load_cert_chain(self.certificate, self.key, password=self._no_password)
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._shown('certificate')} and {self._shown('key')} are not a matching "
+                f"{self._label('certificate')} and {self._label('key')} are not a matching "
                 f"certificate and key in PEM format: {_text(error)}"
             ) from error
         try:
@@ -161,7 +161,7 @@ class TlsFiles:
                 context.load_verify_locations(cafile=self.ca)
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._shown('ca')}: the file has no certificates in PEM format: {_text(error)}"
+                f"{self._label('ca')}: the file has no certificates in PEM format: {_text(error)}"
             ) from error
 
     def do_tls_handshake(
@@ -180,7 +180,7 @@ class TlsFiles:
                     side.do_handshake()
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._shown('certificate')} failed verification against {self._shown('ca')}: "
+                f"{self._label('certificate')} failed verification against {self._label('ca')}: "
                 f"{_text(error)}"
             ) from error
         return _names(client)
@@ -188,10 +188,10 @@ class TlsFiles:
     def _no_password(self) -> str:
         # Without this callback, OpenSSL would prompt for the password on the terminal.
         raise ValueError(
-            f"{self._shown('key')}: the key is encrypted; provide a key without a password"
+            f"{self._label('key')}: the key is encrypted; provide a key without a password"
         )
 
-    def _shown(self, setting: str) -> str:
+    def _label(self, setting: str) -> str:
         return f"{self.prefix}{setting} = {getattr(self, setting)!r}"
 
 
@@ -207,7 +207,7 @@ class TlsSocket:
         self._encrypted = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._received, self._encrypted, server_side=server_side)
         self._read: Any = self._tls.read  # The stubs declare only the form that returns bytes.
-        self._unsent = _NOTHING
+        self._unsent = _EMPTY_VIEW
         self._ahead = 0  # Bytes that are encrypted but not yet reported as sent.
         self._failure: OSError | None = None  # An error that followed readable data.
         self._close_notified = False  # Whether the peer has sent close_notify.
@@ -348,11 +348,11 @@ class TlsSocket:
         return sent
 
     def _encrypt(self, content: memoryview) -> bytes:
-        if len(content) <= PIECE_BYTES:
+        if len(content) <= WRITE_CHUNK_BYTES:
             self._tls.write(content)  # A memory buffer always accepts all the data.
             return self._encrypted.read()
-        starts = range(0, len(content), PIECE_BYTES)
-        return b"".join([self._encrypt(content[at : at + PIECE_BYTES]) for at in starts])
+        starts = range(0, len(content), WRITE_CHUNK_BYTES)
+        return b"".join([self._encrypt(content[at : at + WRITE_CHUNK_BYTES]) for at in starts])
 
     def push(self) -> None:
         """Send all encrypted data.
@@ -363,7 +363,7 @@ class TlsSocket:
             if not self._unsent:
                 self._unsent = memoryview(self._encrypted.read())
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
-        self._unsent = _NOTHING  # An empty slice would keep the whole buffer alive.
+        self._unsent = _EMPTY_VIEW  # An empty slice would keep the whole buffer alive.
 
     async def _push_all(self, host: Host) -> None:
         while True:

@@ -29,12 +29,12 @@ description and a fix.
 
 FENCES: Final = ("```", "~~~")
 
-_PLACE: Final = re.compile(r"\(at line (\d+), column \d+\)")
+_LOCATION: Final = re.compile(r"\(at line (\d+), column \d+\)")
 
 
 def toml_error(text: str, error: Exception) -> str:
     """Return a one-sentence explanation of an error that `tomllib` raised."""
-    location = _PLACE.search(str(error))
+    location = _LOCATION.search(str(error))
     lines = text.split("\n")
     number = int(location[1]) if location else len(lines)
     line = lines[number - 1] if number <= len(lines) else ""

@@ -11,7 +11,7 @@ from dledger_py.broker.state import names
 from dledger_py.client import Message
 from dledger_py.client.messages import checked_body, checked_topic
 from dledger_py.embedded.clock import span_ms
-from dledger_py.embedded.journal import destination, failures, is_for
+from dledger_py.embedded.journal import destination, failures, is_readable_by
 from dledger_py.testing.backends import Backend, ClusterSnapshot
 from dledger_py.testing.message_history import describe
 
@@ -60,13 +60,13 @@ class Assertions:
     async def messages(self, topic: str) -> list[Message]:
         """Return the messages that consumers can currently read from *topic*, oldest first."""
         message_filter = _MessageFilter(topic, None)
-        stored = await self.backend.read(topic, None)
-        return _kept(_delivered(message_filter, stored), stored)
+        snapshot = await self.backend.read(topic, None)
+        return _without_deleted(_delivered(message_filter, snapshot), snapshot)
 
     async def dead_letters(self, group: str | None = None) -> list[Message]:
         """Return the dead letters of consumer group *group*, or of all groups, oldest first."""
-        stored = await self.backend.read(None, group)
-        return _kept(_dead(_MessageFilter(None, group), stored), stored)
+        snapshot = await self.backend.read(None, group)
+        return _without_deleted(_dead_letters(_MessageFilter(None, group), snapshot), snapshot)
 
     async def assert_delivered(
         self,
@@ -113,10 +113,10 @@ class Assertions:
         **Raises** AssertionError if a message matches.
         """
         message_filter = _MessageFilter(topic, to, body, key, tag)
-        stored = await self.backend.read(topic, to)
-        if _delivered(message_filter, stored):
+        snapshot = await self.backend.read(topic, to)
+        if _delivered(message_filter, snapshot):
             raise self._failure(
-                f"a {message_filter} {_delivery(topic, to)}", message_filter, stored
+                f"a {message_filter} {_delivery(topic, to)}", message_filter, snapshot
             )
 
     async def assert_dead_letter(
@@ -136,14 +136,14 @@ class Assertions:
         message_filter = _MessageFilter(None, group, body, key, tag)
         failure_text = f"no {message_filter} is a dead letter of {group}"
         return await self._wait(
-            message_filter, partial(_dead, message_filter), failure_text, within, timeout_s
+            message_filter, partial(_dead_letters, message_filter), failure_text, within, timeout_s
         )
 
     async def report(self) -> str:
         if self._has_failed or self.backend.cluster is None:
             return ""
-        stored = await self.backend.read(None, None)
-        return describe(stored.copies, stored)
+        snapshot = await self.backend.read(None, None)
+        return describe(snapshot.copies, snapshot)
 
     async def _wait(
         self,
@@ -160,8 +160,8 @@ class Assertions:
         deadline = trio.current_time() + timeout_s
         while True:
             is_last = trio.current_time() >= deadline
-            stored = await self.backend.read(message_filter.topic, message_filter.group)
-            if matches := find(stored):
+            snapshot = await self.backend.read(message_filter.topic, message_filter.group)
+            if matches := find(snapshot):
                 return matches[0]
             if left_ms and cluster and await cluster.clock.wait_for_step(left_ms):
                 # Do not advance the clock if a client's reaction has produced the message.
@@ -169,46 +169,48 @@ class Assertions:
                     left_ms -= await cluster.clock.advance_to_next(left_ms)
                 deadline = trio.current_time() + timeout_s
             elif is_last:
-                raise self._failure(f"{failure_text} after {timeout_s:g} s", message_filter, stored)
+                raise self._failure(
+                    f"{failure_text} after {timeout_s:g} s", message_filter, snapshot
+                )
             else:
                 await trio.sleep(self.backend.poll_s)
 
     def _failure(
-        self, failure_text: str, message_filter: _MessageFilter, stored: ClusterSnapshot
+        self, failure_text: str, message_filter: _MessageFilter, snapshot: ClusterSnapshot
     ) -> AssertionError:
         self._has_failed = True
-        matches = list(filter(message_filter.matches, stored.copies))
-        if stored.copies and not matches:
+        matches = list(filter(message_filter.matches, snapshot.copies))
+        if snapshot.copies and not matches:
             failure_text += "\nNo matching message was sent. These messages were sent:"
-        return AssertionError(f"{failure_text}\n{describe(matches or stored.copies, stored)}")
+        return AssertionError(f"{failure_text}\n{describe(matches or snapshot.copies, snapshot)}")
 
 
 def _delivery(topic: str, group: str | None) -> str:
     return f"of {topic} was acknowledged by {group}" if group else f"was delivered to {topic}"
 
 
-def _delivered(message_filter: _MessageFilter, stored: ClusterSnapshot) -> list[Message]:
-    matches = filter(message_filter.matches, stored.copies)
+def _delivered(message_filter: _MessageFilter, snapshot: ClusterSnapshot) -> list[Message]:
+    matches = filter(message_filter.matches, snapshot.copies)
     if not (group := message_filter.group):
         return [copy for copy in matches if copy.queue.topic == message_filter.topic]
-    failed = failures(group, stored.copies)
+    failed = failures(group, snapshot.copies)
     return [
         copy
         for copy in matches
-        if copy.queue.topic == message_filter.topic or is_for(group, copy)
-        if copy.offset_message_id in stored.passed[group]
+        if copy.queue.topic == message_filter.topic or is_readable_by(group, copy)
+        if copy.offset_message_id in snapshot.passed[group]
         if (copy.message_id, copy.reconsume_times) not in failed
     ]
 
 
-def _dead(message_filter: _MessageFilter, stored: ClusterSnapshot) -> list[Message]:
+def _dead_letters(message_filter: _MessageFilter, snapshot: ClusterSnapshot) -> list[Message]:
     return [
         copy
-        for copy in filter(message_filter.matches, stored.copies)
+        for copy in filter(message_filter.matches, snapshot.copies)
         if names.is_dead_letter_topic(copy.queue.topic)
         if message_filter.group in (None, copy.queue.topic.removeprefix(names.DEAD_LETTER_PREFIX))
     ]
 
 
-def _kept(copies: list[Message], stored: ClusterSnapshot) -> list[Message]:
-    return [copy for copy in copies if copy.offset_message_id not in stored.deleted]
+def _without_deleted(copies: list[Message], snapshot: ClusterSnapshot) -> list[Message]:
+    return [copy for copy in copies if copy.offset_message_id not in snapshot.deleted]

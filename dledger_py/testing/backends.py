@@ -18,7 +18,7 @@ from dledger_py.client.messages import as_datetime
 from dledger_py.client.subscriptions import checked_group
 from dledger_py.embedded import Cluster, Options, open_cluster
 from dledger_py.embedded.group import TIMEOUT_S
-from dledger_py.embedded.journal import is_for, is_kept, retry_topics
+from dledger_py.embedded.journal import is_readable_by, is_stored, retry_topics
 from dledger_py.embedded.logs import diverted_logs
 from dledger_py.embedded.progress import ConsumerProgress
 from dledger_py.remoting.wire import properties as props
@@ -30,7 +30,7 @@ class ClusterSnapshot:
     """A snapshot of a cluster's messages. Copies are identified by their `offset_message_id`."""
 
     copies: list[Message]
-    began: datetime
+    started_at: datetime
     now: datetime
     passed: dict[str, set[str]] = field(factory=dict)
     """The copies that each consumer group has acknowledged or sent back."""
@@ -49,7 +49,7 @@ class Backend(ABC):
         self.address = address
         self.grpc_address = grpc_address
         self.cluster = cluster
-        self.began = as_datetime(time.time_ns() // 1_000_000)
+        self.started_at = as_datetime(time.time_ns() // 1_000_000)
 
     @abstractmethod
     async def read(self, topic: str | None, group: str | None) -> ClusterSnapshot:
@@ -102,31 +102,35 @@ class EmbeddedBackend(Backend):
         clock = self.cluster.clock
         broker = (await clock.wait_arrived()).context
         copies = list(clock.journal.copies)
-        stored = ClusterSnapshot(
+        snapshot = ClusterSnapshot(
             copies=copies,
-            began=self.began,
+            started_at=self.started_at,
             now=clock.now(),
-            deleted={copy.offset_message_id for copy in copies if not is_kept(broker, copy)},
+            deleted={copy.offset_message_id for copy in copies if not is_stored(broker, copy)},
             missed=sorted(reaction.text for reaction in clock.missed),
         )
         groups = {*broker.state.offsets.groups(), *clock.watch.subscriptions}
         groups |= {connected.name for connected in broker.client_table.consumer_groups()}
         for name in [group] if group else sorted(groups):
-            _add_progress(stored, ConsumerProgress(name, broker, clock.watch))
+            _add_progress(snapshot, ConsumerProgress(name, broker, clock.watch))
         for copy in copies:
             if copy.queue.topic == names.HALF_TOPIC:
                 offset_id = copy.offset_message_id
                 half = broker.state.transactions.get(parse_offset_message_id(offset_id)[2])
-                stored.remarks[offset_id] = [f"open after {half.checks} checks"] if half else []
-        return stored
+                snapshot.remarks[offset_id] = [f"open after {half.checks} checks"] if half else []
+        return snapshot
 
 
-def _add_progress(stored: ClusterSnapshot, progress: ConsumerProgress) -> None:
+def _add_progress(snapshot: ClusterSnapshot, progress: ConsumerProgress) -> None:
     group = progress.group
-    passed = stored.passed[group] = set()
-    for copy in stored.copies:
+    passed = snapshot.passed[group] = set()
+    for copy in snapshot.copies:
         is_subscribed = progress.subscription_for(copy) is not None
-        if not is_subscribed and is_for(group, copy) and copy.topic in progress.subscriptions:
+        if (
+            not is_subscribed
+            and is_readable_by(group, copy)
+            and copy.topic in progress.subscriptions
+        ):
             remark = f"{group} subscribes to {progress.subscriptions[copy.topic].sub_string!r} only"
         elif progress.has_passed(copy):
             passed.add(copy.offset_message_id)
@@ -137,7 +141,7 @@ def _add_progress(stored: ClusterSnapshot, progress: ConsumerProgress) -> None:
             remark = f"not acknowledged by {group}"
         else:
             continue
-        stored.remarks.setdefault(copy.offset_message_id, []).append(remark)
+        snapshot.remarks.setdefault(copy.offset_message_id, []).append(remark)
 
 
 class ExternalBackend(Backend):
@@ -176,7 +180,7 @@ class ExternalBackend(Backend):
         }
         return ClusterSnapshot(
             copies=copies,
-            began=self.began,
+            started_at=self.started_at,
             now=datetime.now(UTC),
             passed={group: passed} if group else {},
         )
@@ -187,11 +191,13 @@ class ExternalBackend(Backend):
             if state.max_offset > state.min_offset:
                 queue = Queue(topic, state.broker_name, state.queue_id)
                 first = await self._client.search_offset(
-                    topic, queue.queue_id, self.began, broker=queue.broker
+                    topic, queue.queue_id, self.started_at, broker=queue.broker
                 )
                 message_range = read_range(self._client, queue, first, state.max_offset)
                 messages += [
-                    message async for message in message_range if message.stored_at >= self.began
+                    message
+                    async for message in message_range
+                    if message.stored_at >= self.started_at
                 ]
         return messages
 

@@ -16,7 +16,7 @@ SHOWN_MAX: Final = 10
 BODY_BYTES_MAX: Final = 60
 
 
-def describe(messages: Sequence[Message], stored: ClusterSnapshot) -> str:
+def describe(messages: Sequence[Message], snapshot: ClusterSnapshot) -> str:
     """Return the history of the newest *messages*, with times relative to the start of the test."""
     ids = list(dict.fromkeys(copy.message_id for copy in messages))
     lines = [] if ids else ["No messages are stored."]
@@ -24,29 +24,31 @@ def describe(messages: Sequence[Message], stored: ClusterSnapshot) -> str:
         lines.append(f"({len(ids) - SHOWN_MAX} older messages are omitted)")
     for message_id in ids[-SHOWN_MAX:]:
         lines += _history_lines(
-            [copy for copy in stored.copies if copy.message_id == message_id], stored
+            [copy for copy in snapshot.copies if copy.message_id == message_id], snapshot
         )
-    lines.append(f"The clock is at {_time(stored.now, stored)}.")
-    lines += [f"It stopped waiting for {text} (patience_s)." for text in stored.missed[:SHOWN_MAX]]
+    lines.append(f"The clock is at {_time(snapshot.now, snapshot)}.")
+    lines += [
+        f"It stopped waiting for {text} (patience_s)." for text in snapshot.missed[:SHOWN_MAX]
+    ]
     return "\n".join(lines)
 
 
-def _history_lines(copies: Sequence[Message], stored: ClusterSnapshot) -> Iterator[str]:
+def _history_lines(copies: Sequence[Message], snapshot: ClusterSnapshot) -> Iterator[str]:
     yield _heading(copies[0])
     last: list[str] = []
     for copy in copies:
         offset_id = copy.offset_message_id
-        parts = [_step(copy, stored), *stored.remarks.get(offset_id, ())]
+        parts = [_step(copy, snapshot), *snapshot.remarks.get(offset_id, ())]
         if copy.queue.topic == names.HALF_TOPIC and len(parts) == len(copies) == 1:
             parts.append("rolled back")
-        for group, passed in stored.passed.items():
+        for group, passed in snapshot.passed.items():
             if offset_id in passed:
                 failed = (copy.message_id, copy.reconsume_times) in failures(group, copies)
                 parts.append(f"failed in {group}" if failed else f"acknowledged by {group}")
-        if offset_id in stored.deleted and copy.queue.topic not in WAITING_TOPICS:
+        if offset_id in snapshot.deleted and copy.queue.topic not in WAITING_TOPICS:
             parts.append("later deleted")
         if parts != last:  # A long delay moves the message through several delay queues.
-            yield f"  {_time(copy.stored_at, stored)}  {'; '.join(parts)}"
+            yield f"  {_time(copy.stored_at, snapshot)}  {'; '.join(parts)}"
         last = parts
 
 
@@ -61,11 +63,11 @@ def _heading(message: Message) -> str:
     return f"{', '.join(parts)}, id {message.message_id}"
 
 
-def _step(copy: Message, stored: ClusterSnapshot) -> str:
+def _step(copy: Message, snapshot: ClusterSnapshot) -> str:
     topic, target = copy.queue.topic, destination(copy)
     if topic in WAITING_TOPICS:
         what = f"retry {copy.reconsume_times}" if names.is_retry_topic(target) else "delayed,"
-        return f"{what} waits for {target} until {_time(_due(copy), stored)}"
+        return f"{what} waits for {target} until {_time(_due(copy), snapshot)}"
     if topic == names.HALF_TOPIC:
         return f"half message for {target} of group {copy.properties.get(props.PRODUCER_GROUP)}"
     if topic == names.CHECKS_EXHAUSTED_TOPIC:
@@ -82,5 +84,5 @@ def _due(copy: Message) -> datetime:
     return copy.stored_at + timedelta(milliseconds=LEVELS_MS[level])
 
 
-def _time(moment: datetime, stored: ClusterSnapshot) -> str:
-    return f"+{timedelta(seconds=max(0, int((moment - stored.began).total_seconds())))}"
+def _time(moment: datetime, snapshot: ClusterSnapshot) -> str:
+    return f"+{timedelta(seconds=max(0, int((moment - snapshot.started_at).total_seconds())))}"

@@ -81,7 +81,7 @@ def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator["RocketMQ |
     from dledger_py.testing.backends import open_embedded, open_external
     from dledger_py.testing.handles import running
 
-    config, settings = request.config, _settings_of(request.node)
+    config, settings = request.config, _marker_settings(request.node)
     if not (address := config.getoption("rocketmq")):
         backend = open_embedded(Options(nodes=nodes, settings=settings))
     elif settings:
@@ -95,7 +95,7 @@ def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator["RocketMQ |
         handles.remove(handle)
 
 
-def _settings_of(item: pytest.Item) -> dict[str, object]:
+def _marker_settings(item: pytest.Item) -> dict[str, object]:
     """Return the merged marker settings. A test's marker overrides class and module markers."""
     settings: dict[str, object] = {}
     for marker in item.iter_markers("rocketmq"):

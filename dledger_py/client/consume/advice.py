@@ -45,20 +45,22 @@ class StallDetector:
         """The number of messages that were acknowledged or reported as failed."""
         self._group = group
         self._concurrency = concurrency
-        self._seen = -1
+        self._last_completed = -1
         self._since = 0.0
         self._warned = False
 
-    async def wait(self, changed: anyio.Event, handed: int, *, held_back: bool = False) -> None:
+    async def wait(
+        self, changed: anyio.Event, unacknowledged: int, *, held_back: bool = False
+    ) -> None:
         """Wait for *changed*, and warn if the consumer stays blocked for `STALLED_S`.
 
         *handed* is the number of unacknowledged messages. *held_back* says whether ordered messages
         are queued behind them.
         """
-        if not self._warned and (handed >= self._concurrency or held_back):
+        if not self._warned and (unacknowledged >= self._concurrency or held_back):
             now = anyio.current_time()
-            if self._seen != self.completed:
-                self._seen, self._since = self.completed, now
+            if self._last_completed != self.completed:
+                self._last_completed, self._since = self.completed, now
             with anyio.move_on_after(self._since + STALLED_S - now):
                 await changed.wait()
                 return
@@ -68,7 +70,7 @@ class StallDetector:
                 "acknowledged any for %g s. Call ack() or nack() on each message, or use "
                 "ack_on_success(). If your handlers need that long, increase concurrency= (%d)",
                 self._group,
-                handed,
+                unacknowledged,
                 STALLED_S,
                 self._concurrency,
             )
@@ -80,28 +82,28 @@ class FilterMonitor:
 
     def __init__(self, group: str, topic: str, expression: str) -> None:
         self._subscription = (group, topic, expression)
-        self._passed: int | None = 0
+        self._skipped_count: int | None = 0
 
-    def found(self) -> None:
+    def record_match(self) -> None:
         """Record that a message matched."""
-        self._passed = None
+        self._skipped_count = None
 
     def record_skipped(self, count: int) -> None:
         """Record that *count* messages did not match."""
-        if self._passed is None:
+        if self._skipped_count is None:
             return
-        self._passed += count
-        if self._passed >= UNMATCHED_MAX:
+        self._skipped_count += count
+        if self._skipped_count >= UNMATCHED_MAX:
             group, topic, expression = self._subscription
             logger.warning(
                 "consumer group %s: none of %d messages in topic %r matched the filter %r. "
                 "Check that it spells the tags or properties as the producers do",
                 group,
-                self._passed,
+                self._skipped_count,
                 topic,
                 expression,
             )
-            self._passed = None
+            self._skipped_count = None
 
 
 class LoopLag:

@@ -74,9 +74,9 @@ COMMIT_S = 5.0
 """How often offsets are committed. All RocketMQ clients use this period."""
 
 MEMBERS_TIMEOUT_S = 3.0
-CHECK_S = 3.0
+FILTER_CHECK_TIMEOUT_S = 3.0
 
-EXPRESSION_REFUSED = frozenset(
+INVALID_FILTER_CODES = frozenset(
     {
         ResponseCode.SUBSCRIPTION_PARSE_FAILED,
         ResponseCode.FILTER_DATA_NOT_EXIST,
@@ -121,7 +121,7 @@ class QueueAssignment:
         self._consumer = consumer
         self._readers: dict[Queue, QueueReader] = {}
         self._retiring: dict[Queue, QueueReader] = {}
-        self._matches = {
+        self._filter_monitors = {
             topic: FilterMonitor(group, topic, subscription.expression)
             for topic, subscription in subscriptions.items()
         }
@@ -140,7 +140,7 @@ class QueueAssignment:
         elif not options.broadcast:
             self._handover = Handover(services.asker, client_id, group)
         self._loops = anyio.CancelScope()
-        self._to_rebalance = anyio.Event()
+        self._rebalance_needed = anyio.Event()
 
     @property
     def queues(self) -> tuple[Queue, ...]:
@@ -169,7 +169,7 @@ class QueueAssignment:
 
     def rebalance_soon(self) -> None:
         """Trigger a rebalance."""
-        self._to_rebalance.set()
+        self._rebalance_needed.set()
 
     async def run(self) -> None:
         """Rebalance and commit offsets until cancelled or closed."""
@@ -178,9 +178,9 @@ class QueueAssignment:
                 loops.start_soon(self._commit_periodically)
                 loops.start_soon(self._rebalance_periodically)
                 if self._locks is not None:
-                    loops.start_soon(self._locks.keep)
+                    loops.start_soon(self._locks.renew_periodically)
                 if self._handover is not None:
-                    loops.start_soon(self._handover.keep)
+                    loops.start_soon(self._handover.renew_periodically)
 
     async def close(self) -> None:
         """Stop reading, commit the offsets, and release the queues."""
@@ -205,21 +205,21 @@ class QueueAssignment:
 
     async def _rebalance_periodically(self) -> None:
         try:
-            await self._learn_routes()
+            await self._fetch_routes()
             if not await self._check_expressions():
                 return
             await self._services.membership.heartbeat(group=self.group)
             while True:
-                self._to_rebalance = anyio.Event()
+                self._rebalance_needed = anyio.Event()
                 balanced = await self._rebalance()
                 with anyio.move_on_after(REBALANCE_S if balanced else UNBALANCED_S):
-                    await self._to_rebalance.wait()
+                    await self._rebalance_needed.wait()
         except ClientClosed:
             self._consumer.fail(ConsumerFailed("the client was closed before its consumer"))
         except NOT_ADMITTED as error:
             self._consumer.fail(consumer_not_admitted(self.group, error))
 
-    async def _learn_routes(self) -> None:
+    async def _fetch_routes(self) -> None:
         """Fetch the routes of the subscribed topics, to find the brokers that need a heartbeat.
 
         The brokers of topics that do not exist yet receive a heartbeat later.
@@ -253,10 +253,13 @@ class QueueAssignment:
             try:
                 for queue in route.read_queues[:1]:
                     await self._services.asker.once(
-                        queue, CheckClientConfig(), CHECK_S, body=encode_body(request_body)
+                        queue,
+                        CheckClientConfig(),
+                        FILTER_CHECK_TIMEOUT_S,
+                        body=encode_body(request_body),
                     )
             except ResponseError as error:
-                if error.code in EXPRESSION_REFUSED:
+                if error.code in INVALID_FILTER_CODES:
                     self._consumer.fail(subscription_refused(subscription.expression, error))
                     return False
                 logger.debug(
@@ -315,9 +318,9 @@ class QueueAssignment:
         return balanced
 
     async def _rebalance_topic(self, subscription: Subscription) -> bool:
-        known = self._services.routes.known(subscription.topic)
+        cached_route = self._services.routes.known(subscription.topic)
         route = await self._services.routes.get(subscription.topic)
-        if route is not known:
+        if route is not cached_route:
             # The route may have new brokers.
             await self._services.membership.heartbeat(group=self.group)
         share: tuple[Queue, ...] | None = route.read_queues
@@ -329,8 +332,8 @@ class QueueAssignment:
         if share is None:
             await self._register(route)
             return False
-        held = [queue for queue in self._readers if queue.topic == subscription.topic]
-        difference = change(held, share)
+        current_queues = [queue for queue in self._readers if queue.topic == subscription.topic]
+        difference = change(current_queues, share)
         if difference:
             logger.info(
                 "consumer group %s: this consumer reads %d queues of %r",
@@ -353,14 +356,14 @@ class QueueAssignment:
         A broker that has just restarted lists only the consumers that have reconnected, so any
         missing consumers are looked up on the other brokers.
         """
-        first_address, listed = await self._first_list(route)
+        first_address, listed = await self._first_consumer_list(route)
         members = set(listed)
         missing = self._known_members.get(route.topic, set()) - members
         missing.discard(self._services.membership.client_id)  # This client must register itself.
 
         async def keep_listed_by(address: str) -> None:
             with suppress(ClientError, MalformedBody):
-                members.update(missing.intersection(await self._listed_by(address)))
+                members.update(missing.intersection(await self._query_consumer_ids(address)))
 
         if missing:
             with anyio.move_on_after(MEMBERS_TIMEOUT_S):
@@ -370,18 +373,18 @@ class QueueAssignment:
         self._known_members[route.topic] = members
         return tuple(sorted(members))
 
-    async def _listed_by(self, address: str) -> tuple[str, ...]:
+    async def _query_consumer_ids(self, address: str) -> tuple[str, ...]:
         connection = await self._services.pool.get(address)
         request = GetConsumerIds(consumer_group=self.group)
         reply = await connection.call(request, timeout_s=MEMBERS_TIMEOUT_S)
         return decode_body(ConsumerIds, reply.body).consumer_id_list
 
-    async def _first_list(self, route: TopicRoute) -> tuple[str, tuple[str, ...]]:
+    async def _first_consumer_list(self, route: TopicRoute) -> tuple[str, tuple[str, ...]]:
         """Return the first broker in *route* that responds, and the consumer ids that it lists."""
         failure: ClientError = NoRoute(route.topic, "the route contains no brokers")
         for address in route.addresses:
             try:
-                return address, await self._listed_by(address)
+                return address, await self._query_consumer_ids(address)
             except ClientClosed:
                 raise
             except MalformedBody as error:
@@ -408,8 +411,8 @@ class QueueAssignment:
             self._options,
             self._services.asker,
             self._consumer,
-            self._unregistered,
-            self._matches[queue.topic],
+            self._on_unregistered,
+            self._filter_monitors[queue.topic],
             self._locks,
             self._handover,
             self._stopped_at.pop(queue, None),
@@ -446,7 +449,7 @@ class QueueAssignment:
         await self._consumer.return_stragglers(reader)
         reader.stop()
         try:
-            await reader.commit_unless_taken()
+            await reader.commit_unless_superseded()
         except ClientError as error:
             logger.warning(
                 "consumer group %s could not commit the offset of %s: %s",
@@ -455,7 +458,7 @@ class QueueAssignment:
                 error,
             )
 
-    def _unregistered(self) -> None:
+    def _on_unregistered(self) -> None:
         """Handle a broker that does not know this client, by triggering a rebalance.
 
         The rebalance sends a heartbeat to any broker that does not list the client.

@@ -10,8 +10,8 @@ Invariants:
 * The locks use a separate group name (`lock_group`), because brokers assume that a group which
   locks queues under its own name consumes in order.
 * Locks are advisory. The broker may not support them, and the previous reader may be hung or use
-  another client library. In these cases, reading starts after at most `PATIENCE_S`, and some
-  messages may be delivered twice.
+  another client library. In these cases, reading starts after at most `HANDOVER_TIMEOUT_S`, and
+  some messages may be delivered twice.
 * If a consumer disappears, another consumer releases the abandoned locks, so there is no delay.
 
 See also: `queue_locks` implements the locks, and `assignment` decides who reads each queue.
@@ -35,10 +35,10 @@ LOCK_GROUP_PREFIX = "%HANDOVER%"
 DRAIN_TIMEOUT_S = 10.0
 """How long a consumer that gives up a queue waits for the messages that are being handled."""
 
-PATIENCE_S = DRAIN_TIMEOUT_S + 5.0
+HANDOVER_TIMEOUT_S = DRAIN_TIMEOUT_S + 5.0
 """How long the next reader waits for the previous one to finish its messages and commit."""
 
-RENEW_S = 20.0
+RENEW_INTERVAL_S = 20.0
 """How often locks are renewed. They expire on the broker after 60 s."""
 
 FIRST_PAUSE_S = 0.05
@@ -63,12 +63,12 @@ class Handover:
         self._members: dict[str, tuple[str, ...]] = {}
 
     async def wait_free(self, queue: Queue) -> None:
-        """Wait until no other consumer is reading *queue*, for at most `PATIENCE_S`."""
+        """Wait until no other consumer is reading *queue*, for at most `HANDOVER_TIMEOUT_S`."""
         self._reading.add(queue)
-        due = anyio.current_time() + PATIENCE_S
+        due = anyio.current_time() + HANDOVER_TIMEOUT_S
         pause_s = FIRST_PAUSE_S
         while not await self._lock([queue]):
-            if self._alone(queue.topic):
+            if self._is_only_consumer(queue.topic):
                 return  # The lock belongs to a consumer that has disappeared.
             if anyio.current_time() >= due:
                 logger.warning(
@@ -77,7 +77,7 @@ class Handover:
                     "delivered twice",
                     self._group,
                     queue,
-                    PATIENCE_S,
+                    HANDOVER_TIMEOUT_S,
                 )
                 return
             await anyio.sleep(pause_s)
@@ -102,10 +102,10 @@ class Handover:
         self._reading.difference_update(released)
         await self._locks.release(released)
 
-    async def keep(self) -> None:
+    async def renew_periodically(self) -> None:
         """Renew the locks periodically, until cancelled."""
         while True:
-            await anyio.sleep(RENEW_S)
+            await anyio.sleep(RENEW_INTERVAL_S)
             for queues in self._locks.by_broker(self._reading):
                 try:
                     await self._lock(queues)
@@ -114,7 +114,7 @@ class Handover:
 
     # --- consumers that disappear ----------------------------------------------------------------
 
-    def _alone(self, topic: str) -> bool:
+    def _is_only_consumer(self, topic: str) -> bool:
         return self._members.get(topic) == (self._client_id,)
 
     async def update_members(

@@ -13,7 +13,7 @@ from dledger_py.client.subscriptions import From
 from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.queue_requests import QueueRequester
 
-BEYOND_THE_END: Final = 2**53
+OFFSET_PAST_END: Final = 2**53
 """An offset past the end of any queue, so that a pull returns no messages."""
 
 
@@ -29,7 +29,7 @@ async def find_by_pulls(
         request = pull_request(queue, offset, group=group, max_messages=1, selection="*", wait_s=0)
         return await asker.ask(queue, request, timeout_s, PULL_CODES)
 
-    bounds = (await pull(BEYOND_THE_END)).header
+    bounds = (await pull(OFFSET_PAST_END)).header
     low, high = bounds.min_offset, bounds.max_offset
     if not isinstance(where, datetime):
         return low if where == "first" else high

@@ -33,7 +33,7 @@ from dledger_py.remoting.commands.pop import (
 )
 from dledger_py.remoting.wire.codes import ResponseCode
 
-COMPLETE_S = 5.0
+REPORT_TIMEOUT_S = 5.0
 """How long to retry reporting a message's outcome.
 
 If the report fails, the broker redelivers the message.
@@ -55,7 +55,7 @@ class _PendingAck:
 
     queue: Queue
     handle: Handle
-    answered: bool = False
+    is_complete: bool = False
     error: ClientError | None = None
 
 
@@ -65,7 +65,7 @@ class _BrokerAcks:
 
     request_lock: anyio.Lock = field(factory=anyio.Lock)
     waiting: deque[_PendingAck] = field(factory=deque)
-    knows_batches: bool = True
+    supports_batches: bool = True
 
 
 @define(eq=False)
@@ -79,13 +79,13 @@ class Acknowledger:
     async def acknowledge(self, queue: Queue, handle: Handle) -> None:
         """Acknowledge the message with *handle* from *queue*, and wait for the broker to confirm.
 
-        **Raises** ClientError if the broker does not confirm within `COMPLETE_S` of the request.
+        **Raises** ClientError if the broker does not confirm within `REPORT_TIMEOUT_S`.
         """
         ack = _PendingAck(queue, handle)
         broker = self._brokers.setdefault(queue.broker, _BrokerAcks())
         broker.waiting.append(ack)
         async with broker.request_lock:
-            if not ack.answered:
+            if not ack.is_complete:
                 await self._send(broker, list(islice(broker.waiting, BATCH_MAX)))
         if ack.error is not None:
             raise ack.error
@@ -93,14 +93,14 @@ class Acknowledger:
     async def _send(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> None:
         compact = [pending for pending in batch if _span(pending.handle) < SPAN_MAX]
         single = [pending for pending in batch if _span(pending.handle) >= SPAN_MAX]
-        batches = len(compact) > 1 and broker.knows_batches
+        batches = len(compact) > 1 and broker.supports_batches
         if not batches or not await self._send_batch(broker, compact):
             single += compact
         async with anyio.create_task_group() as calls:
             for ack in single:
                 calls.start_soon(self._send_one, ack)
         for ack in batch:
-            ack.answered = True
+            ack.is_complete = True
             broker.waiting.popleft()
 
     async def _send_batch(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> bool:
@@ -108,12 +108,12 @@ class Acknowledger:
         queue = batch[0].queue
         body = BatchAcks(broker_name=queue.broker, acks=tuple(_rows(self.group, batch)))
         try:
-            await self.asker.ask(queue, AckMessages(), COMPLETE_S, body=encode_body(body))
+            await self.asker.ask(queue, AckMessages(), REPORT_TIMEOUT_S, body=encode_body(body))
         except ClientError as error:
             if isinstance(error, ResponseError) and (
                 error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
             ):
-                broker.knows_batches = False
+                broker.supports_batches = False
                 return False
             for ack in batch:
                 ack.error = error
@@ -129,7 +129,7 @@ class Acknowledger:
             offset=handle.offset,
         )
         try:
-            await self.asker.ask(ack.queue, request, COMPLETE_S)
+            await self.asker.ask(ack.queue, request, REPORT_TIMEOUT_S)
         except ClientError as error:
             ack.error = error
 

@@ -5,7 +5,7 @@ import math
 import anyio
 from attrs import define, evolve
 
-from dledger_py.client.consume.pop_acks import COMPLETE_S
+from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.messages import Message
 from dledger_py.client.pull import records
@@ -73,7 +73,7 @@ class PoppedMessage:
         )
         requested_at = anyio.current_time()
         try:
-            changed = (await asker.ask(queue, request, COMPLETE_S)).header
+            changed = (await asker.ask(queue, request, REPORT_TIMEOUT_S)).header
         except ResponseError as error:
             if error.code == ResponseCode.NO_MESSAGE:  # The handle is outdated.
                 self.until = -math.inf
@@ -92,7 +92,7 @@ class PoppedMessage:
         self.since, self.until = requested_at, anyio.current_time() + invisible_s
 
 
-def handles_of(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, int]]:
+def parse_handles(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, int]]:
     """Return a (handle, earlier pop count) pair for each message in the response.
 
     The count is meaningful only in ordered mode.

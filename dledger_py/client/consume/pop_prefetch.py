@@ -2,8 +2,8 @@
 
 Invariants:
 
-* A message is delivered with nearly all of its invisible time left. If more than `FRESH_PART` of
-  that time has passed, the message is renewed first. A renewal does not count as a delivery
+* A message is delivered with nearly all of its invisible time left. If more than `FRESH_FRACTION`
+  of that time has passed, the message is renewed first. A renewal does not count as a delivery
   attempt.
 * A delivered message is not renewed, because its invisible time is the handler's time limit.
 * Renewals indicate that too many messages were prefetched. Each renewed message halves the prefetch
@@ -30,19 +30,19 @@ from dledger_py.client.transport.tasks import Starter
 
 logger = logging.getLogger(__name__)
 
-FRESH_PART = 0.05
+FRESH_FRACTION = 0.05
 """The fraction of the invisible time that may have passed when a message is delivered.
 
 Fast handlers stay below this limit, so their messages need no renewals.
 """
 
-RENEW_PART = 1 / 3
+RENEW_FRACTION = 1 / 3
 """The fraction of the invisible time after which a waiting message is renewed.
 
 The remaining time is enough for a leader election.
 """
 
-CHECK_PART = 0.1
+CHECK_FRACTION = 0.1
 """How often waiting messages are checked, as a fraction of the invisible time."""
 
 
@@ -64,12 +64,12 @@ class Prefetch:
     _ready: deque[PoppedMessage] = field(factory=deque, init=False)
     _waiting: dict[PoppedMessage, None] = field(factory=dict, init=False)
     """The ready messages and, in ordered mode, the messages queued after an earlier one."""
-    _handed_in_order: dict[StoredQueue, PoppedMessage] = field(factory=dict, init=False)
+    _delivered_by_queue: dict[StoredQueue, PoppedMessage] = field(factory=dict, init=False)
     _awaited: PoppedMessage | None = field(default=None, init=False)
     """The last message that was renewed because the application was about to receive it."""
     _progress_at: float = field(default=0.0, init=False)
     """When a message was last delivered, or last arrived in an empty buffer."""
-    _taken_at: float = field(default=0.0, init=False)
+    _delivered_at: float = field(default=0.0, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._window = self.waiting_max
@@ -87,7 +87,7 @@ class Prefetch:
         """Whether the prefetch window has shrunk, so that pops depend on waiting receivers."""
         return self._window < self.waiting_max
 
-    def wanted(self, receivers: int) -> int:
+    def demand(self, receivers: int) -> int:
         """Return how many more messages to pop, given the number of waiting *receivers*."""
         return max(0, receivers - len(self._ready)) + max(0, self._window - len(self._waiting))
 
@@ -100,7 +100,7 @@ class Prefetch:
         else:  # The queue's earlier messages have become visible, so this pop replaces them.
             self._waiting = {old: None for old in self._waiting if old.stored_queue != queue}
             self._ready = deque(old for old in self._ready if old.stored_queue != queue)
-            self._handed_in_order.pop(queue, None)
+            self._delivered_by_queue.pop(queue, None)
             self.order.put(queue, popped)
             self._ready.append(popped[0])
         self._waiting.update(dict.fromkeys(popped))
@@ -118,29 +118,29 @@ class Prefetch:
                 self.release(popped)  # The messages after it also become visible.
                 continue
             # Allow more time after a renewal, so that slow renewals do not repeat forever.
-            fraction = RENEW_PART if popped is self._awaited else FRESH_PART
+            fraction = RENEW_FRACTION if popped is self._awaited else FRESH_FRACTION
             if age_s > self.invisible_s * fraction and self._renew(
-                FRESH_PART, advanced_to_ms, popped
+                FRESH_FRACTION, advanced_to_ms, popped
             ):
                 return None
             del self._waiting[self._ready.popleft()]
-            self._taken(popped, now)
+            self._record_delivery(popped, now)
             return popped
         return None
 
-    def _taken(self, popped: PoppedMessage, now: float) -> None:
+    def _record_delivery(self, popped: PoppedMessage, now: float) -> None:
         if popped.renewals:
             self._window //= 2
-        elif now - self._taken_at < self.invisible_s * FRESH_PART:
+        elif now - self._delivered_at < self.invisible_s * FRESH_FRACTION:
             self._window = min(self.waiting_max, self._window + 1)
-        self._taken_at = self._progress_at = now
+        self._delivered_at = self._progress_at = now
         if self.order is not None:
-            self._handed_in_order[popped.stored_queue] = popped
+            self._delivered_by_queue[popped.stored_queue] = popped
 
     def done(self, popped: PoppedMessage) -> None:
         """Complete *popped*. In ordered mode, this makes the queue's next message ready."""
         if self.order is not None:
-            self._forget_handed(popped)
+            self._forget_delivered(popped)
             following = self.order.done(popped.stored_queue, popped)
             if following is not None:
                 self._ready.append(following)
@@ -149,21 +149,21 @@ class Prefetch:
         """Remove and return the messages that must not overtake the unhandled *popped*."""
         if self.order is None:
             return []
-        self._forget_handed(popped)
+        self._forget_delivered(popped)
         later = self.order.release(popped.stored_queue, popped)
         for waiting in later:
             del self._waiting[waiting]
         return later
 
-    def _forget_handed(self, popped: PoppedMessage) -> None:
-        if self._handed_in_order.get(popped.stored_queue) is popped:
-            del self._handed_in_order[popped.stored_queue]
+    def _forget_delivered(self, popped: PoppedMessage) -> None:
+        if self._delivered_by_queue.get(popped.stored_queue) is popped:
+            del self._delivered_by_queue[popped.stored_queue]
 
     def remove_all(self) -> tuple[list[PoppedMessage], list[PoppedMessage]]:
         """Remove all messages, and return the ready ones and the queued ones separately."""
         ready = list(self._ready)
         self._ready.clear()
-        firsts = (*ready, *self._handed_in_order.values())
+        firsts = (*ready, *self._delivered_by_queue.values())
         later = [waiting for first in firsts for waiting in self.release(first)]
         self._waiting.clear()
         return ready, later
@@ -175,15 +175,17 @@ class Prefetch:
             self._window = 0
             ready, later = self.remove_all()
             return ready + later
-        late = [handed for handed in self._handed_in_order.values() if handed.until <= now]
-        return [waiting for handed in late for waiting in self.release(handed)]
+        late = [
+            delivered for delivered in self._delivered_by_queue.values() if delivered.until <= now
+        ]
+        return [waiting for delivered in late for waiting in self.release(delivered)]
 
     def keep_invisible(self) -> None:
         """Renew the messages that have waited too long.
 
-        Call this periodically, at the interval that `CHECK_PART` specifies.
+        Call this periodically, at the interval that `CHECK_FRACTION` specifies.
         """
-        self._renew(RENEW_PART, 0)
+        self._renew(RENEW_FRACTION, 0)
 
     def _renew(
         self, fraction: float, advanced_to_ms: int, awaited: PoppedMessage | None = None

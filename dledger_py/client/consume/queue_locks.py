@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 OWNED_S = 30.0
 """How long the client trusts a lock, as in Java. Brokers keep a lock for 60 s."""
 
-RENEW_S = 10.0
+RENEW_INTERVAL_S = 10.0
 """How often locks are renewed. Java's period of 20 s would leave no time for a second attempt."""
 
 REQUEST_TIMEOUT_S = 8.0
@@ -76,10 +76,10 @@ class QueueLocks:
         self._until[queue] = requested_at + OWNED_S
         return True
 
-    async def keep(self) -> None:
+    async def renew_periodically(self) -> None:
         """Renew the locks periodically, until cancelled."""
         while True:
-            await anyio.sleep(RENEW_S)
+            await anyio.sleep(RENEW_INTERVAL_S)
             await self.renew()
 
     async def renew(self) -> None:

@@ -46,7 +46,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.messages import Message, MessageSource, as_message
 from dledger_py.client.pull import (
-    HELD_SLACK_S,
+    LONG_POLL_MARGIN_S,
     PULL_CODES,
     as_timestamp_ms,
     pull_request,
@@ -91,7 +91,7 @@ PULL_WAIT_S = 15.0
 OFFSET_TIMEOUT_S = 5.0
 """The timeout for looking up or committing an offset."""
 
-UNHELD_PAUSE_S = 0.05
+EMPTY_RESPONSE_PAUSE_S = 0.05
 """The delay after an immediate empty response. Without it, a broker that does not support long
 polling would receive thousands of pulls per second.
 """
@@ -106,7 +106,7 @@ Java's client retries at the same interval.
 """
 
 # The consumer is not registered yet: its heartbeat is in flight, or the broker has restarted.
-_UNREGISTERED = frozenset(
+_UNREGISTERED_CODES = frozenset(
     {
         ResponseCode.SUBSCRIPTION_NOT_EXIST,
         ResponseCode.SUBSCRIPTION_NOT_LATEST,
@@ -137,7 +137,7 @@ class QueueReader:
         asker: QueueRequester,
         consumer: MessageSink,
         on_unregistered: Callable[[], None],
-        matches: FilterMonitor,
+        filter_monitor: FilterMonitor,
         locks: QueueLocks | None = None,
         handover: Handover | None = None,
         resume_at: int | None = None,
@@ -155,10 +155,10 @@ class QueueReader:
         self._asker = asker
         self._consumer = consumer
         self._on_unregistered = on_unregistered
-        self._matches = matches
+        self._filter_monitor = filter_monitor
         self._progress: OffsetTracker | None = None
-        self._held: dict[int, Message] = {}
-        self._held_bytes = 0
+        self._unfinished: dict[int, Message] = {}
+        self._unfinished_bytes = 0
         self._committed: int | None = None
         self._committing = anyio.Lock()
         self._capacity_freed = anyio.Event()
@@ -181,14 +181,14 @@ class QueueReader:
         """Replace *message* with its redelivery. Return False if it cannot be redelivered here."""
         if self.retiring or not self.holds(message):
             return False
-        self._held[message.queue_offset] = redelivery
+        self._unfinished[message.queue_offset] = redelivery
         return True
 
     def holds(self, message: Message) -> bool:
         """Check whether *message* is unfinished and this consumer still has its queue."""
         return (
             not self.stopped
-            and self._held.get(message.queue_offset) is message
+            and self._unfinished.get(message.queue_offset) is message
             and (self._locks is None or self._locks.owns(self.queue))
         )
 
@@ -197,7 +197,7 @@ class QueueReader:
         return (
             not self.retiring
             and not self.stopped
-            and self._held.get(message.queue_offset) is message
+            and self._unfinished.get(message.queue_offset) is message
             and (self._locks is None or self._locks.owns(self.queue))
         )
 
@@ -206,19 +206,19 @@ class QueueReader:
         if self._progress is None or self.stopped:
             return []
         offsets = self._progress.stragglers
-        return [self._held[offset] for offset in offsets if offset in self._held]
+        return [self._unfinished[offset] for offset in offsets if offset in self._unfinished]
 
     def _forget(self, message: Message) -> bool:
         if not self.holds(message):
             return False
-        del self._held[message.queue_offset]
-        self._held_bytes -= len(message.stored_body)
+        del self._unfinished[message.queue_offset]
+        self._unfinished_bytes -= len(message.stored_body)
         return True
 
     def seek(self, offset: int) -> None:
         """Continue at *offset*, and drop all unfinished messages."""
-        self._held.clear()
-        self._held_bytes = 0
+        self._unfinished.clear()
+        self._unfinished_bytes = 0
         self._progress = None
         self._seek_to = offset
         self._pulling.cancel()
@@ -237,7 +237,7 @@ class QueueReader:
             while not self.stopped:
                 try:
                     if self._locks is not None and not self._locks.owns(self.queue):
-                        await self._own(self._locks)
+                        await self._acquire_ownership(self._locks)
                     if self._progress is None and self._seek_to is None:
                         start = await self._start_offset()
                         logger.info(
@@ -248,7 +248,7 @@ class QueueReader:
                         )
                         self._progress = OffsetTracker(start)
                     if self._seek_to is not None:
-                        await self._start_over()
+                        await self._drop_unfinished()
                         self._progress, self._seek_to = OffsetTracker(self._seek_to), None
                     with anyio.CancelScope() as self._pulling:
                         await self._read()
@@ -265,10 +265,10 @@ class QueueReader:
                     failures += 1
                     await self._after_failure(error, failures)
 
-    async def _own(self, locks: QueueLocks) -> None:
+    async def _acquire_ownership(self, locks: QueueLocks) -> None:
         """Wait until this consumer owns the queue."""
         self._progress = None
-        await self._start_over()
+        await self._drop_unfinished()
         while not await locks.acquire(self.queue):
             logger.debug(
                 "consumer group %s is waiting for %s, which another consumer owns",
@@ -277,16 +277,16 @@ class QueueReader:
             )
             await anyio.sleep(LOCKED_PAUSE_S)
 
-    async def _start_over(self) -> None:
+    async def _drop_unfinished(self) -> None:
         """Drop all unfinished messages."""
-        self._held.clear()
-        self._held_bytes = 0
+        self._unfinished.clear()
+        self._unfinished_bytes = 0
         if self._locks is not None:  # An ordered queue has at most one message in progress.
             await self._consumer.wait_completed(self)
             self._consumer.forget(self)
 
     async def _after_failure(self, error: ClientError, failures: int) -> None:
-        if isinstance(error, ResponseError) and error.code in _UNREGISTERED:
+        if isinstance(error, ResponseError) and error.code in _UNREGISTERED_CODES:
             self._on_unregistered()
         level = logging.WARNING if failures == 3 else logging.DEBUG
         logger.log(level, "cannot read %s, and will retry: %s", self.queue, error)
@@ -302,7 +302,7 @@ class QueueReader:
         while (
             progress.unfinished >= UNFINISHED_MAX
             or progress.span >= SPAN_MAX
-            or self._held_bytes >= UNFINISHED_BYTES_MAX
+            or self._unfinished_bytes >= UNFINISHED_BYTES_MAX
         ):
             self._capacity_freed = anyio.Event()
             await self._capacity_freed.wait()
@@ -318,7 +318,7 @@ class QueueReader:
         )
         requested_at = anyio.current_time()
         try:
-            timeout_s = PULL_WAIT_S + HELD_SLACK_S
+            timeout_s = PULL_WAIT_S + LONG_POLL_MARGIN_S
             reply = await self._asker.once(self.queue, request, timeout_s, PULL_CODES)
         except ResponseError as error:
             if error.code == ResponseCode.SUBSCRIPTION_PARSE_FAILED:
@@ -331,8 +331,8 @@ class QueueReader:
                 await self._move(progress, reply.header)
             case _:
                 self._skip_to(progress, reply.header.next_begin_offset)
-                if anyio.current_time() - requested_at < UNHELD_PAUSE_S:
-                    await anyio.sleep(UNHELD_PAUSE_S)
+                if anyio.current_time() - requested_at < EMPTY_RESPONSE_PAUSE_S:
+                    await anyio.sleep(EMPTY_RESPONSE_PAUSE_S)
 
     def _accept(self, progress: OffsetTracker, reply: Reply[PullReply]) -> None:
         pulled_messages = [
@@ -345,27 +345,27 @@ class QueueReader:
             message for message in pulled_messages if self._subscription.wants(message.tag)
         ]
         for message in matching_messages:
-            self._held[message.queue_offset] = message
-            self._held_bytes += len(message.stored_body)
+            self._unfinished[message.queue_offset] = message
+            self._unfinished_bytes += len(message.stored_body)
         next_offset = max(reply.header.next_begin_offset, progress.next_offset)
         progress.record_read([message.queue_offset for message in matching_messages], next_offset)
         if matching_messages:
-            self._matches.found()
+            self._filter_monitor.record_match()
             self._consumer.deliver(self, matching_messages)
 
     def _skip_to(self, progress: OffsetTracker, next_offset: int) -> None:
         # A broker that lags behind its leader may return an offset that was already read.
         if next_offset > progress.next_offset:
-            self._matches.record_skipped(next_offset - progress.next_offset)
+            self._filter_monitor.record_skipped(next_offset - progress.next_offset)
             progress.record_read([], next_offset)
 
     async def _move(self, progress: OffsetTracker, reply: PullReply) -> None:
         """Move to the offset that the broker returned, after an expiry or an offset reset."""
         if reply.max_offset < progress.next_offset:
-            # The queue ends before the read position, so either messages were lost or this broker is
-            # lagging. Query the leader to find out.
+            # The queue ends before the read position, so either messages were lost or this broker
+            # is lagging. Query the leader to find out.
             latest = reply.max_offset
-            with suppress(AccessDenied):  # A pull would clear the pending offset reset.
+            with suppress(AccessDenied):  # A pull would clear the pending reset.
                 latest = await self._query_position("last")
             if latest >= progress.next_offset:
                 await anyio.sleep(LAGGING_PAUSE_S)
@@ -377,7 +377,7 @@ class QueueReader:
             self.queue,
             offset,
         )
-        await self._start_over()
+        await self._drop_unfinished()
         self._progress = OffsetTracker(offset)
 
     # --- offsets ---------------------------------------------------------------------------------
@@ -448,7 +448,7 @@ class QueueReader:
         async with self._committing:
             await self._commit()
 
-    async def commit_unless_taken(self) -> None:
+    async def commit_unless_superseded(self) -> None:
         """Commit the offset, unless another consumer has committed one since the last commit.
 
         This preserves the progress of a consumer that did not wait for the handover.

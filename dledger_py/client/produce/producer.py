@@ -54,7 +54,7 @@ from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import ONE_WAY, Frame, request_renderer
 
-PROVISIONAL_REFRESH_S = 1.0
+PROVISIONAL_REFRESH_INTERVAL_S = 1.0
 """How often to refresh a route that comes from the template topic or has no leader."""
 
 _render = msgspec.json.encode
@@ -83,7 +83,7 @@ class EncodedSend:
     sys_flag: int = 0
 
 
-def receipt_of(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
+def parse_receipt(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
     """Build the receipt from a send response.
 
     **Raises** SendUncertain if the response is malformed.
@@ -114,14 +114,14 @@ class _Attempts:
     failures = 0
     denials = 0
     uncertain = False
-    unknown_only = True
+    only_unknown_topic = True
     reason = "the timeout expired before the first attempt"
     avoid: str | None = None
 
     def record(self, reason: str, *, uncertain: bool, unknown_topic: bool = False) -> None:
         self.failures += 1
         self.uncertain |= uncertain
-        self.unknown_only &= unknown_topic
+        self.only_unknown_topic &= unknown_topic
         self.reason = reason
 
     def not_admitted(self, encoded: EncodedSend, error: ClientError, attempts_max: int) -> None:
@@ -147,7 +147,7 @@ class Sender(Protocol):
 
     async def send(self, encoded: EncodedSend, timeout_s: float) -> tuple[Frame, Queue]: ...
 
-    async def tell(self, encoded: EncodedSend, timeout_s: float) -> None: ...
+    async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None: ...
 
 
 class Producer:
@@ -169,7 +169,7 @@ class Producer:
         self._now_s = now_s
         _, self._now = pending_call.for_running_loop()
         self._round_robins: dict[str, queue_choice.RoundRobin] = {}
-        self._heads: defaultdict[tuple[int, int, int], dict[Queue, Callable[..., bytes]]] = (
+        self._renderers: defaultdict[tuple[int, int, int], dict[Queue, Callable[..., bytes]]] = (
             defaultdict(dict)
         )
         self._refreshed_at: dict[str, float] = {}
@@ -191,11 +191,11 @@ class Producer:
                 if result is not None:
                     return result
             spent_s = self._now() - due + timeout_s
-            self._give_up_on_unknown(encoded, attempts, spent_s)
+            self._check_unknown_topic_timeout(encoded, attempts, spent_s)
             await self._pause(encoded.topic, route, attempts, due)
             left_s = due - self._now()
 
-    async def tell(self, encoded: EncodedSend, timeout_s: float) -> None:
+    async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None:
         """Send a one-way message, which has no response."""
         with anyio.move_on_after(timeout_s):
             route = await self._routes.get(encoded.topic, publish=True)
@@ -263,13 +263,13 @@ class Producer:
                 attempts.avoid = queue.broker
                 attempts.not_admitted(encoded, connection.refusal(frame), len(route.groups))
             else:
-                self._refused(encoded, frame, decision, attempts, route, queue, address)
+                self._handle_rejection(encoded, frame, decision, attempts, route, queue, address)
             return None
         if route.inherited or group.leader is None:
             await self._refresh_provisional_route(route)
         return frame, queue
 
-    def _refused(
+    def _handle_rejection(
         self,
         encoded: EncodedSend,
         frame: Frame,
@@ -325,7 +325,7 @@ class Producer:
         """Return the encoded frame without its body."""
         if self._credentials is not None:
             return self._signed_head(self._credentials, encoded, queue, opaque, flag)
-        renderers = self._heads[encoded.code, flag, encoded.sys_flag]
+        renderers = self._renderers[encoded.code, flag, encoded.sys_flag]
         render = renderers.get(queue)
         if render is None:
             render = renderers[queue] = request_renderer(
@@ -336,7 +336,7 @@ class Producer:
     def _signed_head(
         self, credentials: Credentials, encoded: EncodedSend, queue: Queue, opaque: int, flag: int
     ) -> bytes:
-        renderers = self._heads[encoded.code, flag, encoded.sys_flag]
+        renderers = self._renderers[encoded.code, flag, encoded.sys_flag]
         render = renderers.get(queue)
         if render is None:
             template = self._template(queue, encoded)
@@ -355,10 +355,10 @@ class Producer:
 
     # --- between attempts ------------------------------------------------------------------------
 
-    def _give_up_on_unknown(
+    def _check_unknown_topic_timeout(
         self, encoded: EncodedSend, attempts: _Attempts, spent_s: float
     ) -> None:
-        if attempts.unknown_only and spent_s >= retry.UNKNOWN_TOPIC_PATIENCE_S:
+        if attempts.only_unknown_topic and spent_s >= retry.UNKNOWN_TOPIC_TIMEOUT_S:
             raise attempts.final_error(
                 encoded,
                 retryable=True,
@@ -389,13 +389,13 @@ class Producer:
             pass  # Try the old route again, because its brokers may have recovered.
 
     async def _refresh_provisional_route(self, route: TopicRoute) -> None:
-        """Refresh a provisional route after a send, at most once per `PROVISIONAL_REFRESH_S`."""
+        """Refresh a provisional route after a send, unless it was refreshed recently."""
         now = self._now()
         if (
-            now - self._refreshed_at.get(route.topic, -PROVISIONAL_REFRESH_S)
-            < PROVISIONAL_REFRESH_S
+            now - self._refreshed_at.get(route.topic, -PROVISIONAL_REFRESH_INTERVAL_S)
+            < PROVISIONAL_REFRESH_INTERVAL_S
         ):
             return
         self._refreshed_at[route.topic] = now
-        with anyio.move_on_after(PROVISIONAL_REFRESH_S):
+        with anyio.move_on_after(PROVISIONAL_REFRESH_INTERVAL_S):
             await self._refresh_route(route.topic, route)

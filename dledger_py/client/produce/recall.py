@@ -21,7 +21,7 @@ async def recall(receipt: Receipt, services: Services, timeout_s: float) -> None
         await services.asker.ask(queue, request, timeout_s)
     except ResponseError:
         if services.tracer is not None:
-            services.tracer.recalled(receipt, success=False)
+            services.tracer.record_recall(receipt, success=False)
         raise
     if services.tracer is not None:
-        services.tracer.recalled(receipt, success=True)
+        services.tracer.record_recall(receipt, success=True)

@@ -55,7 +55,7 @@ class PendingReply:
     _arrived: anyio.Event = field(factory=anyio.Event)
     _reply: Message | None = None
 
-    def arrive(self, reply: Message) -> None:
+    def set_reply(self, reply: Message) -> None:
         """Complete the wait with *reply*."""
         self._reply = reply
         self._arrived.set()
@@ -73,7 +73,7 @@ class Requests:
     def __init__(self, routes: RouteCache, membership: Heartbeats) -> None:
         self._routes = routes
         self._membership = membership
-        self._expected: dict[str, PendingReply] = {}
+        self._pending_replies: dict[str, PendingReply] = {}
 
     def properties(self, timeout_s: float) -> dict[str, str]:
         """Return the properties that mark a message as a request, with a new correlation id."""
@@ -94,13 +94,13 @@ class Requests:
     @asynccontextmanager
     async def expecting(self, correlation_id: str) -> AsyncIterator["PendingReply"]:
         """Accept a reply with *correlation_id* for the duration of the block."""
-        pending_reply = self._expected[correlation_id] = PendingReply()
+        pending_reply = self._pending_replies[correlation_id] = PendingReply()
         try:
             yield pending_reply
         finally:
-            self._expected.pop(correlation_id, None)
+            self._pending_replies.pop(correlation_id, None)
 
-    def arrived(self, connection: Connection, frame: Frame) -> None:
+    def handle_reply(self, connection: Connection, frame: Frame) -> None:
         """Handle a reply that a broker has pushed."""
         try:
             pushed = schema.decode(PushReply, frame.fields)
@@ -108,12 +108,14 @@ class Requests:
             connection.respond_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=str(error))
             return
         properties = property_text.decode(pushed.properties or "")
-        pending_reply = self._expected.pop(properties.get(property_text.CORRELATION_ID, ""), None)
+        pending_reply = self._pending_replies.pop(
+            properties.get(property_text.CORRELATION_ID, ""), None
+        )
         if pending_reply is None:
             remark = "the client has stopped waiting for this reply"
             connection.respond_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=remark)
             return
-        pending_reply.arrive(_message(pushed, properties, frame.body, connection.address))
+        pending_reply.set_reply(_message(pushed, properties, frame.body, connection.address))
         connection.respond_nowait(frame, ResponseCode.SUCCESS)
 
 
@@ -168,7 +170,9 @@ class Replier:
             )
             left_s = due - anyio.current_time()
             try:
-                await self.asker.ask(queue, message, left_s, judge=_classify_reply_code, body=body)
+                await self.asker.ask(
+                    queue, message, left_s, classify=_classify_reply_code, body=body
+                )
                 return
             except AccessDenied:
                 raise

@@ -58,7 +58,7 @@ class UniqueIds:
         host = pack_host(self._address, 0)
         self._prefix = unique_key(host, self._pid(), salt, 0, 0)[:-12]
         self._start_month()
-        self._moment_ms = -1
+        self._current_ms = -1
 
     def _start_month(self) -> None:
         now = time.localtime(self._now_s())
@@ -72,16 +72,16 @@ class UniqueIds:
         if _forks != self._forks:
             self._restart()
         now_ms = int(self._now_s() * 1000)
-        if now_ms != self._moment_ms:
-            self._start_moment(now_ms)
+        if now_ms != self._current_ms:
+            self._start_millisecond(now_ms)
         self._count = count = (self._count + 1) & 0xFFFF
         return "%s%04X" % (self._stem, count)  # noqa: UP031 - twice as fast as an f-string
 
-    def _start_moment(self, now_ms: int) -> None:
+    def _start_millisecond(self, now_ms: int) -> None:
         """Compute the part of the id that stays constant within a millisecond."""
-        if now_ms < self._moment_ms:
+        if now_ms < self._current_ms:
             self._restart()
         if not self._month_started_ms <= now_ms < self._month_ends_ms:
             self._start_month()
-        self._moment_ms = now_ms
+        self._current_ms = now_ms
         self._stem = f"{self._prefix}{now_ms - self._month_started_ms:08X}"

@@ -24,7 +24,7 @@ from attrs import frozen
 
 from dledger_py.client.errors import ClientError
 from dledger_py.client.messages import Message, Receipt, Received, render_properties
-from dledger_py.client.produce.producer import EncodedSend, Producer, receipt_of
+from dledger_py.client.produce.producer import EncodedSend, Producer, parse_receipt
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.codes import RequestCode
@@ -51,7 +51,7 @@ NORMAL, HALF, DELAYED, ORDERED = 0, 1, 3, 4
 SUCCESS, FAILED = 0, 4
 """RocketMQ's codes for the result of consuming a message."""
 
-FLUSH_S = 1.0
+FLUSH_INTERVAL_S = 1.0
 """How long records are batched. Java's clients wait up to 5 s."""
 
 BATCH_RECORDS = 100
@@ -62,8 +62,8 @@ KEYS_CHARACTERS = 16_000
 QUEUED_MAX = 10_000
 """The maximum number of queued records. A full queue uses a few megabytes of memory."""
 
-CLOSE_S = 1.0
-SEND_S = 5.0
+CLOSE_TIMEOUT_S = 1.0
+SEND_TIMEOUT_S = 5.0
 
 _DELAYS = frozenset(
     {
@@ -110,7 +110,7 @@ class Tracer:
 
     # --- recording events ------------------------------------------------------------------------
 
-    def sent(self, encoded: EncodedSend, started_s: float, receipt: Receipt | None) -> None:
+    def record_send(self, encoded: EncodedSend, started_s: float, receipt: Receipt | None) -> None:
         """Record a finished send. *receipt* is None if the send was not confirmed."""
         cost_ms = int((anyio.current_time() - started_s) * 1000)
         offset_ids = receipt.offset_message_id.split(",") if receipt is not None else [""]
@@ -136,7 +136,9 @@ class Tracer:
                 _flag(receipt is not None),
             )
 
-    def ended(self, topic: str, unique_id: str, state: str, offset_id: str, asked: bool) -> None:
+    def record_transaction_end(
+        self, topic: str, unique_id: str, state: str, offset_id: str, from_check: bool
+    ) -> None:
         """Record that a transaction's outcome was reported to the broker."""
         self._add(
             (unique_id,),
@@ -152,15 +154,15 @@ class Tracer:
             HALF,
             unique_id,
             state,
-            _flag(asked),
+            _flag(from_check),
         )
 
-    def recalled(self, receipt: Receipt, success: bool) -> None:
+    def record_recall(self, receipt: Receipt, success: bool) -> None:
         """Record an attempt to recall a delayed message."""
         values = (self._now_ms(), REGION, self._group, receipt.topic, receipt.message_id)
         self._add((receipt.message_id,), "Recall", *values, _flag(success))
 
-    def handed_out(self, message: Message, group: str) -> None:
+    def record_delivery(self, message: Message, group: str) -> None:
         """Record that *message* was delivered to the application."""
         if message.properties.get(property_text.TRACE_ON) == "false":
             return
@@ -215,14 +217,14 @@ class Tracer:
         """Send the collected records periodically until the client closes."""
         while True:
             await self._has_records.wait()
-            with anyio.move_on_after(FLUSH_S):
+            with anyio.move_on_after(FLUSH_INTERVAL_S):
                 await self._full.wait()
             self._has_records, self._full = anyio.Event(), anyio.Event()
             await self.flush()
 
     async def close(self) -> None:
-        """Send the remaining records, waiting at most `CLOSE_S`."""
-        with anyio.move_on_after(CLOSE_S, shield=True):
+        """Send the remaining records, waiting at most `CLOSE_TIMEOUT_S`."""
+        with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
             await self.flush()
 
     async def flush(self) -> None:
@@ -240,7 +242,7 @@ class Tracer:
                 None,
             )
             try:
-                await self._producer.send(encoded, SEND_S)
+                await self._producer.send(encoded, SEND_TIMEOUT_S)
             except ClientError as error:
                 self._warn(str(error))
 
@@ -275,9 +277,9 @@ class TracedProducer(Producer):
         try:
             frame, queue = await super().send(encoded, timeout_s)
         except ClientError:
-            self.tracer.sent(encoded, started_s, None)
+            self.tracer.record_send(encoded, started_s, None)
             raise
-        self.tracer.sent(encoded, started_s, receipt_of(encoded, frame, queue))
+        self.tracer.record_send(encoded, started_s, parse_receipt(encoded, frame, queue))
         return frame, queue
 
 

@@ -28,9 +28,9 @@ Metrics: TypeAlias = "bool | CollectorRegistry"
 TOPICS_MAX: Final = 1000
 """The maximum number of topic labels per client. Further topics share the label `(other)`."""
 
-NETWORK_MS: Final = (1, 5, 10, 20, 50, 200, 500)
-AWAIT_MS: Final = (1, 5, 20, 100, 1000, 5000, 10_000)
-PROCESS_MS: Final = (1, 5, 10, 100, 1000, 10_000, 60_000)
+NETWORK_BUCKETS_MS: Final = (1, 5, 10, 20, 50, 200, 500)
+AWAIT_BUCKETS_MS: Final = (1, 5, 20, 100, 1000, 5000, 10_000)
+PROCESS_BUCKETS_MS: Final = (1, 5, 10, 100, 1000, 10_000, 60_000)
 
 
 class _Instruments:
@@ -49,25 +49,25 @@ class _Instruments:
                     "rocketmq_send_cost_time",
                     "Send time including retries, in ms.",
                     send_labels,
-                    NETWORK_MS,
+                    NETWORK_BUCKETS_MS,
                 ),
                 (
                     "rocketmq_delivery_latency",
                     "Time from storage to receipt, in ms.",
                     receive_labels,
-                    NETWORK_MS,
+                    NETWORK_BUCKETS_MS,
                 ),
                 (
                     "rocketmq_await_time",
                     "Time buffered in the client, in ms.",
                     receive_labels,
-                    AWAIT_MS,
+                    AWAIT_BUCKETS_MS,
                 ),
                 (
                     "rocketmq_process_time",
                     "Handler time, in ms.",
                     process_labels,
-                    PROCESS_MS,
+                    PROCESS_BUCKETS_MS,
                 ),
             )
         ]
@@ -86,7 +86,7 @@ class _Instruments:
 
 
 _instruments: WeakKeyDictionary[CollectorRegistry, _Instruments] = WeakKeyDictionary()
-_registering = threading.Lock()
+_registration_lock = threading.Lock()
 
 
 @contextmanager
@@ -105,7 +105,7 @@ def open_metrics(
     registry = REGISTRY if metrics is True else metrics
     if not isinstance(registry, CollectorRegistry):
         raise TypeError(f"metrics must be True, False or a CollectorRegistry, not {metrics!r}")
-    with _registering:
+    with _registration_lock:
         if registry not in _instruments:
             _instruments[registry] = _Instruments(registry)
         instruments = _instruments[registry]
@@ -151,7 +151,7 @@ class ClientMetrics:
     _now_s: Callable[[], float]
     _topics: set[str] = field(factory=set)
     _cached: dict[tuple[str, ...], _MessageTimers] = field(factory=dict)
-    _handed: _MessageTimers = field(factory=_MessageTimers)
+    _in_progress: _MessageTimers = field(factory=_MessageTimers)
 
     @contextmanager
     def sending(self, topic: str) -> Iterator[None]:
@@ -170,15 +170,15 @@ class ClientMetrics:
             self._instruments.delivery.labels(*labels).observe(age_ms)
             self._cache(labels).add(message)
 
-    def handed_out(self, message: Received, group: str) -> None:
+    def record_delivery(self, message: Received, group: str) -> None:
         labels = self._labels(message.topic, group)
         if (waited_ms := self._cache(labels).take_ms(message)) is not None:
             self._instruments.waiting.labels(*labels).observe(waited_ms)
-        self._handed.add(message)
+        self._in_progress.add(message)
 
     def completed(self, message: Received, group: str, *, success: bool) -> None:
         """Record the outcome of a delivery. Later calls for the same message are ignored."""
-        if (elapsed_ms := self._handed.take_ms(message)) is not None:
+        if (elapsed_ms := self._in_progress.take_ms(message)) is not None:
             labels = self._labels(message.topic, group, "success" if success else "failure")
             self._instruments.process.labels(*labels).observe(elapsed_ms)
 
@@ -206,6 +206,6 @@ class MeasuredSender:
         with self.metrics.sending(encoded.topic):
             return await self.producer.send(encoded, timeout_s)
 
-    async def tell(self, encoded: EncodedSend, timeout_s: float) -> None:
+    async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None:
         with self.metrics.sending(encoded.topic):
-            await self.producer.tell(encoded, timeout_s)
+            await self.producer.send_oneway(encoded, timeout_s)

@@ -9,8 +9,8 @@ Invariants:
   the request id (the "opaque").
 * Requests written in one event loop iteration are sent together. A separate send per request would
   cost several times as much as the rest of this module.
-* One task checks all deadlines every `SWEEP_S`, because a cancel scope per call would cost as much
-  as the call itself. A call may therefore time out up to `SWEEP_S` late.
+* One task checks all deadlines every `SWEEP_INTERVAL_S`, because a cancel scope per call would cost
+  as much as the call itself. A call may therefore time out up to `SWEEP_INTERVAL_S` late.
 * A cancelled call leaves the connection usable, and its response is dropped on arrival.
 * The connection is aborted if a call times out after at least `SILENT_S` and the server is silent.
   A server is silent if it has sent nothing since the call was made, or nothing in the last
@@ -99,7 +99,7 @@ The proof must expire, because a busy server usually responds to a few earlier c
 hangs.
 """
 
-SWEEP_S = 0.05
+SWEEP_INTERVAL_S = 0.05
 """How often deadlines are checked. This costs 20 wake-ups per second while calls are pending."""
 
 READ_BYTES = 256 * 1024
@@ -111,7 +111,7 @@ OUT_BYTES_MAX = 8 * 1024 * 1024
 PENDING_MAX = 65_535
 """The number of pending calls at which further callers block, as in Java."""
 
-FLUSH_S = 1.0
+FLUSH_TIMEOUT_S = 1.0
 """How long a normal close waits for the remaining bytes to be sent."""
 
 _OPAQUE_MAX = 2**31 - 1
@@ -172,13 +172,13 @@ class Connection:
         self._pending: dict[int, pending_call.PendingCall] = {}
         self._out: list[bytes] = []
         self._out_bytes = 0
-        self._to_write = anyio.Event()
-        self._to_sweep = anyio.Event()
+        self._write_needed = anyio.Event()
+        self._sweep_needed = anyio.Event()
         self._capacity_freed = anyio.Event()
         self._idle = anyio.Event()
         self._ended = anyio.Event()
         self._reason: Callable[[], ClientError] | None = None
-        self._heard_at = self._now()
+        self._received_at = self._now()
         self._sends = 0
         self._requests = 0
 
@@ -193,7 +193,7 @@ class Connection:
 
     def silent_s(self) -> float:
         """Return the number of seconds since data last arrived from the server."""
-        return self._now() - self._heard_at
+        return self._now() - self._received_at
 
     def statistics(self) -> ConnectionStatistics:
         """Return the current counters."""
@@ -261,7 +261,7 @@ class Connection:
         call = self._make_call(now, now + timeout_s)
         self._write_nowait(data)
         if not self._pending:
-            self._to_sweep.set()
+            self._sweep_needed.set()
         self._pending[opaque] = call
         try:
             return await call.wait()
@@ -334,7 +334,7 @@ class Connection:
         if self._reason is not None:
             raise self._reason()
         if not self._out:
-            self._to_write.set()
+            self._write_needed.set()
         self._out.append(data)
         self._out_bytes += len(data)
         self._requests += 1
@@ -394,38 +394,38 @@ class Connection:
         while True:
             try:
                 data = await self._stream.receive(READ_BYTES)
-                self._heard_at = self._now()
+                self._received_at = self._now()
                 frames = framer.feed(data)
             except FrameError as error:
-                self._take(error.frames)
-                self._end_by_garbage(error.reason, detect_protocol(data))
+                self._dispatch(error.frames)
+                self._close_on_invalid_frame(error.reason, detect_protocol(data))
                 return
             except _STREAM_ENDED:
                 self.end(lambda: ConnectionLost(f"{self.address} closed the connection"))
                 return
             except ssl.SSLError as error:
-                self._end_by_tls(error)
+                self._close_on_tls_error(error)
                 return
-            self._take(frames)
+            self._dispatch(frames)
 
-    def _end_by_tls(self, error: ssl.SSLError) -> None:
+    def _close_on_tls_error(self, error: ssl.SSLError) -> None:
         if refuses_certificate(error):
             self.end(partial(handshake_failure, self.address, error))
         else:
             self.end(partial(ConnectionLost, f"the connection to {self.address} broke: {error}"))
 
-    def _end_by_garbage(self, why: str, protocol: str | None) -> None:
+    def _close_on_invalid_frame(self, why: str, protocol: str | None) -> None:
         message = f"{self.address} sent data that is not a valid frame: {why}"
         logger.warning("%s%s", message, f" (it speaks {protocol})" if protocol else "")
         self.end(lambda: GarbageReceived(message, protocol=protocol))
 
-    def _take(self, frames: list[Frame]) -> None:
+    def _dispatch(self, frames: list[Frame]) -> None:
         waiting = self._pending
         for frame in frames:
             if frame.flag & 1:
                 call = waiting.pop(frame.opaque, None)
                 if call is not None:  # The call may have been cancelled or timed out.
-                    call.answer(frame)
+                    call.set_response(frame)
             else:
                 self._serve(frame)
         if not self._capacity_freed.is_set():
@@ -442,8 +442,8 @@ class Connection:
         while True:
             if not self._out:
                 self._idle.set()
-                self._to_write = anyio.Event()
-                await self._to_write.wait()
+                self._write_needed = anyio.Event()
+                await self._write_needed.wait()
                 self._idle = anyio.Event()
             data = b"".join(self._out)
             self._out.clear()
@@ -462,19 +462,19 @@ class Connection:
     async def _sweep(self, tasks_scope: anyio.CancelScope) -> None:
         while True:
             if not self._pending:
-                self._to_sweep = anyio.Event()
-                await self._to_sweep.wait()
-            await anyio.sleep(SWEEP_S)
+                self._sweep_needed = anyio.Event()
+                await self._sweep_needed.wait()
+            await anyio.sleep(SWEEP_INTERVAL_S)
             now = self._now()
             expired = [opaque for opaque, call in self._pending.items() if call.due <= now]
             silent = False
             for opaque in expired:
                 call = self._pending.pop(opaque)
                 call.fail(CallTimedOut(f"{self.address} did not respond in time"))
-                is_quiet = self._heard_at < max(call.asked_at, now - ALIVE_S)
-                silent |= is_quiet and call.asked_at <= now - SILENT_S
+                is_quiet = self._received_at < max(call.sent_at, now - ALIVE_S)
+                silent |= is_quiet and call.sent_at <= now - SILENT_S
             if silent:
-                silent_s = now - self._heard_at
+                silent_s = now - self._received_at
                 why = f"{self.address} has been silent for {silent_s:.1f} s"
                 self.abort(lambda: ConnectionLost(why))  # noqa: B023 - the loop exits here
                 tasks_scope.cancel()
@@ -507,7 +507,7 @@ async def open_connection(
             tasks.start_soon(connection.run, name=f"connection to {address}")
             try:
                 yield connection
-                with anyio.move_on_after(FLUSH_S):
+                with anyio.move_on_after(FLUSH_TIMEOUT_S):
                     await connection.flush()
             finally:
                 connection.end(ClientClosed)

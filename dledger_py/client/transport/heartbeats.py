@@ -57,7 +57,7 @@ HEARTBEAT_TIMEOUT_S = 3.0
 class _Membership:
     data: ConsumerData
     on_change: Callable[[], None]
-    on_taken: Callable[[ClientIdTaken], None] | None
+    on_id_conflict: Callable[[ClientIdTaken], None] | None
     at: float
     denials: dict[str, AccessDenied] = Factory(dict)
     """The access errors of the last heartbeat, keyed by broker address."""
@@ -72,13 +72,13 @@ class Heartbeats:
         self._routes = routes
         self._producers = (ProducerData(group_name=producer_group),)
         self._joined: dict[str, _Membership] = {}
-        self._new: set[str] = set()
+        self._new_addresses: set[str] = set()
         self._dialling: Counter[str] = Counter()
         """The number of heartbeats waiting for a connection to each address."""
         self._on_heartbeat: list[Callable[[str], None]] = []
         self._wake = anyio.Event()
         self._everywhere = False
-        self._others: tuple[str, ...] = ()
+        self._cluster_brokers: tuple[str, ...] = ()
         self._registered: dict[str, Connection] = {}
         self._refusals: dict[str, str] = {}
         """Why each broker rejected the last heartbeat, keyed by address."""
@@ -116,7 +116,7 @@ class Heartbeats:
         self,
         data: ConsumerData,
         on_change: Callable[[], None],
-        on_taken: Callable[[ClientIdTaken], None] | None = None,
+        on_id_conflict: Callable[[ClientIdTaken], None] | None = None,
     ) -> None:
         """Join a consumer group.
 
@@ -128,9 +128,11 @@ class Heartbeats:
                 f"this client already has a consumer in group {data.group_name!r}; share that "
                 "consumer between tasks, or call connect() again for a second one"
             )
-        self._joined[data.group_name] = _Membership(data, on_change, on_taken, anyio.current_time())
+        self._joined[data.group_name] = _Membership(
+            data, on_change, on_id_conflict, anyio.current_time()
+        )
 
-    def changed(self, group: str) -> None:
+    def handle_group_change(self, group: str) -> None:
         """Handle a broker's notification that the consumers of *group* have changed."""
         if (joined := self._joined.get(group)) is not None:
             joined.on_change()
@@ -222,11 +224,11 @@ class Heartbeats:
             if isinstance(error, AccessDenied) and self._joined:
                 await self._heartbeat_each_group(connection)
             else:
-                self._refused(address, error)
+                self._handle_rejection(address, error)
         except (ClientError, ValueError) as error:
             logger.debug("the heartbeat to %s failed: %s", address, error)
 
-    def _refused(self, address: str, error: ResponseError) -> None:
+    def _handle_rejection(self, address: str, error: ResponseError) -> None:
         """Log a rejected heartbeat, and fail the consumer if its client id is already in use."""
         remark = format_response(error.code, error.remark)
         is_new_error = self._refusals.get(address) != remark
@@ -241,8 +243,8 @@ class Heartbeats:
         now = anyio.current_time()
         for group, joined in self._joined.items():
             is_affected = f"group {group!r}" in remark
-            if is_affected and joined.on_taken is not None and now - joined.at <= NEWCOMER_S:
-                joined.on_taken(conflict)
+            if is_affected and joined.on_id_conflict is not None and now - joined.at <= NEWCOMER_S:
+                joined.on_id_conflict(conflict)
 
     def _brokers(self) -> tuple[str, ...]:
         """Return the brokers that need a heartbeat.
@@ -252,7 +254,7 @@ class Heartbeats:
         """
         route_addresses = dict.fromkeys(self._routes.addresses())
         if self._everywhere:
-            return tuple(route_addresses | dict.fromkeys(self._others))
+            return tuple(route_addresses | dict.fromkeys(self._cluster_brokers))
         if self._joined:
             return tuple(route_addresses)
         return tuple(address for address in route_addresses if self._pool.opened(address))
@@ -264,11 +266,11 @@ class Heartbeats:
             raise
         except ClientError as error:
             logger.debug("could not get the list of brokers from a name server: %s", error)
-            return self._others
+            return self._cluster_brokers
 
     def _connection_opened(self, address: str) -> None:
         if not self._dialling[address]:
-            self._new.add(address)
+            self._new_addresses.add(address)
             self._wake.set()
 
     async def run(self) -> None:
@@ -279,13 +281,13 @@ class Heartbeats:
             with anyio.move_on_after(max(0.0, next_round - anyio.current_time())):
                 await self._wake.wait()
             self._wake = anyio.Event()
-            new_addresses, self._new = self._new, set()
+            new_addresses, self._new_addresses = self._new_addresses, set()
             try:
                 if anyio.current_time() >= next_round or sent_everywhere != self._everywhere:
                     sent_everywhere = self._everywhere
                     next_round = anyio.current_time() + HEARTBEAT_S
                     if self._everywhere:
-                        self._others = await self._all_brokers()
+                        self._cluster_brokers = await self._all_brokers()
                     await self.heartbeat()
                 else:
                     await self.heartbeat(

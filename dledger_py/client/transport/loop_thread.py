@@ -82,7 +82,7 @@ class LoopThread:
             future.cancel()
             raise
 
-    def tell(self, function: Callable[[], None]) -> None:
+    def call_soon(self, function: Callable[[], None]) -> None:
         """Schedule *function* in the loop without waiting. This is safe in a signal handler."""
         if not self.forked and not self.ended:
             self._portal.start_task_soon(function)

@@ -74,7 +74,7 @@ class _NotANameServer(ClientError):
     """The server at the address responded, but is not a name server."""
 
 
-_FINAL = (_NotANameServer, *NOT_ADMITTED)
+_PERMANENT_ERRORS = (_NotANameServer, *NOT_ADMITTED)
 
 
 async def find_name_server(
@@ -94,13 +94,13 @@ async def find_name_server(
     with anyio.move_on_after(max(timeout_s, wait_s)):
         while True:
             for address in addresses:
-                if isinstance(failures.get(address), _FINAL):
+                if isinstance(failures.get(address), _PERMANENT_ERRORS):
                     continue
                 try:
-                    return await _reach(pool, address)
-                except (Unreachable, CallTimedOut, ConnectionLost, *_FINAL) as error:
+                    return await _connect_and_verify(pool, address)
+                except (Unreachable, CallTimedOut, ConnectionLost, *_PERMANENT_ERRORS) as error:
                     failures[address] = error
-            if all(isinstance(error, _FINAL) for error in failures.values()):
+            if all(isinstance(error, _PERMANENT_ERRORS) for error in failures.values()):
                 break
             left_s = started + wait_s - anyio.current_time()
             if left_s <= 0 and all(_is_immediate_failure(error) for error in failures.values()):
@@ -110,7 +110,7 @@ async def find_name_server(
                 logger.warning(
                     "waiting up to %g s for a name server: %s",
                     wait_s if all(map(_is_immediate_failure, failures.values())) else timeout_s,
-                    _listed(addresses, failures),
+                    _describe_addresses(addresses, failures),
                 )
             await anyio.sleep(retry.LONGEST_PAUSE_S)
     for failure in failures.values():
@@ -125,7 +125,7 @@ def _is_immediate_failure(error: ClientError) -> bool:
     return isinstance(error, _NotANameServer | ConnectionLost | AccessDenied)
 
 
-async def _reach(pool: Pool, address: str) -> Connection:
+async def _connect_and_verify(pool: Pool, address: str) -> Connection:
     """Connect to *address*, and verify that it is a name server.
 
     **Raises** _NotANameServer if it is another kind of server, or the error of the failed request.
@@ -170,7 +170,7 @@ async def _speaks_http2(pool: Pool, address: str) -> bool:
     return False
 
 
-def _listed(addresses: Sequence[str], failures: Mapping[str, ClientError]) -> str:
+def _describe_addresses(addresses: Sequence[str], failures: Mapping[str, ClientError]) -> str:
     return ", ".join(
         f"{address} ({_reason(failures[address])})" if address in failures else address
         for address in addresses
@@ -202,7 +202,7 @@ def _failure(
     closed |= any("TLS" in _reason(error) for error in failures.values())
     return NoNameServer(
         addresses,
-        _listed(addresses, failures),
+        _describe_addresses(addresses, failures),
         hint=others[0].hint if others else closed_hint if closed else HINT,
         retryable=len(others) < len(failures),
     )

@@ -14,15 +14,15 @@ from dledger_py.remoting.wire.frame import Frame
 class PendingCall(Protocol):
     """A request that one task waits for, and that another task later completes or fails."""
 
-    asked_at: float
+    sent_at: float
     due: float
 
-    def __init__(self, asked_at: float, due: float) -> None: ...
+    def __init__(self, sent_at: float, due: float) -> None: ...
 
     def wait(self) -> Awaitable[Frame]:
         """Return an awaitable for the response or error. It must be awaited immediately."""
 
-    def answer(self, frame: Frame) -> None:
+    def set_response(self, frame: Frame) -> None:
         """Wake the waiting task with the response, unless it was cancelled or already woken."""
 
     def fail(self, error: Exception) -> None:

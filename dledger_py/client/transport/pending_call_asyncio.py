@@ -14,17 +14,17 @@ def clock() -> Callable[[], float]:
 class AsyncioCall:
     """A `PendingCall` that is based on an asyncio future."""
 
-    __slots__ = ("_future", "asked_at", "due")
+    __slots__ = ("_future", "due", "sent_at")
 
-    def __init__(self, asked_at: float, due: float) -> None:
-        self.asked_at = asked_at
+    def __init__(self, sent_at: float, due: float) -> None:
+        self.sent_at = sent_at
         self.due = due
         self._future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
 
     def wait(self) -> Awaitable[Frame]:
         return self._future
 
-    def answer(self, frame: Frame) -> None:
+    def set_response(self, frame: Frame) -> None:
         if not self._future.done():  # The task may have been cancelled and not yet resumed.
             self._future.set_result(frame)
 

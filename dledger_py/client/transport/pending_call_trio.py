@@ -18,10 +18,10 @@ def clock() -> Callable[[], float]:
 class TrioCall:
     """A `PendingCall` that is based on Trio's low-level task scheduling."""
 
-    __slots__ = ("_task", "asked_at", "due")
+    __slots__ = ("_task", "due", "sent_at")
 
-    def __init__(self, asked_at: float, due: float) -> None:
-        self.asked_at = asked_at
+    def __init__(self, sent_at: float, due: float) -> None:
+        self.sent_at = sent_at
         self.due = due
         self._task: trio.lowlevel.Task | None = None
 
@@ -29,7 +29,7 @@ class TrioCall:
         self._task = current_task()
         return wait_task_rescheduled(self._abort)  # noqa: ASYNC105 - the caller awaits it
 
-    def answer(self, frame: Frame) -> None:
+    def set_response(self, frame: Frame) -> None:
         self._wake(outcome.Value(frame))
 
     def fail(self, error: Exception) -> None:

@@ -25,7 +25,7 @@ from dledger_py.client.transport.connection import (
 )
 from dledger_py.client.transport.tasks import Starter
 
-FLUSH_S = 1.0
+FLUSH_TIMEOUT_S = 1.0
 """How long a closing client waits for its remaining bytes to be sent."""
 
 
@@ -100,7 +100,9 @@ class Pool:
                 self.watch = watch
                 watch.senders.add(self)
             dial = self._dials[address] = _Dial()
-            self._tasks.start_soon(self._keep, host, port, address, dial, name=f"to {address}")
+            self._tasks.start_soon(
+                self._run_connection, host, port, address, dial, name=f"to {address}"
+            )
         await dial.done.wait()
         if dial.connection is None:
             raise self._failure(address, dial)
@@ -116,7 +118,7 @@ class Pool:
         failure = dial.failure  # Each caller gets a separate exception object.
         return type(failure)(address, failure.reason, hint=failure.hint, at_once=failure.at_once)
 
-    async def _keep(self, host: str, port: int, address: str, dial: _Dial) -> None:
+    async def _run_connection(self, host: str, port: int, address: str, dial: _Dial) -> None:
         try:
             opening = open_connection(
                 host,
@@ -145,7 +147,7 @@ class Pool:
     async def close(self) -> None:
         """Flush and close all connections. Calls in progress raise ClientClosed."""
         self._closing = True
-        with anyio.move_on_after(FLUSH_S, shield=True):
+        with anyio.move_on_after(FLUSH_TIMEOUT_S, shield=True):
             for connection in list(self._open.values()):
                 await connection.flush()
         for connection in list(self._open.values()):

@@ -86,7 +86,7 @@ class QueueRequester:
         request: Request[HeaderT],
         timeout_s: float,
         accept: tuple[int, ...] = (0,),
-        judge: Callable[[int], RetryDecision] = retry.classify_read,
+        classify: Callable[[int], RetryDecision] = retry.classify_read,
         body: bytes = b"",
     ) -> Reply[HeaderT]:
         """Retry the request until it succeeds or *timeout_s* expires.
@@ -104,7 +104,7 @@ class QueueRequester:
                     budget_s = min(left_s, retry.ATTEMPT_TIMEOUT_S)
                     return await self.once(queue, request, budget_s, accept, body)
                 except ResponseError as error:
-                    if judge(error.code) is RetryDecision.GIVE_UP:
+                    if classify(error.code) is RetryDecision.GIVE_UP:
                         raise
                     failure = error
                 except (CallTimedOut, Unreachable, ClientError) as error:

@@ -35,7 +35,7 @@ their timeout for the whole call.
 CALL_TIMEOUT_S = 10.0
 """The default timeout for a call, which is long enough for several elections."""
 
-UNKNOWN_TOPIC_PATIENCE_S = 3.0
+UNKNOWN_TOPIC_TIMEOUT_S = 3.0
 """How long to retry an unknown topic. A newly started name server knows no topics until the brokers
 register, but a misspelt topic should not use up the whole timeout.
 """
@@ -51,7 +51,7 @@ class RetryDecision(Enum):
     GIVE_UP = "it did not happen and never will"
 
 
-_SEND_VERDICTS = {
+_SEND_DECISIONS = {
     0: RetryDecision.DONE,
     10: RetryDecision.DONE,  # Stored, but the disk flush timed out.
     11: RetryDecision.DONE,  # Stored, but no replica was available.
@@ -70,7 +70,7 @@ _SEND_VERDICTS = {
 
 def classify_send(code: int) -> RetryDecision:
     """Classify the response *code* of a send."""
-    return _SEND_VERDICTS.get(code, RetryDecision.GIVE_UP)
+    return _SEND_DECISIONS.get(code, RetryDecision.GIVE_UP)
 
 
 _MEMBER_FAILED = frozenset({1, 14})

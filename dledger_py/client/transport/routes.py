@@ -57,13 +57,13 @@ def parse_name_servers(text: str | Sequence[str]) -> tuple[str, ...]:
     **Raises** InvalidAddress if there is no address, or one is malformed.
     """
     entries = text.replace(",", ";").split(";") if isinstance(text, str) else text
-    pieces = list(entries) if isinstance(entries, Iterable) else None
-    if pieces is None or not all(isinstance(piece, str) for piece in pieces):
+    parts = list(entries) if isinstance(entries, Iterable) else None
+    if parts is None or not all(isinstance(part, str) for part in parts):
         raise TypeError(
             f"name_servers must be a string such as 'localhost:{DEFAULT_PORT}' or a list of such"
             f" strings, not {text!r}"
         )
-    addresses = tuple(dict.fromkeys(piece.strip() for piece in pieces if piece.strip()))
+    addresses = tuple(dict.fromkeys(part.strip() for part in parts if part.strip()))
     if not addresses:
         raise InvalidAddress(
             f"name_servers must contain at least one host:port, but is {text!r}",
@@ -89,15 +89,15 @@ class RouteCache:
     def __init__(self, pool: Pool, name_servers: Sequence[str]) -> None:
         self._pool = pool
         self._name_servers = tuple(name_servers)
-        self._name_server_number = 0
-        self._known: dict[str, TopicRoute] = {}
+        self._name_server_index = 0
+        self._routes: dict[str, TopicRoute] = {}
         self._route_counts: Counter[str] = Counter()
         """The number of cached routes that contain each broker address."""
         self._lookups: dict[str, _Lookup] = {}
 
     def known(self, topic: str) -> TopicRoute | None:
         """Return the cached route of *topic*, or None."""
-        return self._known.get(topic)
+        return self._routes.get(topic)
 
     def addresses(self) -> tuple[str, ...]:
         """Return the broker addresses in all cached routes."""
@@ -111,7 +111,7 @@ class RouteCache:
         **Raises** NoRoute if the name servers have no route, and Unreachable, CallTimedOut or
         ConnectionLost if none of them responded.
         """
-        cached_route = self._known.get(topic)
+        cached_route = self._routes.get(topic)
         if cached_route is not None and (publish or not cached_route.inherited):
             return cached_route
         return await self.refresh(topic, cached_route, publish=publish)
@@ -121,7 +121,7 @@ class RouteCache:
     ) -> TopicRoute:
         """Return a route that is newer than *stale*. Concurrent callers share one lookup."""
         while True:
-            cached_route = self._known.get(topic)
+            cached_route = self._routes.get(topic)
             if (
                 cached_route is not None
                 and cached_route is not stale
@@ -141,11 +141,11 @@ class RouteCache:
         lookup = self._lookups[topic] = _Lookup()
         try:
             route = await self._find(topic, publish)
-            if (before := self._known.get(topic)) is not None:
+            if (before := self._routes.get(topic)) is not None:
                 self._route_counts.subtract(before.addresses)
             self._route_counts.update(route.addresses)
             self._route_counts = +self._route_counts
-            self._known[topic] = route
+            self._routes[topic] = route
             return route
         except ClientError as error:
             lookup.failure = error
@@ -158,7 +158,7 @@ class RouteCache:
         route = await self._query(topic)
         if route is not None:
             return route
-        cached_route = self._known.get(topic)
+        cached_route = self._routes.get(topic)
         if cached_route is not None and not cached_route.inherited:
             return cached_route
         if publish:
@@ -182,7 +182,7 @@ class RouteCache:
 
     async def is_stable(self, address: str) -> bool:
         """Check whether *address* is a broker group's stable address. See `get` for the errors."""
-        routed = (group for route in self._known.values() for group in route.groups.values())
+        routed = (group for route in self._routes.values() for group in route.groups.values())
         if any(address in group.addresses and len(group.addresses) > 1 for group in routed):
             return False
         return any(
@@ -195,13 +195,13 @@ class RouteCache:
         return await self._first_response(self._query_route, topic)
 
     async def _first_response(
-        self, ask: Callable[[str, str], Awaitable[ResponseT]], topic: str
+        self, query: Callable[[str, str], Awaitable[ResponseT]], topic: str
     ) -> ResponseT:
         failure: ClientError | None = None
         for _ in self._name_servers:
-            address = self._name_servers[self._name_server_number % len(self._name_servers)]
+            address = self._name_servers[self._name_server_index % len(self._name_servers)]
             try:
-                return await ask(address, topic)
+                return await query(address, topic)
             except ClientClosed:
                 raise
             except (ClientError, ValueError) as error:
@@ -209,7 +209,7 @@ class RouteCache:
                     failure = (
                         error if isinstance(error, ClientError) else NoRoute(topic, str(error))
                     )
-                self._name_server_number += 1
+                self._name_server_index += 1
         assert failure is not None
         raise failure
 
@@ -233,7 +233,7 @@ class RouteCache:
         """Refresh all cached routes periodically until the client closes."""
         while True:
             await anyio.sleep(REFRESH_S)
-            for topic, route in list(self._known.items()):
+            for topic, route in list(self._routes.items()):
                 try:
                     await self.refresh(topic, route, publish=route.inherited)
                 except ClientClosed:

@@ -51,9 +51,9 @@ class StableConnections:
     def _examine(self, address: str) -> None:
         if address not in self._examined and self._membership.expects_requests_from(address):
             self._examined.add(address)
-            self._tasks.start_soon(self._keep, address, name=f"keep {address} connected")
+            self._tasks.start_soon(self._keep_connected, address, name=f"keep {address} connected")
 
-    async def _keep(self, address: str) -> None:
+    async def _keep_connected(self, address: str) -> None:
         with suppress(ClientClosed):
             if await self._is_stable(address):
                 await self._reconnect_while_needed(address)

@@ -28,7 +28,7 @@ Tls = bool | FilePath | ssl.SSLContext | None
 CA_HINT: Final = f"specify the server's CA certificate with {CA_VARIABLE}, --tls-ca or tls="
 _NO_TLS_HINT: Final = "check that the server has TLS enabled"
 
-_CLOSED: Final = (anyio.EndOfStream, anyio.BrokenResourceError, ssl.SSLZeroReturnError)
+_CLOSED_ERRORS: Final = (anyio.EndOfStream, anyio.BrokenResourceError, ssl.SSLZeroReturnError)
 
 _HOST_MISMATCH: Final = (62, 64)
 """OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH."""
@@ -95,7 +95,7 @@ async def start_tls(
         )
     except BaseException as error:
         await anyio.aclose_forcefully(stream)
-        if isinstance(error, _CLOSED):  # The server may be restarting.
+        if isinstance(error, _CLOSED_ERRORS):  # The server may be restarting.
             reason = "it closed the connection during the TLS handshake"
             raise Unreachable(address, reason, hint=_NO_TLS_HINT, at_once=True) from error
         if isinstance(error, ssl.SSLError):
