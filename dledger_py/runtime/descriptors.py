@@ -107,9 +107,8 @@ class ConnectionBudget:
             peer=peer,
             refused_total=self.refused[port],
             connections_max=self.limit,
-            advice="clients are using all file descriptors that are not reserved for the "
-            "server; raise the limit (LimitNOFILE, ulimit -n), or find the client that leaks "
-            "connections",
+            advice="client connections have exhausted the available file descriptors; raise the "
+            "limit (LimitNOFILE, ulimit -n), or find the client that leaks connections",
         )
 
 

@@ -120,7 +120,7 @@ def _explain(error: json.JSONDecodeError) -> str:
     if rest[:1] in LOOKALIKES:
         return f"{where}: {rest[0]!r} (U+{ord(rest[0]):04X}) is {LOOKALIKES[rest[0]]}"
     if not rest.strip():
-        advice = "the file ends too early, or a closing bracket is missing"
+        advice = "the file is truncated, or a closing bracket is missing"
     elif error.msg == "Extra data":
         advice = "the document has already ended here; check for an extra closing bracket"
     elif error.msg.startswith("Expecting ','") and rest[0] in '"{':

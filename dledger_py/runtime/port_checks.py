@@ -67,7 +67,10 @@ class NameWaiter:
         await self._wait(listen_address, stale_s=0)
 
     async def wait_local(self, listen_address: ListenAddress) -> None:
-        """Wait until the name resolves, and then up to `STALE_S` for a local address."""
+        """Wait until the name resolves to an address of this machine.
+
+        Stop waiting if the name has resolved to other addresses for `STALE_S`.
+        """
         await self._wait(listen_address, stale_s=STALE_S)
 
     async def _wait(self, listen_address: ListenAddress, *, stale_s: float) -> None:

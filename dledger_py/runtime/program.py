@@ -49,7 +49,9 @@ def run_server(
         files += f", or {other_format.name}"
     parser.add_argument("-c", "--config", type=Path, metavar="FILE", help=files)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
-    parser.add_argument("--print-config", action="store_true", help="show settings and origins")
+    parser.add_argument(
+        "--print-config", action="store_true", help="show each setting and its source"
+    )
     options = parser.parse_args(arguments)
     try:
         loaded = settings.load_with_origins(

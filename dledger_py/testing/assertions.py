@@ -186,7 +186,7 @@ class Assertions:
 
 
 def _delivery(topic: str, group: str | None) -> str:
-    return f"of {topic} was acknowledged by {group}" if group else f"was delivered to {topic}"
+    return f"in {topic} was acknowledged by {group}" if group else f"was delivered to {topic}"
 
 
 def _delivered(message_filter: _MessageFilter, snapshot: ClusterSnapshot) -> list[Message]:

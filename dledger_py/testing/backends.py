@@ -136,7 +136,7 @@ def _add_progress(snapshot: ClusterSnapshot, progress: ConsumerProgress) -> None
             passed.add(copy.offset_message_id)
             continue
         elif progress.in_flight(copy) is not None:
-            remark = f"popped by {group}, and invisible"
+            remark = f"popped by {group} and still invisible"
         elif is_subscribed:
             remark = f"not acknowledged by {group}"
         else:

@@ -12,10 +12,10 @@ Invariants:
 * One task checks all deadlines every `SWEEP_INTERVAL_S`, because a cancel scope per call would cost
   as much as the call itself. A call may therefore time out up to `SWEEP_INTERVAL_S` late.
 * A cancelled call leaves the connection usable, and its response is dropped on arrival.
-* The connection is aborted if a call times out after at least `SILENT_S` and the server is silent.
-  A server is silent if it has sent nothing since the call was made, or nothing in the last
-  `ALIVE_S`. Aborting ends long polls to a dead server, and prevents undelivered requests from
-  arriving late. It also lets the next attempt at a stable address reach another member.
+* The connection is aborted if a call times out after at least `SILENT_S` and the server is
+  silent. A server is silent if it has sent nothing since the call was made, or nothing in the last
+  `ALIVE_S`. Aborting ends long polls to a dead server, and prevents undelivered requests
+  from arriving late. It also lets the next attempt at a stable address reach another member.
 * When the connection breaks, every pending call fails with `ConnectionLost`, and its outcome is
   unknown. `Unreachable` and `ClientClosed` mean that the request was not sent.
 * Data that is invalid in this protocol closes the connection immediately with `GarbageReceived`.
@@ -349,7 +349,9 @@ class Connection:
                     self._capacity_freed = anyio.Event()
                 await self._capacity_freed.wait()
             return
-        raise CallTimedOut(f"{self.address} accepted no more requests for {timeout_s:g} s")
+        raise CallTimedOut(
+            f"the connection to {self.address} was too congested to send for {timeout_s:g} s"
+        )
 
     # --- the tasks -------------------------------------------------------------------------------
 
@@ -362,7 +364,7 @@ class Connection:
                 await self._read()
                 tasks.cancel_scope.cancel()
         finally:
-            self.end(lambda: ConnectionLost(f"the connection to {self.address} was abandoned"))
+            self.end(lambda: ConnectionLost(f"the connection to {self.address} was aborted"))
             await anyio.aclose_forcefully(self._stream)
 
     def end(self, reason: Callable[[], ClientError]) -> None:

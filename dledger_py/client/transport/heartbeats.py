@@ -2,10 +2,10 @@
 
 Invariants:
 
-* Every broker in this client's routes receives a heartbeat every `HEARTBEAT_S`, and immediately
-  when the client joins a group or opens a connection. As in Java, this includes followers, because
-  the next leader must already know the consumers. Brokers forget a client when its connection
-  closes.
+* Every broker in this client's routes receives a heartbeat every `HEARTBEAT_S`, and
+  immediately when the client joins a group or opens a connection. As in Java, this includes
+  followers, because the next leader must already know the consumers. Brokers forget a client when
+  its connection closes.
 * If another client uses the same id, both clients receive every message, and the broker reports the
   conflict in its response. Both clients log the error. A consumer that joined within the last
   `NEWCOMER_S` also fails, so that only the older consumer continues.

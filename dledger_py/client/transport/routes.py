@@ -4,8 +4,8 @@ Invariants:
 
 * A route stays in use until a newer one is found, as in Java and Go. A name server that is down or
   has just started does not invalidate it.
-* Every cached route is refreshed every `REFRESH_S`, and immediately after a request that used it
-  has failed. Concurrent callers share one lookup.
+* Every cached route is refreshed every `REFRESH_S`, and immediately after a request
+  that used it has failed. Concurrent callers share one lookup.
 * The client uses one name server until it stops responding, and then moves to the next.
 * Only producers may use the template topic's route for a topic that does not exist yet.
 """

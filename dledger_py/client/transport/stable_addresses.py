@@ -30,8 +30,10 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 logger = logging.getLogger(__name__)
 
 PROBE_S: Final = 2.0
-"""The idle time after which a connection is probed with a small request. A silent member is
-detected within `PROBE_S + SILENT_S`, at the cost of one request per interval from an idle client.
+"""The idle time after which a connection is probed with a small request.
+
+A silent member is detected within this interval plus `SILENT_S`. The cost is one request
+per interval from an idle client.
 """
 
 
