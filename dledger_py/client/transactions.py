@@ -7,11 +7,12 @@ Invariants:
 
 * The half message is stored before the block starts. Consumers see it only after the commit.
 * The client records the outcome before reporting it to the broker, and responds to the broker's
-  checks from that record. It does not respond while the block is running. A lost commit or rollback
-  is therefore repaired as long as this client stays connected, even without a `check` function.
-* The client never guesses. For other transactions of the producer group, such as those of an
-  earlier process, `check` decides. If it is missing or fails, the outcome stays unknown and the
-  broker checks again.
+  checks from that record. A lost commit or rollback is therefore recovered as long as this client
+  stays connected, even without a `check` function. Checks that arrive while the block is running
+  get no response.
+* The `check` function determines the outcome of the producer group's other transactions, such as
+  those of an earlier process. If that function is missing or fails, the outcome stays unknown and
+  the broker checks again.
 * A block that fails or is cancelled is rolled back, even if the enclosing scope is cancelled too.
 
 See docs/features/transactions.md for the broker's guarantees.
@@ -28,7 +29,7 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.client.errors import ClientError, CommitUncertain, ResponseError, SendUncertain
 from dledger_py.client.messages import Message, Receipt, as_message
-from dledger_py.client.produce.producer import EncodedSend, Sender, receipt_of
+from dledger_py.client.produce.producer import EncodedSend, Sender, parse_receipt
 from dledger_py.client.queues import Queue
 from dledger_py.client.telemetry.message_trace import Tracer
 from dledger_py.client.transport import retry
@@ -60,11 +61,14 @@ logger = logging.getLogger(__name__)
 
 END_OF_TIME_MS = 2**63 - 1
 
-ROLL_BACK_S = 2.0
+ROLLBACK_TIMEOUT_S = 2.0
 """The timeout for a rollback. If it expires, the broker checks the transaction later."""
 
 ENDED_MAX = 10_000
-"""The number of outcomes to remember (about 2 MB). `check` decides for older transactions."""
+"""The number of transaction outcomes to remember, which use about 2 MB.
+
+The `check` function determines the outcome of older transactions.
+"""
 
 CHECKS_MAX = 64
 """The maximum number of concurrent checks. A broker repeats an ignored check after 30 s."""
@@ -90,7 +94,7 @@ class TransactionState(Enum):
     """The outcome is not known yet, so the broker will check again."""
 
 
-TRACED = {
+TRACE_STATE_NAMES = {
     TransactionState.COMMIT: "COMMIT_MESSAGE",
     TransactionState.ROLLBACK: "ROLLBACK_MESSAGE",
     TransactionState.UNKNOWN: "UNKNOW",
@@ -204,7 +208,7 @@ class TransactionProducer:
         self, encoded: EncodedSend, timeout_s: float
     ) -> tuple[Receipt, _HalfMessage]:
         frame, queue = await self._producer.send(encoded, timeout_s)
-        receipt = receipt_of(encoded, frame, queue)
+        receipt = parse_receipt(encoded, frame, queue)
         try:
             position = parse_offset_message_id(receipt.offset_message_id)[2]
         except MalformedRecord as error:
@@ -220,7 +224,7 @@ class TransactionProducer:
             broker_name=queue.broker,
         )
         half = _HalfMessage(queue, encoded.unique_id, receipt.offset_message_id, end)
-        if receipt.status:  # It may be lost, so do not run the block. Java and Go do the same.
+        if receipt.status:  # The half message may be lost, so skip the block, as Java and Go do.
             await self._roll_back(half)
             why = f"it was stored, but with less durability than required (status {receipt.status})"
             raise SendUncertain(encoded.topic, encoded.unique_id, why)
@@ -241,7 +245,7 @@ class TransactionProducer:
         """Check whether the committed message is in its topic.
 
         If a commit's response is lost and the leader changes, the next attempt is rejected. The
-        half message is not pending at that point, and the new leader does not know its outcome.
+        transaction has already ended at that point, and the new leader does not know its outcome.
         """
         request = QueryMessage(
             topic=half.queue.topic,
@@ -258,9 +262,9 @@ class TransactionProducer:
         return bool(reply.body)
 
     async def _roll_back(self, half: _HalfMessage) -> None:
-        with anyio.move_on_after(ROLL_BACK_S, shield=True):
+        with anyio.move_on_after(ROLLBACK_TIMEOUT_S, shield=True):
             try:
-                await self._end(half, TransactionState.ROLLBACK, ROLL_BACK_S)
+                await self._end(half, TransactionState.ROLLBACK, ROLLBACK_TIMEOUT_S)
             except ClientError as error:
                 logger.warning(
                     "the rollback of transaction %s was not confirmed, so the broker will check "
@@ -273,19 +277,21 @@ class TransactionProducer:
         self._record_outcome(half.unique_id, state)
         refusals = 0
 
-        def judge(code: int) -> RetryDecision:
+        def classify(code: int) -> RetryDecision:
             nonlocal refusals
             refusals += code == ResponseCode.SYSTEM_ERROR
             return RetryDecision.GIVE_UP if refusals >= REFUSALS_MAX else retry.classify_read(code)
 
         request = evolve(half.end, commit_or_rollback=state.value)
-        await self._asker.ask(half.queue, request, timeout_s, judge=judge)
+        await self._asker.ask(half.queue, request, timeout_s, classify=classify)
         self._trace(half, state)
 
     def _trace(self, half: _HalfMessage, state: TransactionState) -> None:
         if self._tracer is not None:
             identity = (half.queue.topic, half.unique_id)
-            self._tracer.ended(*identity, TRACED[state], half.offset_message_id, asked=False)
+            self._tracer.record_transaction_end(
+                *identity, TRACE_STATE_NAMES[state], half.offset_message_id, from_check=False
+            )
 
     def _record_outcome(self, unique_id: str, state: TransactionState) -> None:
         self._open.discard(unique_id)
@@ -342,7 +348,9 @@ class TransactionProducer:
             if self._tracer is not None:
                 identity = (message.topic, unique_id)
                 offset_id = message.offset_message_id
-                self._tracer.ended(*identity, TRACED[state], offset_id, asked=True)
+                self._tracer.record_transaction_end(
+                    *identity, TRACE_STATE_NAMES[state], offset_id, from_check=True
+                )
         except ClientError as error:
             logger.info("could not report the outcome of transaction %s: %s", unique_id, error)
         finally:
@@ -355,8 +363,8 @@ class TransactionProducer:
         unique_id = message.message_id
         if unique_id in self._open:
             return TransactionState.UNKNOWN
-        if (known := self._ended.get(unique_id)) is not None:
-            return known
+        if (recorded_state := self._ended.get(unique_id)) is not None:
+            return recorded_state
         if self._check is None:
             logger.warning(
                 "the outcome of transaction %s is unknown, because this client has no check= "

@@ -23,7 +23,7 @@ HIDDEN_TOPICS: Final = WAITING_TOPICS | {names.HALF_TOPIC, names.CHECKS_EXHAUSTE
 class Journal:
     """The stored copies, including any that retention has since deleted.
 
-    It is updated only when the clock or an assertion needs it.
+    The journal is updated only when the clock or an assertion needs it.
     """
 
     copies: list[Message] = field(factory=list, init=False)
@@ -51,8 +51,8 @@ class Journal:
             self.copies.append(as_message(record, Queue(record.topic, name, record.queue_id)))
 
 
-def is_kept(broker: BrokerContext, copy: Message) -> bool:
-    """Check whether *copy* is still stored, and not deleted by retention or an operator."""
+def is_stored(broker: BrokerContext, copy: Message) -> bool:
+    """Check whether *copy* is still stored. Retention or an operator may have deleted it."""
     key = copy.queue.topic, copy.queue.queue_id
     return broker.queues.min_offset(*key) <= copy.queue_offset < broker.queues.next_offset(*key)
 
@@ -64,7 +64,10 @@ def destination(copy: Message) -> str:
 
 
 def retry_topics(group: str, topic: str) -> tuple[str, ...]:
-    """Return the group's pull and pop retry topics. The last may be shared with other groups."""
+    """Return the consumer group's retry topics for pulls and pops.
+
+    The last topic in the result may be shared with other groups.
+    """
     return names.retry_topic_name(group), *names.pop_retry_topic_names(group, topic)
 
 
@@ -73,7 +76,7 @@ def _is_retry_of(group: str, copy: Message, stored_in: str) -> bool:
     return stored_in in own or (stored_in == shared and props.FIRST_POP_TIME in copy.properties)
 
 
-def is_for(group: str, copy: Message) -> bool:
+def is_readable_by(group: str, copy: Message) -> bool:
     """Check whether *group* would read this copy, given a subscription to `copy.topic`."""
     return copy.queue.topic == copy.topic or _is_retry_of(group, copy, copy.queue.topic)
 

@@ -1,7 +1,8 @@
 """Finds the client reactions that the clock must wait for.
 
-A retry delay starts at the nack, so the clock must not advance between a delivery and its outcome.
-A reaction is *certain* if it depends only on the client library in this process. If it depends on
+A reaction is something that a client is expected to do, such as acknowledging a message. A retry
+delay starts at the nack, so the clock must not advance between a delivery and its outcome. A
+reaction is *certain* if it depends only on the client library in this process. If it depends on
 application code or on another process, it may never happen.
 """
 
@@ -12,7 +13,7 @@ from attrs import field, frozen
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.produce.half_records import read_half
 from dledger_py.client.telemetry.probes import Caller, Watch
-from dledger_py.embedded.journal import Journal, failures, is_kept
+from dledger_py.embedded.journal import Journal, failures, is_stored
 from dledger_py.embedded.progress import ConsumerProgress
 from dledger_py.remoting.commands.heartbeats import TAG_EXPRESSION, MessageModel
 from dledger_py.remoting.wire import properties as props
@@ -48,20 +49,23 @@ class Reactions:
         self.journal.catch_up(self.broker)
         for group in self._groups():
             if not self._is_idle(group):
-                yield from self._of_consumers(group)
-        yield from self._of_producers()
+                yield from self._consumer_reactions(group)
+        yield from self._producer_reactions()
         yield from self.pending_requests()
 
     def idle_groups(self) -> set[str]:
-        """Return the consumer groups that only the waiting caller receives messages for."""
+        """Return the idle consumer groups.
+
+        A group is idle if its only receiver is the caller, which is blocked waiting for the clock.
+        """
         return {progress.group for progress in self._groups() if self._is_idle(progress)}
 
     def _groups(self) -> list[ConsumerProgress]:
         names = {group.name for group in self.broker.client_table.consumer_groups()}
         names |= {probe.group for probe in tuple(self.watch.probes)}
         # A proxy registers its consumers a moment after their first pop.
-        popping = {group for (group, _topic, _id), _queue in self.broker.state.pops.queues()}
-        names |= {name for name in popping if name not in self.watch.subscriptions}
+        pop_groups = {group for (group, _topic, _id), _queue in self.broker.state.pops.queues()}
+        names |= {name for name in pop_groups if name not in self.watch.subscriptions}
         return [ConsumerProgress(name, self.broker, self.watch) for name in names]
 
     def _is_idle(self, group: ConsumerProgress) -> bool:
@@ -69,7 +73,7 @@ class Reactions:
             probe.has_other_receiver(self.caller) for probe in group.probes
         )
 
-    def _of_consumers(self, group: ConsumerProgress) -> Iterator[Reaction]:
+    def _consumer_reactions(self, group: ConsumerProgress) -> Iterator[Reaction]:
         if group.connected and group.connected.message_model is MessageModel.BROADCASTING:
             return  # The broker never redelivers to a broadcasting group.
         ready = (
@@ -88,14 +92,14 @@ class Reactions:
                     and not group.has_passed(copy)
                     and (copy.message_id, copy.reconsume_times) not in failed
                     and not group.is_blocked(copy, now_ms)
-                    and is_kept(self.broker, copy)
+                    and is_stored(self.broker, copy)
                 )
             if is_open:
                 by_tag = subscription is not None and subscription.expression_type == TAG_EXPRESSION
                 text = f"group {group.group} to acknowledge or nack message {copy.message_id}"
                 yield Reaction(text, copy.offset_message_id, certain=ready and by_tag)
 
-    def _of_producers(self) -> Iterator[Reaction]:
+    def _producer_reactions(self) -> Iterator[Reaction]:
         broker = self.broker
         for position, half in broker.state.transactions.newest_first():
             group = read_half(broker.indexed_reader, position, half).property(props.PRODUCER_GROUP)

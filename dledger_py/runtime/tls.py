@@ -5,7 +5,7 @@ their contents to and from a socket.
 
 Invariants:
 - No socket method blocks. As with a plain socket, the bytes that `send` reports as sent have left
-  this process, and the caller must pass the rest again.
+  this process, and the caller must pass the remaining bytes to the next call.
 - A read leaves no readable data buffered, so a task can safely wait on the socket afterwards. This
   requires a read buffer that is large enough for at least two records.
 - Connections between members (`TlsFiles.load`) use TLS 1.3 or newer with the library's default
@@ -44,21 +44,25 @@ READ_MIN_BYTES: Final = 2 * RECORD_MAX_BYTES
 """The minimum size of a read buffer."""
 
 HANDSHAKE_READ_BYTES: Final = 4 << 10
-"""The read size during the handshake. It keeps any data that is buffered after the handshake
-smaller than one record.
+"""The read size during the handshake.
+
+With this size, less than one record of data remains buffered after the handshake.
 """
 
 ENCRYPT_BYTES: Final = 256 << 10
-"""The number of bytes that are encrypted before they are sent. This much data is in memory twice if
-the socket does not accept it.
+"""The number of bytes that are encrypted before they are sent.
+
+If the socket does not accept them, both the plain text and the encrypted copy stay in memory.
 """
 
-PIECE_BYTES: Final = 16 << 10
-"""The number of bytes passed to the library at a time. Its two buffers never shrink, so an idle
-connection retains the memory for the largest piece.
+WRITE_CHUNK_BYTES: Final = 16 << 10
+"""The maximum number of bytes passed to the `ssl` module in one write.
+
+Its two memory buffers never shrink, so an idle connection retains enough memory for the largest
+write.
 """
 
-_NOTHING: Final = memoryview(b"")
+_EMPTY_VIEW: Final = memoryview(b"")
 
 _FIRST_BYTES: Final = b"\x15\x16"
 """The possible first bytes of a TLS connection, which starts with an alert or a handshake."""
@@ -97,9 +101,9 @@ class TlsFiles:
 
         **Raises** ValueError, naming the missing settings, if only some are set.
         """
-        given = {"tls_certificate": certificate, "tls_key": key, "tls_ca": ca}
-        missing = [name for name, file in given.items() if not file]
-        if len(missing) == len(given):
+        files = {"tls_certificate": certificate, "tls_key": key, "tls_ca": ca}
+        missing = [name for name, file in files.items() if not file]
+        if len(missing) == len(files):
             return None
         if missing:
             raise ValueError(
@@ -111,8 +115,8 @@ class TlsFiles:
     def load(self, name: str) -> Contexts:
         """Load the files, and verify with a local handshake that they are valid for `name`.
 
-        **Blocks** on file I/O. **Raises** ValueError, naming the setting and the file, if they are
-        not.
+        **Blocks** on file I/O. **Raises** ValueError, naming the setting and the file, if the files
+        are invalid.
         """
         dialling = self._member_context(ssl.PROTOCOL_TLS_CLIENT)
         listening = self._member_context(ssl.PROTOCOL_TLS_SERVER)
@@ -120,7 +124,7 @@ class TlsFiles:
         names = self.do_tls_handshake(dialling, listening)
         if name not in names:
             raise ValueError(
-                f"{self._shown('certificate')} is for {listed(names)}: {name!r} must be"
+                f"{self._label('certificate')} is for {listed(names)}: {name!r} must be"
                 " a DNS entry of its subjectAltName"
             )
         return Contexts(dialling, listening, first_expiry(self.certificate, self.ca))
@@ -143,13 +147,13 @@ class TlsFiles:
                 if file := getattr(self, setting):
                     open(file, "rb").close()
             except OSError as error:
-                raise ValueError(f"{self._shown(setting)}: {error.strerror}") from error
+                raise ValueError(f"{self._label(setting)}: {error.strerror}") from error
         try:
             if self.certificate:
                 context.load_cert_chain(self.certificate, self.key, password=self._no_password)
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._shown('certificate')} and {self._shown('key')} are not a matching "
+                f"{self._label('certificate')} and {self._label('key')} are not a matching "
                 f"certificate and key in PEM format: {_text(error)}"
             ) from error
         try:
@@ -157,7 +161,7 @@ class TlsFiles:
                 context.load_verify_locations(cafile=self.ca)
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._shown('ca')}: the file has no certificates in PEM format: {_text(error)}"
+                f"{self._label('ca')}: the file has no certificates in PEM format: {_text(error)}"
             ) from error
 
     def do_tls_handshake(
@@ -176,7 +180,7 @@ class TlsFiles:
                     side.do_handshake()
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._shown('certificate')} failed verification against {self._shown('ca')}: "
+                f"{self._label('certificate')} failed verification against {self._label('ca')}: "
                 f"{_text(error)}"
             ) from error
         return _names(client)
@@ -184,10 +188,10 @@ class TlsFiles:
     def _no_password(self) -> str:
         # Without this callback, OpenSSL would prompt for the password on the terminal.
         raise ValueError(
-            f"{self._shown('key')}: the key is encrypted; provide a key without a password"
+            f"{self._label('key')}: the key is encrypted; provide a key without a password"
         )
 
-    def _shown(self, setting: str) -> str:
+    def _label(self, setting: str) -> str:
         return f"{self.prefix}{setting} = {getattr(self, setting)!r}"
 
 
@@ -203,7 +207,7 @@ class TlsSocket:
         self._encrypted = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._received, self._encrypted, server_side=server_side)
         self._read: Any = self._tls.read  # The stubs declare only the form that returns bytes.
-        self._unsent = _NOTHING
+        self._unsent = _EMPTY_VIEW
         self._ahead = 0  # Bytes that are encrypted but not yet reported as sent.
         self._failure: OSError | None = None  # An error that followed readable data.
         self._close_notified = False  # Whether the peer has sent close_notify.
@@ -265,34 +269,35 @@ class TlsSocket:
 
     def recv_into(self, buffer: memoryview, /) -> int:
         """Receive like a socket, but also raise BlockingIOError while a record is incomplete."""
-        # Data is decrypted in place. The gap leaves room for a record that an earlier read started.
-        arrived = buffer[RECORD_MAX_BYTES:]
-        assert len(arrived) >= RECORD_MAX_BYTES, "the buffer must hold two records"
+        # Data is decrypted in place. The gap at the start of the buffer leaves room for the plain
+        # text of a record that was partly received by an earlier read.
+        ciphertext = buffer[RECORD_MAX_BYTES:]
+        assert len(ciphertext) >= RECORD_MAX_BYTES, "the buffer must hold two records"
         if self._failure is not None:
             raise self._failure
         if self._close_notified:
             return 0
         try:
-            size = self._socket.recv_into(arrived)
+            size = self._socket.recv_into(ciphertext)
         except BlockingIOError:
             if not self._received.pending:  # Data is pending only right after the handshake.
                 raise
             size = 0
         if not size and not self._received.pending:
             return 0
-        filled = self._decrypt(arrived[:size], buffer)
+        filled = self._decrypt(ciphertext[:size], buffer)
         if filled or self._close_notified:
             return filled
         if self._failure is not None:
             raise self._failure
         raise BlockingIOError
 
-    def _decrypt(self, arrived: memoryview, buffer: memoryview) -> int:
+    def _decrypt(self, ciphertext: memoryview, buffer: memoryview) -> int:
         received = self._received
-        filled = taken = 0
-        while taken < len(arrived) or received.pending:
+        filled = consumed = 0
+        while consumed < len(ciphertext) or received.pending:
             if not received.pending:
-                taken += received.write(arrived[taken : taken + RECORD_MAX_BYTES])
+                consumed += received.write(ciphertext[consumed : consumed + RECORD_MAX_BYTES])
             try:
                 count = self._read(RECORD_MAX_BYTES, buffer[filled:])
             except ssl.SSLWantReadError:
@@ -329,9 +334,9 @@ class TlsSocket:
         sent = min(self._ahead, len(view))
         self._ahead -= sent
         while sent < len(view):
-            piece = view[sent : sent + ENCRYPT_BYTES]
-            written = len(piece)
-            self._unsent = memoryview(self._encrypt(piece))
+            chunk = view[sent : sent + ENCRYPT_BYTES]
+            written = len(chunk)
+            self._unsent = memoryview(self._encrypt(chunk))
             try:
                 self.push()
             except BlockingIOError:
@@ -343,11 +348,11 @@ class TlsSocket:
         return sent
 
     def _encrypt(self, content: memoryview) -> bytes:
-        if len(content) <= PIECE_BYTES:
+        if len(content) <= WRITE_CHUNK_BYTES:
             self._tls.write(content)  # A memory buffer always accepts all the data.
             return self._encrypted.read()
-        starts = range(0, len(content), PIECE_BYTES)
-        return b"".join([self._encrypt(content[at : at + PIECE_BYTES]) for at in starts])
+        starts = range(0, len(content), WRITE_CHUNK_BYTES)
+        return b"".join([self._encrypt(content[at : at + WRITE_CHUNK_BYTES]) for at in starts])
 
     def push(self) -> None:
         """Send all encrypted data.
@@ -358,7 +363,7 @@ class TlsSocket:
             if not self._unsent:
                 self._unsent = memoryview(self._encrypted.read())
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
-        self._unsent = _NOTHING  # An empty slice would keep the whole buffer alive.
+        self._unsent = _EMPTY_VIEW  # An empty slice would keep the whole buffer alive.
 
     async def _push_all(self, host: Host) -> None:
         while True:

@@ -11,7 +11,7 @@ from dledger_py.broker.state import names
 from dledger_py.client import Message
 from dledger_py.client.messages import checked_body, checked_topic
 from dledger_py.embedded.clock import span_ms
-from dledger_py.embedded.journal import destination, failures, is_for
+from dledger_py.embedded.journal import destination, failures, is_readable_by
 from dledger_py.testing.backends import Backend, ClusterSnapshot
 from dledger_py.testing.message_history import describe
 
@@ -44,8 +44,8 @@ class _MessageFilter:
         )
 
     def __str__(self) -> str:
-        given = {"body": self.body, "key": self.key, "tag": self.tag}
-        parts = [f"{name} {value!r:.80}" for name, value in given.items() if value is not None]
+        criteria = {"body": self.body, "key": self.key, "tag": self.tag}
+        parts = [f"{name} {value!r:.80}" for name, value in criteria.items() if value is not None]
         return f"message with {' and '.join(parts)}" if parts else "message"
 
 
@@ -59,14 +59,14 @@ class Assertions:
 
     async def messages(self, topic: str) -> list[Message]:
         """Return the messages that consumers can currently read from *topic*, oldest first."""
-        wanted = _MessageFilter(topic, None)
-        stored = await self.backend.read(topic, None)
-        return _kept(_delivered(wanted, stored), stored)
+        message_filter = _MessageFilter(topic, None)
+        snapshot = await self.backend.read(topic, None)
+        return _without_deleted(_delivered(message_filter, snapshot), snapshot)
 
     async def dead_letters(self, group: str | None = None) -> list[Message]:
         """Return the dead letters of consumer group *group*, or of all groups, oldest first."""
-        stored = await self.backend.read(None, group)
-        return _kept(_dead(_MessageFilter(None, group), stored), stored)
+        snapshot = await self.backend.read(None, group)
+        return _without_deleted(_dead_letters(_MessageFilter(None, group), snapshot), snapshot)
 
     async def assert_delivered(
         self,
@@ -91,9 +91,11 @@ class Assertions:
         **Raises** AssertionError, with the history of the stored messages, if no message matches in
         time.
         """
-        wanted = _MessageFilter(topic, to, body, key, tag)
-        claim = f"no {wanted} {_delivery(topic, to)}"
-        return await self._wait(wanted, partial(_delivered, wanted), claim, within, timeout_s)
+        message_filter = _MessageFilter(topic, to, body, key, tag)
+        failure_text = f"no {message_filter} {_delivery(topic, to)}"
+        return await self._wait(
+            message_filter, partial(_delivered, message_filter), failure_text, within, timeout_s
+        )
 
     async def assert_not_delivered(
         self,
@@ -110,10 +112,12 @@ class Assertions:
 
         **Raises** AssertionError if a message matches.
         """
-        wanted = _MessageFilter(topic, to, body, key, tag)
-        stored = await self.backend.read(topic, to)
-        if _delivered(wanted, stored):
-            raise self._failure(f"a {wanted} {_delivery(topic, to)}", wanted, stored)
+        message_filter = _MessageFilter(topic, to, body, key, tag)
+        snapshot = await self.backend.read(topic, to)
+        if _delivered(message_filter, snapshot):
+            raise self._failure(
+                f"a {message_filter} {_delivery(topic, to)}", message_filter, snapshot
+            )
 
     async def assert_dead_letter(
         self,
@@ -129,21 +133,23 @@ class Assertions:
 
         The other arguments and the errors are the same as for `assert_delivered`.
         """
-        wanted = _MessageFilter(None, group, body, key, tag)
-        claim = f"no {wanted} is a dead letter of {group}"
-        return await self._wait(wanted, partial(_dead, wanted), claim, within, timeout_s)
+        message_filter = _MessageFilter(None, group, body, key, tag)
+        failure_text = f"no {message_filter} is a dead letter of {group}"
+        return await self._wait(
+            message_filter, partial(_dead_letters, message_filter), failure_text, within, timeout_s
+        )
 
     async def report(self) -> str:
         if self._has_failed or self.backend.cluster is None:
             return ""
-        stored = await self.backend.read(None, None)
-        return describe(stored.copies, stored)
+        snapshot = await self.backend.read(None, None)
+        return describe(snapshot.copies, snapshot)
 
     async def _wait(
         self,
-        wanted: _MessageFilter,
+        message_filter: _MessageFilter,
         find: Callable[[ClusterSnapshot], list[Message]],
-        claim: str,
+        failure_text: str,
         within: timedelta,
         timeout_s: float | None,
     ) -> Message:
@@ -154,55 +160,57 @@ class Assertions:
         deadline = trio.current_time() + timeout_s
         while True:
             is_last = trio.current_time() >= deadline
-            stored = await self.backend.read(wanted.topic, wanted.group)
-            if found := find(stored):
-                return found[0]
+            snapshot = await self.backend.read(message_filter.topic, message_filter.group)
+            if matches := find(snapshot):
+                return matches[0]
             if left_ms and cluster and await cluster.clock.wait_for_step(left_ms):
                 # Do not advance the clock if a client's reaction has produced the message.
-                if not find(await self.backend.read(wanted.topic, wanted.group)):
+                if not find(await self.backend.read(message_filter.topic, message_filter.group)):
                     left_ms -= await cluster.clock.advance_to_next(left_ms)
                 deadline = trio.current_time() + timeout_s
             elif is_last:
-                raise self._failure(f"{claim} after {timeout_s:g} s", wanted, stored)
+                raise self._failure(
+                    f"{failure_text} after {timeout_s:g} s", message_filter, snapshot
+                )
             else:
                 await trio.sleep(self.backend.poll_s)
 
     def _failure(
-        self, claim: str, wanted: _MessageFilter, stored: ClusterSnapshot
+        self, failure_text: str, message_filter: _MessageFilter, snapshot: ClusterSnapshot
     ) -> AssertionError:
         self._has_failed = True
-        shown = list(filter(wanted.matches, stored.copies))
-        if stored.copies and not shown:
-            claim += "\nNo matching message was sent. These messages were sent:"
-        return AssertionError(f"{claim}\n{describe(shown or stored.copies, stored)}")
+        matches = list(filter(message_filter.matches, snapshot.copies))
+        if snapshot.copies and not matches:
+            failure_text += "\nNo matching message was sent. These messages were sent:"
+        return AssertionError(f"{failure_text}\n{describe(matches or snapshot.copies, snapshot)}")
 
 
 def _delivery(topic: str, group: str | None) -> str:
-    return f"of {topic} was acknowledged by {group}" if group else f"was delivered to {topic}"
+    return f"in {topic} was acknowledged by {group}" if group else f"was delivered to {topic}"
 
 
-def _delivered(wanted: _MessageFilter, stored: ClusterSnapshot) -> list[Message]:
-    found = filter(wanted.matches, stored.copies)
-    if not (group := wanted.group):
-        return [copy for copy in found if copy.queue.topic == wanted.topic]
-    failed = failures(group, stored.copies)
+def _delivered(message_filter: _MessageFilter, snapshot: ClusterSnapshot) -> list[Message]:
+    matches = filter(message_filter.matches, snapshot.copies)
+    if not (group := message_filter.group):
+        return [copy for copy in matches if copy.queue.topic == message_filter.topic]
+    failed = failures(group, snapshot.copies)
     return [
         copy
-        for copy in found
-        if copy.queue.topic == wanted.topic or is_for(group, copy)
-        if copy.offset_message_id in stored.passed[group]
+        for copy in matches
+        if copy.queue.topic == message_filter.topic or is_readable_by(group, copy)
+        if copy.offset_message_id in snapshot.passed[group]
         if (copy.message_id, copy.reconsume_times) not in failed
     ]
 
 
-def _dead(wanted: _MessageFilter, stored: ClusterSnapshot) -> list[Message]:
+def _dead_letters(message_filter: _MessageFilter, snapshot: ClusterSnapshot) -> list[Message]:
     return [
         copy
-        for copy in filter(wanted.matches, stored.copies)
+        for copy in filter(message_filter.matches, snapshot.copies)
         if names.is_dead_letter_topic(copy.queue.topic)
-        if wanted.group in (None, copy.queue.topic.removeprefix(names.DEAD_LETTER_PREFIX))
+        if message_filter.group in (None, copy.queue.topic.removeprefix(names.DEAD_LETTER_PREFIX))
     ]
 
 
-def _kept(copies: list[Message], stored: ClusterSnapshot) -> list[Message]:
-    return [copy for copy in copies if copy.offset_message_id not in stored.deleted]
+def _without_deleted(copies: list[Message], snapshot: ClusterSnapshot) -> list[Message]:
+    return [copy for copy in copies if copy.offset_message_id not in snapshot.deleted]

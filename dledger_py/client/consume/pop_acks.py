@@ -4,11 +4,11 @@ Invariants:
 
 * At most one request is in flight to each broker group. Acknowledgements made in the meantime go
   into the next batch (request code 200151). No acknowledgement waits for a batch to fill, and a
-  single one is sent as an ordinary request.
+  single acknowledgement is sent as an ordinary request.
 * Each caller receives the result of its request. In a batch, the broker silently skips expired
-  handles, since the client could do nothing about them.
-* If a broker does not support batches (before RocketMQ 5.1), it receives one request per message
-  from then on.
+  handles, because the client could not act on such an error.
+* If a broker does not support batches (before RocketMQ 5.1), the client falls back to one request
+  per message.
 """
 
 from collections import deque
@@ -33,14 +33,19 @@ from dledger_py.remoting.commands.pop import (
 )
 from dledger_py.remoting.wire.codes import ResponseCode
 
-COMPLETE_S = 5.0
-"""How long to try reporting a message's outcome. If that fails, the broker redelivers it."""
+REPORT_TIMEOUT_S = 5.0
+"""How long to retry reporting a message's outcome.
+
+If the report fails, the broker redelivers the message.
+"""
 
 BATCH_MAX = 1024
 """The maximum number of messages per request. This project's broker accepts 16,384."""
 
 SPAN_MAX = 8 * BATCH_BYTES_MAX
-"""The range of offsets that one batch row can cover. A filter may leave larger gaps within a pop.
+"""The range of offsets that one row of a batch can cover.
+
+With a filter, the messages of one pop can be further apart than this.
 """
 
 
@@ -50,7 +55,7 @@ class _PendingAck:
 
     queue: Queue
     handle: Handle
-    answered: bool = False
+    is_complete: bool = False
     error: ClientError | None = None
 
 
@@ -60,7 +65,7 @@ class _BrokerAcks:
 
     request_lock: anyio.Lock = field(factory=anyio.Lock)
     waiting: deque[_PendingAck] = field(factory=deque)
-    knows_batches: bool = True
+    supports_batches: bool = True
 
 
 @define(eq=False)
@@ -74,13 +79,13 @@ class Acknowledger:
     async def acknowledge(self, queue: Queue, handle: Handle) -> None:
         """Acknowledge the message with *handle* from *queue*, and wait for the broker to confirm.
 
-        **Raises** ClientError if the broker does not confirm within `COMPLETE_S` of the request.
+        **Raises** ClientError if the broker does not confirm within `REPORT_TIMEOUT_S`.
         """
         ack = _PendingAck(queue, handle)
         broker = self._brokers.setdefault(queue.broker, _BrokerAcks())
         broker.waiting.append(ack)
         async with broker.request_lock:
-            if not ack.answered:
+            if not ack.is_complete:
                 await self._send(broker, list(islice(broker.waiting, BATCH_MAX)))
         if ack.error is not None:
             raise ack.error
@@ -88,14 +93,14 @@ class Acknowledger:
     async def _send(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> None:
         compact = [pending for pending in batch if _span(pending.handle) < SPAN_MAX]
         single = [pending for pending in batch if _span(pending.handle) >= SPAN_MAX]
-        batches = len(compact) > 1 and broker.knows_batches
+        batches = len(compact) > 1 and broker.supports_batches
         if not batches or not await self._send_batch(broker, compact):
             single += compact
         async with anyio.create_task_group() as calls:
             for ack in single:
                 calls.start_soon(self._send_one, ack)
         for ack in batch:
-            ack.answered = True
+            ack.is_complete = True
             broker.waiting.popleft()
 
     async def _send_batch(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> bool:
@@ -103,12 +108,12 @@ class Acknowledger:
         queue = batch[0].queue
         body = BatchAcks(broker_name=queue.broker, acks=tuple(_rows(self.group, batch)))
         try:
-            await self.asker.ask(queue, AckMessages(), COMPLETE_S, body=encode_body(body))
+            await self.asker.ask(queue, AckMessages(), REPORT_TIMEOUT_S, body=encode_body(body))
         except ClientError as error:
             if isinstance(error, ResponseError) and (
                 error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
             ):
-                broker.knows_batches = False
+                broker.supports_batches = False
                 return False
             for ack in batch:
                 ack.error = error
@@ -124,7 +129,7 @@ class Acknowledger:
             offset=handle.offset,
         )
         try:
-            await self.asker.ask(ack.queue, request, COMPLETE_S)
+            await self.asker.ask(ack.queue, request, REPORT_TIMEOUT_S)
         except ClientError as error:
             ack.error = error
 

@@ -5,7 +5,7 @@ Invariants:
 * Every attempt of a send carries the same unique id, so a broker or a consumer can recognise
   duplicates.
 * One deadline covers the whole send, including the route lookup, connecting, and all attempts and
-  delays. Until then, every transient failure is retried after refreshing the route.
+  delays. Before the deadline, every transient failure is retried after refreshing the route.
 * A failed send raises `SendUncertain` if any attempt had an unknown outcome, and `SendRefused` if
   every attempt was rejected.
 
@@ -54,7 +54,7 @@ from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import ONE_WAY, Frame, request_renderer
 
-PROVISIONAL_REFRESH_S = 1.0
+PROVISIONAL_REFRESH_INTERVAL_S = 1.0
 """How often to refresh a route that comes from the template topic or has no leader."""
 
 _render = msgspec.json.encode
@@ -83,8 +83,11 @@ class EncodedSend:
     sys_flag: int = 0
 
 
-def receipt_of(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
-    """Return the receipt in a response. **Raises** SendUncertain if it is malformed."""
+def parse_receipt(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
+    """Build the receipt from a send response.
+
+    **Raises** SendUncertain if the response is malformed.
+    """
     fields = frame.fields
     try:
         return Receipt(
@@ -111,20 +114,20 @@ class _Attempts:
     failures = 0
     denials = 0
     uncertain = False
-    unknown_only = True
+    only_unknown_topic = True
     reason = "the timeout expired before the first attempt"
     avoid: str | None = None
 
     def record(self, reason: str, *, uncertain: bool, unknown_topic: bool = False) -> None:
         self.failures += 1
         self.uncertain |= uncertain
-        self.unknown_only &= unknown_topic
+        self.only_unknown_topic &= unknown_topic
         self.reason = reason
 
     def not_admitted(self, encoded: EncodedSend, error: ClientError, attempts_max: int) -> None:
-        """Record an access or TLS error, and raise after *attempts_max* of them.
+        """Record an access or TLS error, and raise the final error after *attempts_max* of them.
 
-        Retrying can only succeed on a different server.
+        After such an error, a retry can succeed only on a different server.
         """
         self.record(str(error), uncertain=False)
         self.denials += 1
@@ -144,7 +147,7 @@ class Sender(Protocol):
 
     async def send(self, encoded: EncodedSend, timeout_s: float) -> tuple[Frame, Queue]: ...
 
-    async def tell(self, encoded: EncodedSend, timeout_s: float) -> None: ...
+    async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None: ...
 
 
 class Producer:
@@ -166,7 +169,7 @@ class Producer:
         self._now_s = now_s
         _, self._now = pending_call.for_running_loop()
         self._round_robins: dict[str, queue_choice.RoundRobin] = {}
-        self._heads: defaultdict[tuple[int, int, int], dict[Queue, Callable[..., bytes]]] = (
+        self._renderers: defaultdict[tuple[int, int, int], dict[Queue, Callable[..., bytes]]] = (
             defaultdict(dict)
         )
         self._refreshed_at: dict[str, float] = {}
@@ -184,15 +187,15 @@ class Producer:
             if route is None:
                 route = await self._find_route(encoded, attempts, left_s)
             if route is not None:
-                found = await self._attempt(encoded, route, attempts, budget_s)
-                if found is not None:
-                    return found
+                result = await self._attempt(encoded, route, attempts, budget_s)
+                if result is not None:
+                    return result
             spent_s = self._now() - due + timeout_s
-            self._give_up_on_unknown(encoded, attempts, spent_s)
+            self._check_unknown_topic_timeout(encoded, attempts, spent_s)
             await self._pause(encoded.topic, route, attempts, due)
             left_s = due - self._now()
 
-    async def tell(self, encoded: EncodedSend, timeout_s: float) -> None:
+    async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None:
         """Send a one-way message, which has no response."""
         with anyio.move_on_after(timeout_s):
             route = await self._routes.get(encoded.topic, publish=True)
@@ -260,13 +263,13 @@ class Producer:
                 attempts.avoid = queue.broker
                 attempts.not_admitted(encoded, connection.refusal(frame), len(route.groups))
             else:
-                self._refused(encoded, frame, decision, attempts, route, queue, address)
+                self._handle_rejection(encoded, frame, decision, attempts, route, queue, address)
             return None
         if route.inherited or group.leader is None:
             await self._refresh_provisional_route(route)
         return frame, queue
 
-    def _refused(
+    def _handle_rejection(
         self,
         encoded: EncodedSend,
         frame: Frame,
@@ -282,8 +285,10 @@ class Producer:
             unknown_topic=frame.code == ResponseCode.TOPIC_NOT_EXIST,
         )
         broker_groups = {writable.broker for writable in route.write_queues}
-        bound = encoded.key is not None or len(broker_groups) == 1
-        if decision is RetryDecision.GIVE_UP or (decision is RetryDecision.TRY_ELSEWHERE and bound):
+        has_no_alternative = encoded.key is not None or len(broker_groups) == 1
+        if decision is RetryDecision.GIVE_UP or (
+            decision is RetryDecision.TRY_ELSEWHERE and has_no_alternative
+        ):
             raise attempts.final_error(encoded, retryable=False)
         attempts.avoid = queue.broker
         if retry.member_failed(frame.code):
@@ -301,10 +306,10 @@ class Producer:
         if encoded.queue_id is not None:
             queues = tuple(queue for queue in queues if queue.queue_id == encoded.queue_id)
         if not queues:
-            wanted = encoded.queue_id
-            if wanted is None:
+            queue_id = encoded.queue_id
+            if queue_id is None:
                 raise NoRoute(encoded.topic, "it has no writable queues")
-            raise no_such_queue(encoded.topic, wanted, len(route.write_queues))
+            raise no_such_queue(encoded.topic, queue_id, len(route.write_queues))
         if encoded.key is not None:
             return queue_choice.by_key(queues, encoded.key)
         if len(queues) == 1:
@@ -320,10 +325,10 @@ class Producer:
         """Return the encoded frame without its body."""
         if self._credentials is not None:
             return self._signed_head(self._credentials, encoded, queue, opaque, flag)
-        known = self._heads[encoded.code, flag, encoded.sys_flag]
-        render = known.get(queue)
+        renderers = self._renderers[encoded.code, flag, encoded.sys_flag]
+        render = renderers.get(queue)
         if render is None:
-            render = known[queue] = request_renderer(
+            render = renderers[queue] = request_renderer(
                 encoded.code, flag, self._template(queue, encoded)
             )
         return render(len(encoded.body), int(self._now_s() * 1000), encoded.properties, opaque)
@@ -331,11 +336,11 @@ class Producer:
     def _signed_head(
         self, credentials: Credentials, encoded: EncodedSend, queue: Queue, opaque: int, flag: int
     ) -> bytes:
-        known = self._heads[encoded.code, flag, encoded.sys_flag]
-        render = known.get(queue)
+        renderers = self._renderers[encoded.code, flag, encoded.sys_flag]
+        render = renderers.get(queue)
         if render is None:
             template = self._template(queue, encoded)
-            render = known[queue] = SendSigner(credentials, encoded.code, flag, template).head
+            render = renderers[queue] = SendSigner(credentials, encoded.code, flag, template).head
         return render(encoded.body, int(self._now_s() * 1000), encoded.properties, opaque)
 
     def _template(self, queue: Queue, encoded: EncodedSend) -> bytes:
@@ -350,10 +355,10 @@ class Producer:
 
     # --- between attempts ------------------------------------------------------------------------
 
-    def _give_up_on_unknown(
+    def _check_unknown_topic_timeout(
         self, encoded: EncodedSend, attempts: _Attempts, spent_s: float
     ) -> None:
-        if attempts.unknown_only and spent_s >= retry.UNKNOWN_TOPIC_PATIENCE_S:
+        if attempts.only_unknown_topic and spent_s >= retry.UNKNOWN_TOPIC_TIMEOUT_S:
             raise attempts.final_error(
                 encoded,
                 retryable=True,
@@ -383,14 +388,14 @@ class Producer:
         except ClientError:
             pass  # Try the old route again, because its brokers may have recovered.
 
-    async def _refresh_provisional_route(self, known: TopicRoute) -> None:
-        """Refresh a provisional route after a successful send, with a rate limit."""
+    async def _refresh_provisional_route(self, route: TopicRoute) -> None:
+        """Refresh a provisional route after a send, unless it was refreshed recently."""
         now = self._now()
         if (
-            now - self._refreshed_at.get(known.topic, -PROVISIONAL_REFRESH_S)
-            < PROVISIONAL_REFRESH_S
+            now - self._refreshed_at.get(route.topic, -PROVISIONAL_REFRESH_INTERVAL_S)
+            < PROVISIONAL_REFRESH_INTERVAL_S
         ):
             return
-        self._refreshed_at[known.topic] = now
-        with anyio.move_on_after(PROVISIONAL_REFRESH_S):
-            await self._refresh_route(known.topic, known)
+        self._refreshed_at[route.topic] = now
+        with anyio.move_on_after(PROVISIONAL_REFRESH_INTERVAL_S):
+            await self._refresh_route(route.topic, route)

@@ -2,13 +2,13 @@
 
 Invariants:
 
-* Every broker in this client's routes receives a heartbeat every `HEARTBEAT_S`, and immediately
-  when the client joins a group or opens a connection. As in Java, this includes followers, because
-  the next leader must already know the consumers. Brokers forget a client when its connection
-  closes.
-* If another client uses the same id, both receive every message, and the broker reports the
-  conflict in its response. The error is logged, and a consumer that joined within the last
-  `NEWCOMER_S` fails, so that the older one continues.
+* Every broker in this client's routes receives a heartbeat every `HEARTBEAT_S`, and
+  immediately when the client joins a group or opens a connection. As in Java, this includes
+  followers, because the next leader must already know the consumers. Brokers forget a client when
+  its connection closes.
+* If another client uses the same id, both clients receive every message, and the broker reports the
+  conflict in its response. Both clients log the error. A consumer that joined within the last
+  `NEWCOMER_S` also fails, so that only the older consumer continues.
 * A transactional producer sends heartbeats to every broker in the cluster. A new leader can check
   transactions only with producers that it knows, and a process that restarts after a crash must be
   reachable before it has sent anything.
@@ -57,7 +57,7 @@ HEARTBEAT_TIMEOUT_S = 3.0
 class _Membership:
     data: ConsumerData
     on_change: Callable[[], None]
-    on_taken: Callable[[ClientIdTaken], None] | None
+    on_id_conflict: Callable[[ClientIdTaken], None] | None
     at: float
     denials: dict[str, AccessDenied] = Factory(dict)
     """The access errors of the last heartbeat, keyed by broker address."""
@@ -72,13 +72,13 @@ class Heartbeats:
         self._routes = routes
         self._producers = (ProducerData(group_name=producer_group),)
         self._joined: dict[str, _Membership] = {}
-        self._new: set[str] = set()
+        self._new_addresses: set[str] = set()
         self._dialling: Counter[str] = Counter()
         """The number of heartbeats waiting for a connection to each address."""
         self._on_heartbeat: list[Callable[[str], None]] = []
         self._wake = anyio.Event()
         self._everywhere = False
-        self._others: tuple[str, ...] = ()
+        self._cluster_brokers: tuple[str, ...] = ()
         self._registered: dict[str, Connection] = {}
         self._refusals: dict[str, str] = {}
         """Why each broker rejected the last heartbeat, keyed by address."""
@@ -103,20 +103,20 @@ class Heartbeats:
 
         Failures are only logged.
         """
-        unknown = [
+        unregistered = [
             address
             for address in addresses
             if address not in self._registered
             or self._registered[address] is not self._pool.opened(address)
         ]
-        if unknown:
-            await self.heartbeat(unknown)
+        if unregistered:
+            await self.heartbeat(unregistered)
 
     def join(
         self,
         data: ConsumerData,
         on_change: Callable[[], None],
-        on_taken: Callable[[ClientIdTaken], None] | None = None,
+        on_id_conflict: Callable[[ClientIdTaken], None] | None = None,
     ) -> None:
         """Join a consumer group.
 
@@ -128,9 +128,11 @@ class Heartbeats:
                 f"this client already has a consumer in group {data.group_name!r}; share that "
                 "consumer between tasks, or call connect() again for a second one"
             )
-        self._joined[data.group_name] = _Membership(data, on_change, on_taken, anyio.current_time())
+        self._joined[data.group_name] = _Membership(
+            data, on_change, on_id_conflict, anyio.current_time()
+        )
 
-    def changed(self, group: str) -> None:
+    def handle_group_change(self, group: str) -> None:
         """Handle a broker's notification that the consumers of *group* have changed."""
         if (joined := self._joined.get(group)) is not None:
             joined.on_change()
@@ -222,11 +224,11 @@ class Heartbeats:
             if isinstance(error, AccessDenied) and self._joined:
                 await self._heartbeat_each_group(connection)
             else:
-                self._refused(address, error)
+                self._handle_rejection(address, error)
         except (ClientError, ValueError) as error:
             logger.debug("the heartbeat to %s failed: %s", address, error)
 
-    def _refused(self, address: str, error: ResponseError) -> None:
+    def _handle_rejection(self, address: str, error: ResponseError) -> None:
         """Log a rejected heartbeat, and fail the consumer if its client id is already in use."""
         remark = format_response(error.code, error.remark)
         is_new_error = self._refusals.get(address) != remark
@@ -235,14 +237,14 @@ class Heartbeats:
             level = logging.WARNING if is_new_error else logging.DEBUG
             logger.log(level, "%s rejected this client's heartbeat: %s", address, remark)
             return
-        taken = ClientIdTaken(self.client_id, (error.remark or "").strip())
+        conflict = ClientIdTaken(self.client_id, (error.remark or "").strip())
         if is_new_error:
-            logger.error("%s", taken)
+            logger.error("%s", conflict)
         now = anyio.current_time()
         for group, joined in self._joined.items():
             is_affected = f"group {group!r}" in remark
-            if is_affected and joined.on_taken is not None and now - joined.at <= NEWCOMER_S:
-                joined.on_taken(taken)
+            if is_affected and joined.on_id_conflict is not None and now - joined.at <= NEWCOMER_S:
+                joined.on_id_conflict(conflict)
 
     def _brokers(self) -> tuple[str, ...]:
         """Return the brokers that need a heartbeat.
@@ -250,12 +252,12 @@ class Heartbeats:
         For a consumer, these are all brokers in its routes. For a producer, they are the connected
         ones.
         """
-        routed = dict.fromkeys(self._routes.addresses())
+        route_addresses = dict.fromkeys(self._routes.addresses())
         if self._everywhere:
-            return tuple(routed | dict.fromkeys(self._others))
+            return tuple(route_addresses | dict.fromkeys(self._cluster_brokers))
         if self._joined:
-            return tuple(routed)
-        return tuple(address for address in routed if self._pool.opened(address))
+            return tuple(route_addresses)
+        return tuple(address for address in route_addresses if self._pool.opened(address))
 
     async def _all_brokers(self) -> tuple[str, ...]:
         try:
@@ -264,11 +266,11 @@ class Heartbeats:
             raise
         except ClientError as error:
             logger.debug("could not get the list of brokers from a name server: %s", error)
-            return self._others
+            return self._cluster_brokers
 
     def _connection_opened(self, address: str) -> None:
         if not self._dialling[address]:
-            self._new.add(address)
+            self._new_addresses.add(address)
             self._wake.set()
 
     async def run(self) -> None:
@@ -279,15 +281,17 @@ class Heartbeats:
             with anyio.move_on_after(max(0.0, next_round - anyio.current_time())):
                 await self._wake.wait()
             self._wake = anyio.Event()
-            new, self._new = self._new, set()
+            new_addresses, self._new_addresses = self._new_addresses, set()
             try:
                 if anyio.current_time() >= next_round or sent_everywhere != self._everywhere:
                     sent_everywhere = self._everywhere
                     next_round = anyio.current_time() + HEARTBEAT_S
                     if self._everywhere:
-                        self._others = await self._all_brokers()
+                        self._cluster_brokers = await self._all_brokers()
                     await self.heartbeat()
                 else:
-                    await self.heartbeat(address for address in self._brokers() if address in new)
+                    await self.heartbeat(
+                        address for address in self._brokers() if address in new_addresses
+                    )
             except ClientClosed:
                 return

@@ -5,8 +5,8 @@ Invariants:
 * The client uses the first address that responds as a name server. An open port is not enough,
   because brokers, web servers and TLS ports also accept connections.
 * If every address fails immediately (closed port, unknown host, closed connection), the name server
-  may still be starting, so the client logs a warning and retries for `STARTUP_WAIT_S`. A silent
-  address may be busy, and is retried until the deadline.
+  may still be starting, so the client logs a warning and retries for `STARTUP_WAIT_S`. A server
+  that does not respond may be busy, so it is retried until the deadline.
 * A server that speaks another protocol, denies access or fails the TLS handshake is not retried.
 """
 
@@ -53,8 +53,10 @@ HINT = (
 
 
 LINE_END = b"\r\n\r\n"
-"""The request body, which name servers ignore. It makes servers of line-based protocols respond
-with an error immediately, instead of waiting for the end of the line.
+"""The body of the probe request, which name servers ignore.
+
+A server with a line-based protocol, such as HTTP, responds to it with an error immediately instead
+of waiting for the end of the line.
 """
 
 
@@ -72,7 +74,7 @@ class _NotANameServer(ClientError):
     """The server at the address responded, but is not a name server."""
 
 
-_FINAL = (_NotANameServer, *NOT_ADMITTED)
+_PERMANENT_ERRORS = (_NotANameServer, *NOT_ADMITTED)
 
 
 async def find_name_server(
@@ -80,9 +82,10 @@ async def find_name_server(
 ) -> Connection:
     """Return a connection to the first of *addresses* that responds as a name server.
 
-    **Raises** NoNameServer immediately if all addresses belong to other kinds of server, after
-    *startup_wait_s* if all refuse connections, and otherwise after *timeout_s*. Raises AccessDenied
-    or TlsFailed instead if an address failed for that reason.
+    **Raises** NoNameServer if no name server responds within *timeout_s*. The error is raised
+    immediately if all addresses belong to other kinds of server, and after *startup_wait_s* if all
+    refuse connections. Raises AccessDenied or TlsFailed instead if an address failed for that
+    reason.
     """
     wait_s = min(timeout_s, STARTUP_WAIT_S) if startup_wait_s is None else startup_wait_s
     started = anyio.current_time()
@@ -91,13 +94,13 @@ async def find_name_server(
     with anyio.move_on_after(max(timeout_s, wait_s)):
         while True:
             for address in addresses:
-                if isinstance(failures.get(address), _FINAL):
+                if isinstance(failures.get(address), _PERMANENT_ERRORS):
                     continue
                 try:
-                    return await _reach(pool, address)
-                except (Unreachable, CallTimedOut, ConnectionLost, *_FINAL) as error:
+                    return await _connect_and_verify(pool, address)
+                except (Unreachable, CallTimedOut, ConnectionLost, *_PERMANENT_ERRORS) as error:
                     failures[address] = error
-            if all(isinstance(error, _FINAL) for error in failures.values()):
+            if all(isinstance(error, _PERMANENT_ERRORS) for error in failures.values()):
                 break
             left_s = started + wait_s - anyio.current_time()
             if left_s <= 0 and all(_is_immediate_failure(error) for error in failures.values()):
@@ -107,7 +110,7 @@ async def find_name_server(
                 logger.warning(
                     "waiting up to %g s for a name server: %s",
                     wait_s if all(map(_is_immediate_failure, failures.values())) else timeout_s,
-                    _listed(addresses, failures),
+                    _describe_addresses(addresses, failures),
                 )
             await anyio.sleep(retry.LONGEST_PAUSE_S)
     for failure in failures.values():
@@ -122,7 +125,7 @@ def _is_immediate_failure(error: ClientError) -> bool:
     return isinstance(error, _NotANameServer | ConnectionLost | AccessDenied)
 
 
-async def _reach(pool: Pool, address: str) -> Connection:
+async def _connect_and_verify(pool: Pool, address: str) -> Connection:
     """Connect to *address*, and verify that it is a name server.
 
     **Raises** _NotANameServer if it is another kind of server, or the error of the failed request.
@@ -167,7 +170,7 @@ async def _speaks_http2(pool: Pool, address: str) -> bool:
     return False
 
 
-def _listed(addresses: Sequence[str], failures: Mapping[str, ClientError]) -> str:
+def _describe_addresses(addresses: Sequence[str], failures: Mapping[str, ClientError]) -> str:
     return ", ".join(
         f"{address} ({_reason(failures[address])})" if address in failures else address
         for address in addresses
@@ -199,7 +202,7 @@ def _failure(
     closed |= any("TLS" in _reason(error) for error in failures.values())
     return NoNameServer(
         addresses,
-        _listed(addresses, failures),
+        _describe_addresses(addresses, failures),
         hint=others[0].hint if others else closed_hint if closed else HINT,
         retryable=len(others) < len(failures),
     )

@@ -1,11 +1,12 @@
 """Keeps connections to stable addresses alive, for clients that receive requests from brokers.
 
 Without a stable address, a client is connected to every member, so the next leader can reach it
-with a reply or a transaction check. With a stable address, it has only one connection. This module
-reopens that connection when it closes, and aborts it when the member behind it goes silent.
+with a reply or a transaction check. With a stable address (one load-balanced address for the whole
+broker group), the client has only one connection. This module reopens that connection when it
+closes, and aborts it when the connected member stops responding.
 
-A route does not say whether its only address is a stable one, so the client queries a name server
-once for each such address. Other addresses cause no additional requests.
+If a route lists only one address for a broker group, that may or may not be a stable address. The
+client queries a name server once to find out. Other addresses cause no additional requests.
 
 See also: `heartbeats`, which sends a heartbeat on each new connection.
 """
@@ -29,8 +30,10 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 logger = logging.getLogger(__name__)
 
 PROBE_S: Final = 2.0
-"""The idle time after which a connection is probed with a small request. A silent member is
-detected within `PROBE_S + SILENT_S`, at the cost of one request per interval from an idle client.
+"""The idle time after which a connection is probed with a small request.
+
+A silent member is detected within this interval plus `SILENT_S`. The cost is one request
+per interval from an idle client.
 """
 
 
@@ -50,9 +53,9 @@ class StableConnections:
     def _examine(self, address: str) -> None:
         if address not in self._examined and self._membership.expects_requests_from(address):
             self._examined.add(address)
-            self._tasks.start_soon(self._keep, address, name=f"keep {address} connected")
+            self._tasks.start_soon(self._keep_connected, address, name=f"keep {address} connected")
 
-    async def _keep(self, address: str) -> None:
+    async def _keep_connected(self, address: str) -> None:
         with suppress(ClientClosed):
             if await self._is_stable(address):
                 await self._reconnect_while_needed(address)
@@ -84,7 +87,10 @@ class StableConnections:
 
 
 async def _probe_when_idle(connection: Connection) -> None:
-    """Wait up to `PROBE_S`, and probe an idle connection. **Raises** ClientError if it failed."""
+    """Wait up to `PROBE_S`, and then probe the connection if it is idle.
+
+    **Raises** ClientError if the connection has closed or the probe fails.
+    """
     with anyio.move_on_after(max(0.0, PROBE_S - connection.silent_s())):
         await connection.wait_closed()
     if connection.closed or connection.silent_s() >= PROBE_S:
