@@ -65,7 +65,7 @@ def test_a_subscription_that_matches_nothing_logs_one_warning(
 
 def test_a_subscription_that_matched_once_is_right(caplog: pytest.LogCaptureFixture) -> None:
     matches = FilterMonitor("g", "t", "paid")
-    matches.found()
+    matches.record_match()
     matches.record_skipped(advice.UNMATCHED_MAX)
     assert not caplog.records
 

@@ -20,7 +20,7 @@ async def test_an_answer_wakes_who_waits() -> None:
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(wait)
         await anyio.wait_all_tasks_blocked()
-        call.answer(Frame(opaque=7))
+        call.set_response(Frame(opaque=7))
 
     assert [frame.opaque for frame in got] == [7]
 
@@ -58,7 +58,7 @@ async def test_what_comes_for_a_cancelled_call_is_dropped() -> None:
         tasks.start_soon(wait, failed)
         await anyio.wait_all_tasks_blocked()
         tasks.cancel_scope.cancel()
-        answered.answer(Frame())
+        answered.set_response(Frame())
         failed.fail(LookupError("gone"))
 
     assert ended == ["cancelled"] * 2

@@ -121,7 +121,7 @@ async def test_the_lock_of_a_member_that_vanished_is_released_by_one_that_remain
 @on_both_loops
 async def test_a_queue_that_is_never_handed_over_is_read_in_the_end() -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(handover, "PATIENCE_S", 0.05)
+        patch.setattr(handover, "HANDOVER_TIMEOUT_S", 0.05)
         async with locking(group=lock_group("g")) as (locks, mq):
             locks.owners["t", 0] = "~hangs"
             async with mq.consumer("g", "t", from_="first") as messages:

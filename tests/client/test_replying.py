@@ -131,7 +131,7 @@ async def test_a_request_without_a_reply_times_out() -> None:
 
         assert raised.value.unique_id == broker.asked["UNIQ_KEY"]
         assert raised.value.retryable
-        assert not mq._requests._expected
+        assert not mq._requests._pending_replies
 
 
 @on_both_loops
@@ -142,7 +142,7 @@ async def test_a_request_that_is_refused_waits_for_nothing() -> None:
         )
         with pytest.raises(SendRefused):
             await mq.request("t", b"ping")
-        assert not mq._requests._expected
+        assert not mq._requests._pending_replies
 
 
 @on_both_loops
