@@ -15,7 +15,7 @@ from dledger_py.runtime.logs import check_level
 from dledger_py.runtime.settings import setting
 
 EXPIRY_SCAN_MS_MAX: Final = 120_000
-"""The limit for `expiry_scan_ms`. A longer interval would keep brokers past their 2 min expiry."""
+"""The upper limit for `expiry_scan_ms`, which equals the time after which a broker expires."""
 
 
 @frozen(kw_only=True)
@@ -40,12 +40,13 @@ class NamesrvConfig:
     )
     loopback_brokers_as: str = setting(
         "",
-        doc="the host that remote clients are given for brokers registered at 127.0.0.1; "
-        "auto means the address at which the client reached the name server",
+        doc="the host to advertise to remote clients in place of 127.0.0.1; auto means the "
+        "address at which the client reached the name server",
     )
     write_only_names: bool = setting(
         False,
-        doc="let Apache's producers retry at a follower if a broker group has no stable_address",
+        doc="add a write-only broker alias to routes, so that Apache's producers can retry at a "
+        "follower if a broker group has no stable_address",
     )
     proxy_protocol_from: tuple[str, ...] = setting((), doc=proxy_protocol.SETTING_DOC)
     log_level: str = setting("info", doc="debug, info, warning or error")

@@ -71,16 +71,19 @@ Clock = Callable[[], int]
 """A monotonic clock, in ms."""
 
 UNIT_FLAG = 1
-"""The `topicSysFlag` bit for a topic that belongs to a unit, which is one of several sites."""
+"""The `topicSysFlag` bit for a topic that belongs to a unit (RocketMQ's term for a site)."""
 
 UNIT_SUBSCRIBED_FLAG = 2
 """The `topicSysFlag` bit for a topic that the consumers in a unit subscribe to."""
 
 SERVICE_WAIT_MS = 45_000
-"""How long `need_wait_for_service` rejects route requests after startup: 1.5 register periods."""
+"""How long route requests are rejected after startup if `need_wait_for_service` is set.
+
+This is 1.5 times the interval at which brokers register.
+"""
 
 _IS_TOOL = "is_tool"
-"""The attribute that marks a connection as a tool's.
+"""The connection attribute that marks the client as an admin tool.
 
 It is set when the client lists all brokers or topics, which producers never do.
 """
@@ -409,7 +412,10 @@ def log_removed(removed: tuple[RemovedMember, ...], *, reason: str) -> None:
 
 
 def _may_be_apache_producer(context: RequestContext) -> bool:
-    """Return False for tools and for this project's clients, which find the leader themselves."""
+    """Check whether the client could be one of Apache's producers.
+
+    Return False for admin tools, and for this project's clients, which find the leader themselves.
+    """
     is_ours = context.language == LanguageCode.PYTHON.name
     return not is_ours and _IS_TOOL not in context.connection.attributes
 

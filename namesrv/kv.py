@@ -19,7 +19,10 @@ ENTRIES_MAX = 10_000
 """The maximum number of entries across all namespaces. Each ordered topic needs one."""
 
 ENTRY_MAX_BYTES = 64 * 1024
-"""The maximum combined size of a namespace, key and value. A larger entry is surely a mistake."""
+"""The maximum combined size of an entry's namespace, key and value.
+
+A larger entry is almost certainly a mistake.
+"""
 
 
 class EntryRefused(Exception):

@@ -13,10 +13,10 @@ from dledger_py.runtime.text_files import read_text
 from dledger_py.storage import DirectoryInUse, RealFiles
 
 FILE_NAME = "kvConfig.json"
-"""The same name as in RocketMQ, so that an existing file can be copied."""
+"""The file's name. It is the same as in RocketMQ, so that an existing file can be copied."""
 
 LOCK_NAME = "namesrv.lock"
-"""The lock file's name. It differs from a broker's, because both may use the same directory."""
+"""The lock file's name. A broker uses a different name, so both can share a directory."""
 
 
 @frozen
@@ -31,7 +31,7 @@ class KvFile:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Create and lock the directory, so that two name servers cannot overwrite each other.
+        """Create and lock the directory, so that no other name server can overwrite the file.
 
         **Raises** FailStop if the directory is in use, or cannot be created or written to.
         """
@@ -50,7 +50,8 @@ class KvFile:
     def load(self) -> KvTable:
         """Return the entries in the file, or an empty table if the file does not exist.
 
-        **Raises** FailStop if the file cannot be read, because the next change would overwrite it.
+        **Raises** FailStop if the file cannot be read. Continuing with an empty table would be
+        unsafe, because the next change would overwrite the file.
         """
         try:
             return KvTable.from_text(read_text(self.path))
@@ -60,7 +61,10 @@ class KvFile:
             raise FailStop(f"{self.path} cannot be read: {error}") from error
 
     def save(self, text: str) -> None:
-        """Replace the file. **Blocks** for a few milliseconds, but entries rarely change."""
+        """Replace the file.
+
+        **Blocks** for a few milliseconds, which is acceptable because entries rarely change.
+        """
         self.directory.mkdir(parents=True, exist_ok=True)
         new = self.path.with_suffix(".new")
         with new.open("w", encoding="utf-8") as file:

@@ -1,8 +1,8 @@
 """Rewrites the loopback addresses of local brokers for clients on other machines.
 
-Such a broker listens on all interfaces and registers 127.0.0.1. No single address would work for
-all clients, because a container, another machine and a local program each reach this machine at a
-different address. This module does no I/O.
+A local broker may listen on all interfaces and register as 127.0.0.1. No single address would work
+for all clients, because a container, another machine and a local program each reach this machine at
+a different address. This module does no I/O.
 """
 
 import re

@@ -14,7 +14,7 @@ MASTER_ID: Final = 0
 """The broker id of a group's only writable member: the leader of the Raft group."""
 
 _PLACED_DIGITS: Final = 16
-"""The hexadecimal length of an id that includes an address. Such ids are at least 2**63.
+"""The number of hexadecimal digits in a location hash, which is always at least 2**63.
 
 See also: `dledger_py.ledger.members.LOCATION_HASH_BIT`.
 """
@@ -24,20 +24,26 @@ ConnectionId = int
 
 @frozen(kw_only=True)
 class RegistrationOrigin:
-    """Identifies a member's broker group, since two groups may share a cluster and broker name.
+    """Identifies a member's broker group.
 
-    The members of a group may know different sets of data directories, because one of them may be
-    lagging. However, directories are replaced and members are moved one at a time, so the sets of
-    ids that any two members know always overlap. A copy of a group has the same directories at
-    different addresses.
+    The names alone are not sufficient, because two groups may be configured with the same cluster
+    name and broker name. A group is therefore identified by the ids of its members' data
+    directories.
+
+    A lagging member may report an outdated set of ids. However, directories are replaced and
+    members are moved one at a time, so the sets that any two members report always overlap. A copy
+    of a group has the same directory ids, but its members have different addresses.
     """
 
     cluster: str
     """The `cluster_id`, which all members share."""
     directory_ids: frozenset[str] = frozenset()
-    """The ids of the members' data directories. It is empty until the member has learned them."""
+    """The ids of the members' data directories, or empty if the member does not know them yet."""
     placed: frozenset[str] = frozenset()
-    """The ids that also cover a member's address. Older releases do not send any."""
+    """The location hashes, each of which combines a directory id with the member's address.
+
+    Older releases do not send these.
+    """
 
     @classmethod
     def of(cls, cluster: str | None, directory_ids: str) -> "RegistrationOrigin | None":
@@ -79,7 +85,11 @@ class Registration:
     ha_server_address: str = ""
     heartbeat_timeout_ms: int | None = None
     enable_acting_master: bool | None = None
-    """None if the broker does not support acting masters. Its slaves' topics are then ignored."""
+    """Whether a slave may act as the master.
+
+    This is None if the broker does not support the feature, in which case the topics that slaves
+    register are ignored.
+    """
     zone_name: str | None = None
     origin: RegistrationOrigin | None = None
     stable_address: str | None = None
@@ -92,7 +102,7 @@ class Registration:
 
     @property
     def is_partial(self) -> bool:
-        """Whether it contains only the topics that changed since the member last registered."""
+        """Whether this contains only the topics that changed since the member last registered."""
         return self.body.changed_topics is not None
 
     @property
@@ -102,11 +112,14 @@ class Registration:
 
 @frozen(kw_only=True)
 class Registered:
-    """The result of a registration. `accepted` is false if a newer registration has the id."""
+    """The result of a registration.
+
+    `accepted` is false if the broker id is held by a member with a newer data version.
+    """
 
     accepted: bool = True
     is_new: bool = False
-    """Whether the id is new for this address."""
+    """Whether this address was not previously registered with this broker id."""
     master_address: str | None = None
     ha_server_address: str | None = None
 
@@ -122,7 +135,11 @@ def _option(default: bool, doc: str) -> bool:
 
 @frozen(kw_only=True)
 class RoutePolicy:
-    """RocketMQ's optional behaviours, with its defaults. UPDATE_NAMESRV_CONFIG changes them."""
+    """RocketMQ's optional routing behaviours.
+
+    The defaults are the same as in RocketMQ. The request UPDATE_NAMESRV_CONFIG changes them at
+    runtime.
+    """
 
     support_acting_master: bool = _option(
         False,

@@ -8,16 +8,19 @@ Invariants:
 - A member can take over an id from a live member only if its `DataVersion.state_version` is at
   least as high. Brokers register with their term as the state version, so a deposed leader cannot
   reclaim id 0.
-- A refused registration changes nothing, except that a member that turns out to belong to another
-  group is removed. (RocketMQ adds the cluster and an empty group before it refuses.)
-- A broker name belongs to the group that has a live member with that name. This applies only to
-  members that identify their group (`RegistrationOrigin`), which RocketMQ's brokers do not.
-- A topic exists as long as a registered group has it. It is not removed when it is missing from a
-  later registration.
+- A rejected registration changes nothing, with one exception: a registered member is removed if it
+  turns out to belong to another group. (RocketMQ adds the cluster and an empty group even if it
+  rejects the registration.)
+- While a broker group has a live member, no other group can register with the same broker name.
+  This applies only to members that identify their group (`RegistrationOrigin`), which RocketMQ's
+  brokers do not.
+- A topic exists as long as a registered group has it. By default, a topic is not removed when it is
+  missing from a later registration.
 - A partial registration results in the same routes as a full one would (`can_update`).
 - A member is removed when the connection over which it registered is closed.
-- Clients see a group as one broker at its stable address only if all its members have registered a
-  stable address, because only such members share their clients with each other.
+- Routes show a group as a single broker at its stable address only if all its members have
+  registered a stable address. The reason is that only such members share their client registrations
+  with each other.
 
 See also: `remoting.commands` for the wire format, `kv` for configuration entries, and `handlers`
 for requests.
@@ -47,23 +50,29 @@ from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRout
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, DataVersion, TopicConfig
 
 DEFAULT_EXPIRY_MS = 120_000
-"""How long a member may be silent before it is removed. As in RocketMQ, it registers every 30 s."""
+"""How long a member stays registered without contact. Members register every 30 s, as in RocketMQ.
+"""
 
 MAX_EXPIRY_MS = 3_600_000
-"""The longest expiry that a registration may request, so that a mistake cannot keep a dead member.
+"""The longest expiry time that a broker may request.
+
+The limit prevents a misconfigured broker from staying registered indefinitely after it has died.
 """
 
 GROUPS_MAX = 4096
 """The maximum number of broker groups per name server. Real installations have a few dozen."""
 
 TOPICS_MAX = 200_000
-"""The maximum number of topics per name server. RocketMQ's remains usable up to about 50,000."""
+"""The maximum number of topics per name server.
+
+For comparison, RocketMQ's name server remains usable up to about 50,000 topics.
+"""
 
 LEADERLESS_SCANS: Final = 2
-"""How many consecutive calls of `expire` must find no leader before a group has no master.
+"""The number of consecutive expiry scans without a leader after which routes show no master.
 
-Until then, a stable address is still shown as the master's address, because clients cache a route
-for 30 s and an election is much shorter. After that, it is shown as a slave's address.
+Until then, routes still show the stable address as the master's address, because clients cache a
+route for 30 s and an election is much shorter. Afterwards, they show it as a slave's address.
 """
 
 SYNC_MEMBER_GROUP_PREFIX = "rmq_sys_SYNC_BROKER_MEMBER_"
@@ -116,9 +125,10 @@ _MemberKey = tuple[str, str]  # (cluster, address)
 
 
 LOST_GROUPS_MAX: Final = 1_000
-"""The maximum number of lost groups, which are kept to show operators that a whole group is down.
+"""The maximum number of lost groups that are remembered. The oldest are removed first.
 
-The oldest are removed first.
+A group is lost if all its members have disappeared without unregistering. Lost groups are
+remembered so that operators can see that they are down.
 """
 
 
@@ -143,11 +153,11 @@ class RouteTable:
     def register(
         self, registration: Registration, *, connection: ConnectionId, now_ms: int
     ) -> Registered:
-        """Add or update a member, unless a newer registration already has its id.
+        """Add or update a member, unless its id is held by a member with a newer data version.
 
         **Raises** RegistrationRefused if the broker name belongs to another group or a table is
-        full. It is also raised if an unregistered id sends exactly one topic, because that is an
-        update that has overtaken the member's first full registration.
+        full. It is also raised if a member whose id is not registered sends exactly one topic. Such
+        a request is an incremental update that arrived before the member's first full registration.
         """
         key = (registration.cluster, registration.address)
         if registration.origin is not None:
@@ -195,8 +205,8 @@ class RouteTable:
     def can_update(self, registration: Registration, *, connection: ConnectionId) -> bool:
         """Check whether a partial registration may be passed to `register`.
 
-        It may if the member's previous registration used the same connection and id, and the table
-        still reflects that registration.
+        This is allowed if the member's previous registration used the same connection and id, and
+        the table still reflects that registration.
         """
         member = self._members.get((registration.cluster, registration.address))
         group = self._groups.get(registration.broker_name)
@@ -228,7 +238,7 @@ class RouteTable:
         return self._remove(lambda member: member.connection == connection)
 
     def expire(self, *, now_ms: int) -> tuple[RemovedMember, ...]:
-        """Remove the members that have been silent for longer than their expiry time."""
+        """Remove the members that have made no contact within their expiry time."""
         for group in self._groups.values():
             group.leaderless_scans += MASTER_ID not in group.addresses
         return self._remove(lambda member: now_ms - member.last_contact_ms > member.expiry_ms)
@@ -267,7 +277,7 @@ class RouteTable:
         )
 
     def can_have_write_only_name(self, broker_name: str) -> bool:
-        """Check that the write-only name is unused and the group's followers can forward sends."""
+        """Check that the group's write-only alias is unused and its followers can forward sends."""
         group = self._groups[broker_name]
         members = (
             self._members.get((group.cluster, address)) for address in group.addresses.values()
@@ -276,7 +286,8 @@ class RouteTable:
             broker_name + SUFFIX not in self._groups
             and self._stable_address(group) is None
             and group.leaderless_scans < LEADERLESS_SCANS
-            and all(member and member.origin for member in members)  # RocketMQ's slaves cannot.
+            # RocketMQ's slaves cannot forward sends.
+            and all(member and member.origin for member in members)
         )
 
     def broker_groups(self) -> tuple[BrokerData, ...]:
@@ -363,7 +374,7 @@ class RouteTable:
         return self._set_perms(broker_name, lambda perm: perm & ~PERM_WRITE)
 
     def add_write_perm(self, broker_name: str) -> int:
-        """Make every topic of a broker group readable and writable, and return their number."""
+        """Make every topic of a broker group readable and writable, and return the topic count."""
         return self._set_perms(broker_name, lambda perm: PERM_READ | PERM_WRITE)
 
     def delete_topic(self, topic: str, *, cluster: str | None = None) -> None:
@@ -415,7 +426,7 @@ class RouteTable:
     def _check_replaces_no_member(
         self, registration: Registration, others: Mapping[str, RegistrationOrigin]
     ) -> None:
-        """Reject a broker that does not know its group yet, if it would replace a member."""
+        """Reject a broker whose group is still unknown if it would replace an existing member."""
         group = self._groups.get(registration.broker_name)
         holder = group.addresses.get(registration.broker_id) if group else None
         for address, other in others.items():
@@ -475,7 +486,11 @@ class RouteTable:
 
     @staticmethod
     def _provides_topics(group: _Group, registration: Registration) -> bool:
-        """Return True for the master, and for the lowest slave id if it supports acting masters."""
+        """Check whether this registration determines the group's topics.
+
+        This is true for the master. It is also true for the slave with the lowest id, if that slave
+        supports acting masters.
+        """
         if registration.broker_id == MASTER_ID:
             return True
         return registration.enable_acting_master is not None and registration.broker_id == min(

@@ -1,8 +1,8 @@
-"""The users that a name server knows, which brokers register just as they register their topics.
+"""The users that a name server knows. Brokers register their users as they do their topics.
 
-For each broker group, the newest table from a connected member is used. A group's users are
-therefore removed when the group disconnects. The exception is the last broker to disconnect, whose
-users remain until another broker registers.
+For each broker group, the name server uses the newest table from a connected member. A group's
+users are therefore removed when all its members have disconnected. However, if no broker at all is
+connected, the last known users are kept until a broker registers.
 """
 
 from collections.abc import Sequence

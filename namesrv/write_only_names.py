@@ -1,15 +1,15 @@
-"""Adds a second, write-only broker name for a group, which points to a follower.
+"""Adds a write-only alias for a broker group to routes. The alias points to a follower.
 
 Apache's producers retry a failed send on another broker name in the route. A topic on a single
-broker group has no other name, so they keep sending to a dead leader until they refresh the route.
-Because followers forward sends, the second name lets the retry reach whichever member is the
+broker group has no other name, so these producers keep sending to a dead leader until they refresh
+the route. Because followers forward sends, the alias lets the retry reach whichever member is the
 leader. This module does no I/O.
 
 Invariants:
-- The second name has as many write queues as the group. A selector that computes
-  `hash % len(queues)` therefore maps each key to the same queue id with or without it.
-- There are always two writable names, whichever members are registered. A failure changes only
-  their addresses, so no selector moves a key, and a queue that a client has cached stays valid.
+- The alias has as many write queues as the group. A selector that computes `hash % len(queues)`
+  therefore maps each key to the same queue id with or without the alias.
+- A route always has two writable names, whichever members are registered. A failure changes only
+  their addresses, so keys keep their queues and the queues that clients have cached stay valid.
 - The group's real name comes first, even when sorted, because `mqadmin` reads the first entry.
 
 See also: docs/decisions/write-only-names.md.
@@ -25,10 +25,10 @@ from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRout
 from dledger_py.remoting.commands.topics import PERM_INHERIT, PERM_WRITE
 
 SUFFIX: Final = "~write-only"
-"""The suffix of the second name. Clients split on `@`, `:`, `;` and spaces, but not on a tilde."""
+"""The suffix of the alias. Clients split names on `@`, `:`, `;` and spaces, but not on a tilde."""
 
 _INTERNAL_PREFIXES: Final = ("%RETRY%", "%DLQ%", "rmq_sys_", "RMQ_SYS_")
-"""The prefixes of topics that get no second name.
+"""The prefixes of topics whose routes get no alias.
 
 Tools query every broker name in the routes of these topics, and would count the results twice.
 """
@@ -37,11 +37,11 @@ Tools query every broker name in the routes of these topics, and would count the
 def with_write_only_name(
     topic: str, route: TopicRoute, can_have_name: Callable[[str], bool]
 ) -> TopicRoute:
-    """Add a second name for the route's only writable group, if `can_have_name` allows it.
+    """Add an alias for the route's only writable group, if `can_have_name` allows it.
 
-    Other routes are returned unchanged. With several writable groups, a producer already has
-    another name to retry on. With an order configuration, producers may use only the names that it
-    lists.
+    The route is returned unchanged if it has several writable groups, because a producer then
+    already has another name to retry on. It is also unchanged if the topic has an
+    ORDER_TOPIC_CONFIG entry, because producers may then use only the names in that entry.
     """
     writable = [queues for queues in route.queue_datas if queues.perm & PERM_WRITE]
     if len(writable) != 1 or route.order_topic_conf or topic.startswith(_INTERNAL_PREFIXES):
@@ -61,10 +61,11 @@ def with_write_only_name(
 
 
 def _with_two_masters(group: BrokerData) -> tuple[BrokerData, BrokerData]:
-    """Return the group under its real name and its second name, at different members if possible.
+    """Return two entries for the group, one under its real name and one under its alias.
 
-    During an election a follower is shown as the master, because clients cache the route for 30 s
-    and the follower suspends a send until there is a leader.
+    The entries point to different members if possible. During an election, a follower is shown as
+    the master, because clients cache the route for 30 s and the follower holds sends until there is
+    a leader.
     """
     (_, first), *others = sorted(group.broker_addrs.items())
     second = others[0][1] if others else first

@@ -1,4 +1,7 @@
-"""Accounts: users prepared for request checks, with decrypted secrets and indexed policies."""
+"""The accounts against which requests are checked.
+
+An account is a user with its secret decrypted and its policies indexed.
+"""
 
 import hmac
 from collections.abc import Iterator, Sequence

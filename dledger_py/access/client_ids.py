@@ -12,8 +12,9 @@ from attrs import define, field
 from dledger_py.remoting.router import Connection
 
 IDS_MAX: Final = 64
-"""The maximum number of ids per connection. A client has one id, and ids beyond the limit are not
-protected.
+"""The maximum number of client ids that are tracked per connection.
+
+A normal client has only one id. Ids beyond the limit are not protected.
 """
 
 _ANNOUNCED: Final = "announced client ids"

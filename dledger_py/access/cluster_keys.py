@@ -1,11 +1,11 @@
 """The secret that the servers of a cluster share.
 
-Servers use it to sign their requests to each other, and to encrypt user secrets so that logs,
-snapshots and backups contain no secrets in plain text.
+Servers use the secret to sign their requests to each other. They also use it to encrypt user
+secrets, so that logs, snapshots and backups contain no secrets in plain text.
 
-The key file has one key per line. The first key signs and encrypts, but all keys are accepted, so a
-key can be rotated one server at a time. A separate key for each purpose is derived with
-HMAC-SHA256.
+The key file has one key per line. The first key is used for signing and encryption, but all keys
+are accepted, so a key can be rotated one server at a time. A separate key for each purpose is
+derived with HMAC-SHA256.
 """
 
 import hmac
@@ -65,8 +65,11 @@ class ClusterKeys:
         return self._derived(b"forwarding")
 
     def encrypt(self, user: str, secret: str) -> str:
-        """Encrypt a user's secret for storage, as a nonce and AES-256-GCM ciphertext in Base64."""
-        # The late import saves 8 MB in clusters without access control.
+        """Encrypt a user's secret for storage.
+
+        The result is the Base64 encoding of a nonce followed by the AES-256-GCM ciphertext.
+        """
+        # Importing this on first use saves 8 MB of memory in clusters without access control.
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         nonce = secrets.token_bytes(_NONCE_BYTES)

@@ -1,7 +1,7 @@
 """The fields that a member or a proxy adds to a request that it sends on behalf of a client.
 
-The client's signature is left unchanged, so the receiver authenticates the client itself. The
-receiver trusts the client's address only if the member has signed it with the cluster key.
+The client's signature is left unchanged, so the receiver can verify it directly. The receiver
+trusts the client's address only if the sender has signed that address with the cluster key.
 """
 
 import hmac
@@ -21,7 +21,10 @@ FIELDS: Final = frozenset({FORWARDED_BY, BORN_HOST, MEMBER_SIGNATURE})
 def forwarded_fields(
     fields: dict[str, str], *, member: str, client: str, keys: ClusterKeys | None
 ) -> dict[str, str]:
-    """Return a request's fields for forwarding. A proxied request keeps its client address."""
+    """Return the fields with which a member forwards a request.
+
+    If the request came through a proxy, the original client's address is preserved.
+    """
     if keys is not None and BORN_HOST in fields and confirmed_source(fields, keys) is not None:
         client = fields[BORN_HOST]
     return proxied_fields(fields | {FORWARDED_BY: member}, client=client, keys=keys)
@@ -30,7 +33,10 @@ def forwarded_fields(
 def proxied_fields(
     fields: dict[str, str], *, client: str, keys: ClusterKeys | None
 ) -> dict[str, str]:
-    """Return a request's fields as a proxy sends them. A follower may still forward the request."""
+    """Return the fields with which a proxy sends a client's request.
+
+    The request is not marked as forwarded, so a follower may still forward it to the leader.
+    """
     fields = fields | {BORN_HOST: client}
     if keys is not None:
         fields[MEMBER_SIGNATURE] = _signature(keys.forwarding_secrets[0], fields).decode()

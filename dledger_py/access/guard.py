@@ -3,10 +3,10 @@
 Invariants:
 - A rejected request never reaches a handler, so it changes nothing.
 - Each request is checked against the current users. A connection does not retain permissions.
-- The reason for an authentication failure, and whether the client's address caused a denial, appear
-  only in the log.
-- User management requests are checked in every mode. Otherwise a client of an open cluster could
-  create a user that still exists after the switch to enforcing mode.
+- A client is never told why its authentication failed, or whether it was denied because of its
+  address. These details appear only in the server's log.
+- User management requests are checked in every mode. Otherwise, a client of an unprotected cluster
+  could create a user that would still exist after the switch to enforcing mode.
 """
 
 from collections.abc import Callable, Container, Sequence
@@ -34,7 +34,7 @@ NOT_RECOGNISED: Final = (
     " reason"
 )
 
-# A connection attribute that maps each user to the secret that it signed with.
+# The connection attribute that maps each user who has signed a request to the secret used.
 _SIGNERS: Final = "signers"
 
 
@@ -53,7 +53,10 @@ class AccessDenied(Refused):
 
 @frozen
 class RequestIdentity:
-    """The user that signed a request, with its policies at that time, and the client's address."""
+    """The account that signed a request, and the client's address.
+
+    The account contains the user's policies as they were at the time of the request.
+    """
 
     account: Account
     source: str
@@ -63,7 +66,7 @@ class RequestIdentity:
 
 
 class Guard:
-    """The access control of one server."""
+    """Enforces access control on one server."""
 
     def __init__(
         self,
@@ -77,7 +80,8 @@ class Guard:
     ) -> None:
         """Create the guard.
 
-        Until `is_current` returns True, rejected clients are asked to retry.
+        `is_current` reports whether the server has loaded its users. Until it returns True,
+        rejected clients are asked to retry.
         """
         self._is_current = is_current
         self._public_codes = public_codes
@@ -109,7 +113,10 @@ class Guard:
                 raise
 
     def require(self, context: RequestContext, need: Need) -> None:
-        """Check a permission that only the handler can determine. **Raises** like `admit`."""
+        """Check a permission that is not known until the handler runs.
+
+        **Raises** the same errors as `admit`.
+        """
         if self.checks:
             self.admit(context.connection, context.frame, need)
 
@@ -141,16 +148,17 @@ class Guard:
         return account.user
 
     def publisher_secret(self, connection: Connection, access_key: str, topic: str) -> bytes | None:
-        """Return the secret of a user that has signed on this connection and may send to the topic.
+        """Return the user's secret if the user may send to the topic over this connection.
 
-        If the result is None, the caller must check the request with `admit`.
+        The user must already have signed a request on the connection. If the result is None, the
+        caller must check the request with `admit`.
         """
         return self._secret_for(connection, access_key, on_topic(topic, PUB))
 
     def connection_may(self, connection: Connection, need: Need) -> bool:
-        """Check whether any user that has signed on this connection has the permission.
+        """Check whether any user that has signed a request on this connection has the permission.
 
-        This determines what the server may send to a client unsolicited.
+        This determines which data the server may push to the client.
         """
         signers = connection.attributes.get(_SIGNERS, ())
         return not self.enforces or any(
@@ -178,12 +186,12 @@ class Guard:
         return user if self.enforces and user != SERVER_USER else ""
 
     def record_producer(self, connection: Connection, client_id: str, user: str) -> None:
-        """Record the `producer_user` of a heartbeat."""
+        """Record that *user*, as returned by `producer_user`, announced this client id."""
         if user:
             self._client_ids.announce(client_id, connection, user)
 
     def signers_of(self, connection: Connection) -> tuple[str, ...]:
-        """Return the users that have signed on this connection with their current secrets."""
+        """Return the users that have signed requests on this connection with a current secret."""
         signers: dict[str, bytes] = connection.attributes.get(_SIGNERS, {})
         return tuple(
             user
@@ -192,13 +200,19 @@ class Guard:
         )
 
     def adopt(self, connection: Connection, users: Sequence[str]) -> None:
-        """Copy the signers of a connection on another member to its local stand-in."""
+        """Mark *users* as having signed requests on this connection.
+
+        *connection* is a local placeholder for a client that is connected to another member.
+        """
         connection.attributes[_SIGNERS] = {
             user: account.secret for user in users for account in self._accounts(user)[:1]
         }
 
     def may_receive_replies(self, connection: Connection, client_id: str) -> bool:
-        """Return False while another user's producer is connected with the same client id."""
+        """Check whether the connection may receive replies that are addressed to this client id.
+
+        It may not while another user's producer is connected with the same id.
+        """
         return self._client_ids.users_of(client_id).issubset(
             connection.attributes.get(_SIGNERS, ())
         )
@@ -239,7 +253,8 @@ class Guard:
             raise AccessDenied("no access key")
         accounts = self._accounts(name)
         if not accounts:
-            is_signed_with(b"", frame)  # This takes about as long as rejecting a wrong signature.
+            # Compute a signature anyway, so that timing does not reveal whether the user exists.
+            is_signed_with(b"", frame)
             raise AccessDenied("unknown access key")
         signed = [
             account

@@ -29,7 +29,7 @@ Actions = tuple[str, ...]
 """Alternative actions. Permission for any one of them is sufficient."""
 
 Need = tuple[str, Actions]
-"""A resource, such as `Topic:orders`, and the actions of which one must be allowed on it."""
+"""A required permission: a resource, such as `Topic:orders`, and a set of alternative actions."""
 
 PUB: Final = ("Pub",)
 SUB: Final = ("Sub",)
@@ -47,7 +47,7 @@ messages from a user.
 CREATE_GROUP: Final = ("Create", Substitute("Update", instead_of="Create"))
 UPDATE_GROUP: Final = ("Update", Substitute("Create", instead_of="Update"))
 
-# The limit for a body that is decoded before a normal user is authorised.
+# The maximum size of a body that is decoded to authorise a user who is not a super user.
 BODY_BYTES_MAX: Final = 2 << 20
 _RETRY: Final = "%RETRY%"
 _HANDOVER: Final = (
@@ -67,9 +67,10 @@ def needs_of(frame: Frame, cluster: str) -> list[Need]:
 
 
 def on_topic(topic: str, actions: Actions) -> Need:
-    """Return the permission for a topic.
+    """Return the permission that is required to perform *actions* on a topic.
 
-    A retry topic is treated as its consumer group, whose consumers also write to it.
+    Access to a retry topic requires a permission on its consumer group instead, because the group's
+    consumers also write to that topic.
     """
     if not topic.startswith(_RETRY):
         return f"Topic:{topic}", actions
@@ -164,7 +165,7 @@ def _group(actions: Actions, field: str = "consumerGroup", *, optional: bool = F
 def _route(frame: Frame) -> Iterator[Need]:
     """Pub, Sub or Get on the topic (none for `TBW102` and `…_REPLY_TOPIC`)."""
     topic = frame.fields.get("topic", "")
-    # Clients query these automatically.
+    # Clients query the routes of these topics automatically.
     if topic != "TBW102" and not topic.endswith("_REPLY_TOPIC"):
         yield on_topic(topic, PUB + SUB + GET)
 
@@ -421,8 +422,10 @@ MESSAGE_RULES: Final[dict[int, tuple[str, str]]] = {
     Code.RESUME_CHECK_HALF_MESSAGE: ("Update", "The request is rejected."),
     Code.RECALL_MESSAGE: ("Pub", "The request is rejected."),
 }
-"""The requests that return, copy or move stored messages. Each maps to the actions that it requires
-on a message's own topic, and to what happens without them. Only the manual and the tests use this
+"""The requests that return, copy or move stored messages.
+
+Each request maps to a pair: the actions that it requires on the topic to which the message was
+originally sent, and what happens if they are not allowed. Only the manual and the tests use this
 table.
 """
 
@@ -447,7 +450,7 @@ These requests also need a permission on each message's
 [own topic](access-control.md#a-message-keeps-the-permissions-of-its-own-topic), which is the topic
 to which the producer sent the message.
 
-| Code | Request | Permission on the own topic | Result without the permission |
+| Code | Request | Permission on the message's topic | Result without the permission |
 |---:|---|---|---|
 """
 

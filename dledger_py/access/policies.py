@@ -26,11 +26,11 @@ SOURCES_MAX: Final = 256  # Per entry. A network counts as one source.
 _NAME: Final = re.compile(r"\*|[^*]{1,255}\*?")
 
 EVERY_TOPIC: Final = "every topic"
-"""A resource that is allowed only if all topics are, including those that do not exist yet."""
+"""A pseudo-resource that requires access to all topics, including those created later."""
 
 
 class Substitute(str):
-    """An action that is accepted in place of another one, unless that one is denied."""
+    """A fallback action, which is accepted unless the action that it replaces is denied."""
 
     deciding: tuple[str, str]
 
@@ -60,7 +60,7 @@ class PolicyRule:
 
 
 class Policies:
-    """The entries of one user, indexed so that a decision does not slow down as they grow."""
+    """The policy entries of one user, indexed so that lookups stay fast with many entries."""
 
     def __init__(self, entries: Iterable[PolicyRule]) -> None:
         self._entries = {entry.key: entry for entry in entries}

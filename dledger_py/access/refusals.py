@@ -10,7 +10,7 @@ from attrs import define, field
 log = structlog.get_logger()
 
 FAILURES_MAX: Final = 60
-"""The number of wrong signatures that are allowed per minute for one user from one address."""
+"""The maximum number of wrong signatures per minute for each pair of user and address."""
 
 SOURCES_MAX: Final = 10_000  # Sources beyond this number share one counter per user.
 LINES_MAX: Final = 100  # per minute

@@ -9,9 +9,10 @@ from attrs import define, field, frozen
 from dledger_py.access.policies import PolicyRule
 
 TABLE_BYTES_MAX: Final = 4 << 20
-"""The maximum size of the user table, which is sent to a name server in one request. It allows
-about 4,000 users with seven entries each. The limit affects the results of commands, so raising it
-must be handled as an upgrade.
+"""The maximum size of the user table, which is sent to a name server in one request.
+
+The limit allows about 4,000 users with seven entries each. It affects the results of replicated
+commands, so a change to it must be rolled out as an upgrade.
 """
 
 _RECORD_BYTES: Final = 100  # The size of a user or entry in JSON, excluding its names.

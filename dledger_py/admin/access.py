@@ -2,8 +2,8 @@
 
 Each broker group stores a separate copy of this data, so every change is sent to all broker groups
 of the cluster. Changes are idempotent and can be repeated after `PartlyChanged`, or after a broker
-group has been added. A new broker group has no users, so only an `Admin` from
-`Admin.with_cluster_key` can change it.
+group has been added. A new broker group has no users, so changes to it must be signed with the
+cluster key (see `Admin.with_cluster_key`).
 """
 
 from collections import defaultdict
@@ -53,7 +53,10 @@ class PolicyEntry:
     user: str
     """The name of the user to whom the entry applies."""
     default: bool = False
-    """Whether the entry belongs to the Default policy, which applies if no Custom entry does."""
+    """Whether the entry belongs to the Default policy.
+
+    The Default policy is consulted only if no entry in the Custom policy matches.
+    """
     resource: str
     r"""The resource or resource pattern, such as `Topic:orders*`."""
     actions: tuple[str, ...]
@@ -73,7 +76,11 @@ class AccessAdmin(Requester):
     """
 
     async def users(self, *, cluster: str | None = None) -> dict[User, tuple[str, ...]]:
-        """Return all users, each with the broker groups in which it is missing or differs."""
+        """Return all users.
+
+        Each user maps to the names of the broker groups in which the user is missing or has
+        different attributes.
+        """
         return await _compare_groups(await all_groups(self, cluster), _users_of)
 
     async def policies(
@@ -123,9 +130,9 @@ class AccessAdmin(Requester):
         enabled: bool | None = None,
         cluster: str | None = None,
     ) -> tuple[str, ...]:
-        """Change the given attributes of a user, and return the names of the broker groups.
+        """Update a user, and return the names of the broker groups that applied the change.
 
-        Attributes that are None keep their values.
+        Attributes that are passed as None keep their current values.
 
         **Raises** ResponseError with code USER_NOT_EXIST (3001) if the user does not exist.
         """
@@ -175,7 +182,7 @@ class AccessAdmin(Requester):
         source_ips: Sequence[str] = (),
         cluster: str | None = None,
     ) -> tuple[str, ...]:
-        """Deny a user *actions* on *resources*.
+        """Forbid a user to perform *actions* on *resources*.
 
         The arguments and the result are the same as for `allow`.
         """
@@ -205,12 +212,13 @@ class AccessAdmin(Requester):
         default: bool = False,
         cluster: str | None = None,
     ) -> tuple[str, ...]:
-        """Remove a user's entries for *resources*, and return the names of the broker groups.
+        """Remove a user's entries for *resources*.
 
         Resources without an entry are ignored. If *default* is true, the entries are removed from
-        the Default policy instead of the Custom policy.
+        the Default policy instead of the Custom policy. Return the names of the broker groups that
+        applied the change.
 
-        **Raises** ValueError if a resource is empty.
+        **Raises** ValueError if a resource is an empty string.
         """
         # A broker treats an empty resource as all resources.
         if not all(map(str.strip, _as_tuple(resources))):

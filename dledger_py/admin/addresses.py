@@ -16,9 +16,10 @@ After a timeout, the name is used unchanged, and the connection attempt reports 
 
 
 async def expand_names(addresses: Sequence[str]) -> tuple[str, ...]:
-    """Replace each name that resolves to several servers with one `name/ip:port` per server.
+    """Replace each host name that resolves to several servers with one address per server.
 
-    If a name has both IPv4 and IPv6 addresses, only the family with more addresses is used.
+    The new addresses have the form `name/ip:port`. If a name has both IPv4 and IPv6 addresses, only
+    the family with more addresses is used.
     """
     expanded: list[str] = []
     for address in addresses:

@@ -265,8 +265,9 @@ class Admin(MemberAdmin):
         """Return the names of the consumer groups that have a retry topic.
 
         A group's retry topic is created when its first consumer connects. The name `%RETRY%a_b` is
-        ambiguous, because it can be the retry topic of group `a_b` or the pop retry topic of group
-        `a` for topic `b`. If both are possible, the brokers are queried for their consumer groups.
+        ambiguous. It can be the retry topic of group `a_b`, or the topic through which group `a`
+        retries messages that it popped from topic `b`. In such cases, the method asks the brokers
+        which consumer groups exist.
         """
         topics = set(await self.topic_list())
         found: set[str] = set()
@@ -295,10 +296,10 @@ class Admin(MemberAdmin):
     ) -> GroupProgress:
         """Return the progress of a consumer group in all its topics, or only in *topic*.
 
-        This queries every broker group, not only those in the route of the retry topic, so it also
-        finds a group whose consumers have never been online.
+        The method queries every broker group, not only those that have the consumer group's retry
+        topic. It therefore also finds a consumer group whose consumers have never been online.
 
-        **Raises** UnknownName if the group has neither offsets nor connected consumers.
+        **Raises** UnknownName if the consumer group has neither offsets nor connected consumers.
         """
         groups = groups_of(await self.cluster_routes(), cluster)
         addresses = [preferred_address(brokers) for brokers in groups]

@@ -3,8 +3,8 @@
 Invariants:
 - If one broker group fails, the others still apply the change. The error lists the groups that
   succeeded and those that failed.
-- A broker group whose registration a name server has lost is included, so a change never skips it
-  silently.
+- Broker groups that are down are included if a name server remembers them, so that a change does
+  not silently skip them.
 - Requests are safe to repeat. A request that fails because of an election is retried on the next
   member.
 """
@@ -44,7 +44,7 @@ class PartlyChanged(Indefinite):
 
 @frozen
 class GroupEndpoint:
-    """A broker group as the target of requests that any of its members can handle."""
+    """Sends requests to a broker group, using whichever member responds."""
 
     requester: Requester
     name: str
@@ -74,7 +74,10 @@ class GroupEndpoint:
             await anyio.sleep(retry.LONGEST_PAUSE_S)
 
     async def ask_unless(self, code: int, request: Request[None], body: bytes = b"") -> bool:
-        """Send a request like `ask`, but return False if it fails with the response code *code*."""
+        """Send a request like `ask`, and return whether it succeeded.
+
+        Return False if the response code is *code*. Other errors are raised.
+        """
         try:
             await self.ask(request, body)
         except ResponseError as error:

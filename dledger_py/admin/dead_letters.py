@@ -1,10 +1,10 @@
 """Reads and resends the dead letters of a consumer group.
 
-Dead letters are stored in an ordinary topic, `%DLQ%group`. Resending a dead letter does not remove
-it from that topic. The copy is sent either to the group's retry topic, so that only this group
-receives it, or to a topic that the operator chooses. It is delivered immediately, and its retry
-count starts at zero. If the group uses pop consumption, the broker stores the copy in the group's
-pop retry topic instead (see `broker/produce/resent_dead_letters.py`).
+Dead letters are stored in an ordinary topic, `%DLQ%group`. Resending a dead letter sends a copy and
+does not remove the original. The copy is sent either to the group's retry topic, so that only this
+group receives it, or to a topic that the operator chooses. The copy is delivered immediately, and
+its retry count starts at zero. If the group uses pop consumption, the broker redirects a copy from
+the retry topic to the group's pop retry topic (see `broker/produce/resent_dead_letters.py`).
 """
 
 from collections.abc import AsyncIterator
@@ -33,7 +33,8 @@ _NOT_COPIED: Final = frozenset(
         props.TRACE_ON,
         props.CLUSTER,
         props.POP_CK,
-        # The transaction is already committed, and a half message would not be delivered.
+        # The transaction has already been committed. With these properties, the copy would be
+        # stored as a half message and would not be delivered.
         props.TRANSACTION_PREPARED,
         props.PRODUCER_GROUP,
         props.TRANSACTION_ID,
@@ -75,11 +76,12 @@ async def resend_dead_letter(
         for name, value in dead_letter.properties.items()
         if name not in _NOT_COPIED and not name.startswith("TIMER_")
     }
-    if to is not None:  # In another topic, the copy is a new message that groups may pull.
+    if to is not None:  # The copy is a new message in the target topic, so drop its pop metadata.
         kept.pop(props.FIRST_POP_TIME, None)
     if len(props.encode(dead_letter.properties).encode()) > props.PROPERTIES_SIZE_MAX // 2:
-        # A large dead letter may have lost this property. It marks the message as a copy, for which
-        # the broker makes room.
+        # This property identifies the message as a copy, so that the broker trims oversized
+        # properties instead of rejecting the message. A dead letter with large properties may have
+        # lost it.
         kept.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
     return await client.send(
         to or RETRY_PREFIX + group,

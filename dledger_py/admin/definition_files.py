@@ -36,14 +36,14 @@ PROBLEMS_MAX: Final = 20
 _EXPECTED: Final = "expected JSON in the format that dledger export writes"
 
 _COMMENT_KEY: Final = re.compile(r"//|#|\$|_*comment", re.IGNORECASE)
-"""Matches the keys that people use for comments, which JSON does not support."""
+"""Matches keys that are commonly used as comments, because JSON has no comment syntax."""
 
 _IGNORED_KEYS: Final = ("dataVersion", "mappingDataVersion", "rocketmqVersion", "exportTime")
 _NOT_IMPORTED: Final = (
     *("forbiddenTable", "topicQueueMappingDetailMap", "topicQueueMappingInfoMap"),
     *("subscriptionDataSet", "topicMessageType", "mappingDetail"),
 )
-"""The keys that RocketMQ writes for features that this broker does not have."""
+"""The keys in RocketMQ's exports that describe features this broker does not support."""
 
 _RETRY_POLICY: Final = {
     "type": "",
@@ -196,7 +196,8 @@ class _Reader:
     def _members(self, found: JsonObject, example: Settings, subject: str) -> dict[str, Any]:
         """Parse an object.
 
-        An empty example is used for attributes, whose keys only the broker knows.
+        If the example is empty, any key is accepted. This is the case for attributes, whose keys
+        are validated by the broker.
         """
         example = example or dict.fromkeys(found, "")
         members = {

@@ -59,7 +59,7 @@ BUILT_IN_GROUPS: Final = frozenset(
 SYSTEM_TOPICS: Final = frozenset(
     {"TBW102", "RMQ_SYS_TRACE_TOPIC", "CHECKPOINT_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"}
 )
-"""System topics that a broker may not have created, and therefore may not list."""
+"""System topics that may be missing from a broker's list because it has not created them."""
 
 LEFT_OUT_PREFIXES: Final = ("%RETRY%", "%DLQ%", "rmq_sys_")
 
@@ -273,7 +273,10 @@ def _batches(changes: Sequence[Change], kind: DefinitionKind) -> Iterator[Sequen
 
 
 def _topics(changes: Sequence[Change]) -> tuple[TopicConfig, ...]:
-    """Convert changes to topic settings for a request, in which attributes are `+key` updates."""
+    """Convert changes to the topic settings of a request.
+
+    Changed attributes are encoded as `+key` updates.
+    """
     configs = []
     for change in changes:
         config = decode_body(TopicConfig, json.dumps(change.new).encode())

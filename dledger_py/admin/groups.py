@@ -1,8 +1,8 @@
 """The settings, connected clients and offsets of consumer groups and producer groups.
 
-Each broker group stores a consumer group's settings separately. Settings are therefore read from,
-and changed on, all broker groups unless a cluster is specified. A change keeps the settings that it
-does not mention.
+Each broker group stores a consumer group's settings separately. These functions therefore read and
+change the settings in all broker groups, or in all broker groups of the specified cluster. Settings
+that an update does not mention keep their values.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -78,9 +78,9 @@ class ResetTo:
 async def settings(
     admin: Admin, group: str, *, cluster: str | None = None
 ) -> tuple[GroupSettings, ...]:
-    """Return the consumer group's settings in each broker group that knows it.
+    """Return the consumer group's settings in each broker group in which it exists.
 
-    **Raises** UnknownName if no broker group knows it.
+    **Raises** UnknownName if the consumer group does not exist in any broker group.
     """
     brokers = groups_of(await admin.cluster_routes(), cluster)
 
@@ -120,11 +120,14 @@ async def create_or_update(
     cluster: str | None = None,
     broker_address: str | None = None,
 ) -> dict[str, bool]:
-    """Create or update a consumer group, and return whether it was created, by broker address.
+    """Create or update a consumer group.
 
     The change is sent to one broker, or to every broker group of a cluster. *changes* contains
     fields of `GroupConfig`. Other fields keep their values, or get RocketMQ's defaults if the
     consumer group is new.
+
+    The result maps each broker address to True if the consumer group was created there, or to False
+    if it was updated.
     """
     addresses = await admin.masters(cluster, broker_address)
 
@@ -314,7 +317,7 @@ async def reset(
 
 
 async def clone(admin: Admin, source: str, destination: str, topic: str, *, offline: bool) -> None:
-    """Copy the offsets of the consumer group *source* in a topic to *destination*.
+    """Copy a topic's offsets from the consumer group *source* to the group *destination*.
 
     Unless *offline* is true, the topic is skipped if the connected consumers of *source* do not
     subscribe to it.
@@ -325,7 +328,7 @@ async def clone(admin: Admin, source: str, destination: str, topic: str, *, offl
 
 
 async def names(admin: Admin) -> tuple[str, ...]:
-    """Return the names of all consumer groups that have settings on a broker or a retry topic."""
+    """Return the names of all consumer groups that have either stored settings or a retry topic."""
     brokers = groups_of(await admin.cluster_routes(), None)
 
     async def ask(broker: BrokerData) -> GroupTable:

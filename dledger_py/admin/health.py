@@ -38,7 +38,7 @@ class GroupHealth:
     term: int | None
     """The leader's Raft term, or None if it is unknown or there is no leader."""
     voters: int
-    """The number of voting members. For brokers without Raft, this counts all registered ones."""
+    """The number of voting members, or of all registered members if the group does not use Raft."""
     voters_ready: int
     """The number of voters that are ready.
 
@@ -50,7 +50,10 @@ class GroupHealth:
     stable_address: str = ""
     """The address that clients receive instead of the member addresses, or empty if none is set."""
     reached_node: str = ""
-    """The member that responded at the stable address, or empty if none did or it was not tried."""
+    """The member that responded at the stable address.
+
+    This is empty if no member responded there, or if the address was not checked.
+    """
 
     @property
     def is_seen_from_outside(self) -> bool:
@@ -232,7 +235,7 @@ def _route(name_server: NameServerState, broker_name: str) -> Mapping[int, str]:
 
 def _name_server_finding(name_server: NameServerState, others_respond: bool) -> Finding:
     reason = str(name_server.error)
-    # The server rejected the request, as a broker would.
+    # An error without an address is a rejection, which suggests that the server is a broker.
     if not reason.startswith(name_server.address):
         rejection = name_server.error.args[0] if name_server.error else reason
         reason = f"{name_server.address} {rejection}; check that this is a name server"

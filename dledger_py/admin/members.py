@@ -1,8 +1,8 @@
 """The methods of `Admin` that show and change the members of broker groups.
 
 These methods connect to the addresses of individual members. If a broker group responds only at its
-stable address, they raise an `Unreachable` error that explains this. The `health` method reports it
-as a finding instead.
+stable address, they raise an `Unreachable` error that explains the problem. The `health` method is
+an exception, because it reports the problem as a finding.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -93,16 +93,17 @@ class MemberAdmin(AccessAdmin):
     async def health(
         self, *, groups: Sequence[str] = (), try_stable_addresses: bool = True
     ) -> Health:
-        """Check that every broker group has a leader, all its voters and a route.
+        """Check that every broker group has a leader, that all voters are ready, and that it is
+        routed.
 
-        *groups* names broker groups that must exist. This is useful because, after a restart, a
-        name server does not know about groups that have no running member. A server that does not
-        respond is reported in the result and does not cause an exception. If *try_stable_addresses*
-        is false, the method does not connect to stable addresses and only checks that all servers
-        agree on them.
+        *groups* names broker groups that must exist. This is useful because a restarted name server
+        does not know about groups that have no running member. A server that does not respond is
+        reported in the result and does not cause an exception. If *try_stable_addresses* is false,
+        the method does not connect to stable addresses and only checks that all servers agree on
+        them.
 
-        **Raises** AccessDenied if the credentials are rejected, or TlsFailed if a TLS error
-        prevents it from reaching any name server.
+        **Raises** AccessDenied if the credentials are rejected, or TlsFailed if no name server can
+        be reached because of a TLS error.
         """
         name_servers = await self.name_server_states()
         members: tuple[MemberState, ...] = ()
@@ -119,10 +120,10 @@ class MemberAdmin(AccessAdmin):
     async def stable_address_states(
         self, name_servers: Sequence[NameServerState], members: Sequence[MemberState]
     ) -> tuple[StableAddressState, ...]:
-        """Connect to the stable addresses of these members' groups, and return the results.
+        """Check the stable address of each broker group in *members*, and return the results.
 
-        A broker group whose members respond but have no leader is skipped. A load balancer has no
-        member to choose in that case, and waiting for it would only delay the report.
+        A broker group is skipped if its members respond but have no leader. In that case, a load
+        balancer has no member to route to, and waiting for a timeout would only delay the report.
 
         **Raises** AccessDenied if the credentials are rejected.
         """
@@ -215,12 +216,12 @@ class MemberAdmin(AccessAdmin):
     ) -> str:
         """Remove and re-add a member that lost its data, and return its broker group's name.
 
-        The member is added with the peer address *address*, or with its previous one. If *force* is
-        true, this also works for a member that still has its data directory. That member loses its
-        vote until it has received the complete log again.
+        *address* is the member's new peer address. By default, the previous address is used. Set
+        *force* to replace a member that still has its data directory. Such a member cannot vote
+        until it has received the complete log again.
 
         **Raises** UnknownName if the group or the peer address is unknown, or ResponseError if the
-        member was not removed or not added again.
+        member could not be removed or re-added.
         """
         async with self._group(broker_name) as group:
             leader = leader_of(group)
@@ -282,10 +283,10 @@ class MemberAdmin(AccessAdmin):
     async def _members(
         self, name_servers: Sequence[NameServerState], cluster: str | None
     ) -> tuple[MemberState, ...]:
-        """Return the members that these name servers know, and the other members of their groups.
+        """Return all members of the registered broker groups, including unregistered members.
 
-        **Raises** the first name server's error if none responded, or UnknownName if *cluster* is
-        not registered.
+        **Raises** the first name server's error if no name server responded, or UnknownName if
+        *cluster* is not registered.
         """
         responses = [server.info for server in name_servers if server.info is not None]
         if not responses:

@@ -1,7 +1,7 @@
 """Determines the members of each broker group, including those that are not registered.
 
-A name server forgets a member when the member's connection closes. The group's log lists all
-members, however, and each member that responds reports this list with the addresses.
+A name server removes a member when the member's connection closes. However, the group's log lists
+all members and their addresses, and any running member can report that list.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,7 +20,7 @@ class ListedMember:
     membership: str
     """One of `voter`, `learner`, `joining` and `leaving`."""
     address: str
-    """The member's client address, or empty if it is unknown or the release does not report it."""
+    """The member's client address, or empty if it is unknown. Older releases do not report it."""
 
 
 def merged(found: Iterable[ClusterInfo]) -> ClusterInfo:
@@ -89,7 +89,10 @@ def listed(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
 
 
 def identified(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
-    """Return the members, ordered by broker group, with their names and memberships if known."""
+    """Fill in each member's node name and membership status, where they can be determined.
+
+    The result is ordered by broker group.
+    """
     found = []
     for group in by_group(members).values():
         known = {entry.node: entry for entry in listed(group)}
@@ -100,7 +103,8 @@ def identified(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
         ]
         unnamed = [number for number, node in enumerate(nodes) if not node]
         unassigned = known.keys() - set(nodes)
-        if len(unnamed) == len(unassigned) == 1:  # This release does not report addresses.
+        # Older releases report no addresses, so match by elimination.
+        if len(unnamed) == len(unassigned) == 1:
             (nodes[unnamed[0]],) = unassigned
         for member, node in zip(group, nodes, strict=True):
             membership = known[node].membership if node in known else ""
@@ -109,9 +113,9 @@ def identified(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
 
 
 def unregistered(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
-    """Return the other members of these members' broker groups, without statistics.
+    """Return the members that appear in their group's log but not in *members*.
 
-    *members* must be the result of `identified`.
+    *members* must be the result of `identified`. The returned members have no statistics.
     """
     found = []
     for name, group in by_group(members).items():

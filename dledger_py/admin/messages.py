@@ -172,7 +172,7 @@ def _next_page(
     messages that earlier pages did not.
     """
     if not page or (request.by_unique_key and len(page) < UNIQUE_MAX):
-        # More copies of one message do not justify searching the entire log again.
+        # It is not worth searching the entire log again for more copies of the same message.
         return None, False
     oldest = min(page)
     if is_new:
@@ -203,7 +203,7 @@ async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...
         except ResponseError as error:
             if error.code != ResponseCode.SYSTEM_ERROR:
                 raise
-            missing = True  # Alternatively, this member's log is damaged at that position.
+            missing = True  # The same error can also mean that this member's log is damaged.
         except ClientError as error:
             failure = failure or error
         else:
@@ -288,7 +288,7 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
         queue_id=message.queue.queue_id,
     )
     address = preferred_address(broker)
-    # With `topic_list`, the broker also responds for a topic that the group has unsubscribed from.
+    # Setting `topic_list` makes the broker report the topic even if the group has unsubscribed.
     request = GetConsumeStats(consumer_group=group, topic=queue.topic, topic_list=queue.topic)
     reply = await admin.ask(address, request)
     progress = decode_response(ConsumeStats, reply.body, address).offset_table.get(queue)

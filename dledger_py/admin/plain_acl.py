@@ -1,11 +1,11 @@
 """Converts RocketMQ's `plain_acl.yml` (ACL 1.0) into equivalent users and policy entries.
 
 Invariants:
-- Values are read literally. For example, the secret 01234567 is not an octal number.
+- Values are read literally. For example, the secret 01234567 is not parsed as an octal number.
 - Errors and notes give line numbers and never quote unchecked text, because incorrect indentation
   can move a secret into any field.
-- The permission for a named topic or consumer group replaces the default permission for all
-  actions.
+- If a topic or consumer group is listed by name, its permission completely replaces the default
+  permission.
 
 Source: PlainPermissionChecker and Permission in ACL 1.0, and AuthMigrator.
 """
@@ -66,8 +66,7 @@ class PlainAcl:
 
     accounts: tuple[PlainAccount, ...]
     notes: tuple[str, ...]
-    """Notes about settings that are not imported, or that may not mean what their author intended.
-    """
+    """Warnings about settings that are not imported or that look like mistakes."""
 
 
 def read(path: Path) -> PlainAcl:
@@ -106,7 +105,7 @@ def from_text(text: str) -> PlainAcl:
 async def apply(
     admin: AccessAdmin, accounts: Sequence[PlainAccount], cluster: str | None = None
 ) -> None:
-    """Set each account's secret, type and entries, and remove its other entries.
+    """Create or update a user for each account, and remove any entries that the account lacks.
 
     A disabled user stays disabled. The call can be repeated after a failure.
     """
@@ -126,7 +125,7 @@ async def apply(
         await admin.set_entries(account.entries, cluster=cluster)
         kept = {(imported.default, imported.resource) for imported in account.entries}
         stale = [entry for entry in before[name] if (entry.default, entry.resource) not in kept]
-        # Denials are removed last.
+        # Remove denials last, so that the user does not temporarily gain permissions.
         for obsolete in sorted(stale, key=lambda entry: not entry.allows):
             await admin.revoke(name, [obsolete.resource], default=obsolete.default, cluster=cluster)
 
@@ -196,7 +195,7 @@ class _Reader:
         for resource, actions in named.items():
             yield from entries_for(user, [resource], actions or ["All"], allows=bool(actions))
             if actions and not set(actions).issuperset(defaults[resource.partition(":")[0]]):
-                # An entry does not cover other actions, so the default would allow them.
+                # Deny the remaining actions, which the default permission would otherwise allow.
                 yield from entries_for(user, [resource], ["All"], allows=False, default=True)
 
     def _named(
@@ -277,7 +276,10 @@ def _boolean(node: yaml.Node) -> bool:
 
 
 def _addresses(node: yaml.Node) -> str:
-    """Format the values that are IP address patterns, and therefore not secrets, for a note."""
+    """Format a node's IP address patterns for a note.
+
+    Other values are omitted, because they might be secrets.
+    """
     texts = map(_text, _items(node) if isinstance(node, yaml.SequenceNode) else [node])
     shown = [
         text for text in texts if re.fullmatch(r"\*|([\da-f*{},-]*[.:]){2,}[\da-f*{},-]+", text)

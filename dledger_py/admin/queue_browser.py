@@ -1,7 +1,7 @@
 """Reads messages by their queue offset.
 
-Unlike a pull, this requires only the Get permission on the topic, does not count as a delivery, and
-knows the size of a message before fetching it.
+Unlike a pull, this method of reading requires only the Get permission on the topic and does not
+count as a delivery. It also reveals the size of a message before the message is fetched.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,10 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import MalformedRecord, parse_offset_message_id
 
 LISTED_BYTES_MAX: Final = 256 * 1024
-"""The maximum size of a message that is fetched for a list. Larger ones are only listed."""
+"""The maximum size of a message that is fetched for a list.
+
+Larger messages appear in the list without their contents.
+"""
 
 
 @frozen(kw_only=True)
@@ -35,7 +38,9 @@ class ListedMessage:
     message: Message | None = None
     """The message, or None if it is too large for a list or has been deleted."""
     withheld: bool = False
-    """Whether the user may not read the message, which belongs to a different topic than its queue.
+    """Whether the user is not permitted to read the message.
+
+    This can happen if the message was originally sent to another topic, as with dead letters.
     """
 
 
@@ -89,7 +94,7 @@ async def message_at(admin: Admin, queue: Queue, offset: int) -> Message:
 
 
 async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
-    """Return the message with this offset message id, even if the member in the id is down."""
+    """Return the message with this offset message id, even if the member that stored it is down."""
     try:
         host, port, position = parse_offset_message_id(message_id)
     except MalformedRecord:

@@ -71,7 +71,7 @@ class MemberState:
     broker_name: str
     """The name of the broker group."""
     broker_id: int
-    """The broker id, which is 0 for the leader and `NOT_REGISTERED_ID` (-1) if not registered."""
+    """The broker id: 0 for the leader, or `NOT_REGISTERED_ID` (-1) for an unregistered member."""
     address: str
     """The address at which clients reach the member, or empty if it is unknown."""
     runtime: Mapping[str, str]
@@ -81,11 +81,11 @@ class MemberState:
     node: str = ""
     """The member's name within its broker group, such as `n0`, or empty if it is unknown."""
     membership: str = ""
-    """`voter`, `learner`, `joining` or `leaving`, as recorded in the broker group's log."""
+    """The member's status in the group's log: `voter`, `learner`, `joining` or `leaving`."""
 
     @property
     def version(self) -> str:
-        """The protocol version, under RocketMQ's name for it."""
+        """The name of the RocketMQ protocol version that the member reports."""
         return self.runtime.get("brokerVersionDesc", "")
 
     @property
@@ -142,9 +142,9 @@ class RaftState:
     address: str
     """The address at which clients reach the member."""
     role: str
-    """`leader`, `follower` or `candidate`, or `down` if the member did not respond."""
+    """The member's role: `leader`, `follower` or `candidate`, or `down` if it did not respond."""
     membership: str
-    """`voter`, `learner`, `joining` or `leaving`, or empty if no member reports the membership."""
+    """The member's status: `voter`, `learner`, `joining` or `leaving`, or empty if unknown."""
     term: int | None
     """The member's current term."""
     last_index: int | None
@@ -152,7 +152,7 @@ class RaftState:
     durable_index: int | None
     """The index of the last entry that the member has flushed to disk."""
     committed_index: int | None
-    """The index of the last entry that the member knows to be on the disks of a majority."""
+    """The index of the last entry that the member knows to be committed."""
     applied_index: int | None
     """The index of the last entry that the member has applied to its state."""
     snapshot_index: int | None
@@ -263,7 +263,7 @@ class GroupProgress:
     online: int
     """The number of connected consumers."""
     model: str = ""
-    """`CLUSTERING` or `BROADCASTING`, or empty if no consumer is connected."""
+    """The message model, `CLUSTERING` or `BROADCASTING`, or empty if no consumer is connected."""
 
     @property
     def lag(self) -> int:
@@ -277,7 +277,7 @@ class GroupProgress:
 
 
 def _first_number(text: str) -> float:
-    """Return the first number of a rate, which lists averages over 10 s, 60 s and 600 s."""
+    """Return the 10-second average from a statistic that lists the 10, 60 and 600 s averages."""
     try:
         return float(text.split()[0])
     except (IndexError, ValueError):

@@ -174,7 +174,8 @@ class Requester:
     ) -> Self:
         """Return an instance that signs requests with the cluster key, as the servers do.
 
-        It does not need a user. *key_file* is the file that the servers' `access.key_file` names.
+        No user account is needed. *key_file* is the file that the servers have as their
+        `access.key_file` setting.
 
         **Raises** InvalidSetting if the key file is invalid.
         """
@@ -191,18 +192,18 @@ class Requester:
     async def cluster_routes(self) -> ClusterInfo:
         """Return the broker groups as clients see them.
 
-        If a group has a stable address, `broker_addrs` contains only that address. Use it for every
-        request that any member can handle.
+        If a group has a stable address, `broker_addrs` contains only that address. Use this method
+        for requests that any member can handle.
         """
         reply = await self.ask_name_server(GetClusterInfo())
         return decode_response(ClusterInfo, reply.body, self.name_servers[0])
 
     @asynccontextmanager
     async def reaching_members(self) -> AsyncIterator[ClusterInfo]:
-        """Provide the result of `cluster_info` to a block that sends requests to members.
+        """Provide the result of `cluster_info` to a `with` block that sends requests to members.
 
-        If a member behind a stable address is unreachable, a hint is added to the error to explain
-        why the member must be reachable.
+        If the block cannot reach a member of a group that has a stable address, the error gets a
+        hint that the operation needs a direct connection.
         """
         info = await self.cluster_routes()
         try:

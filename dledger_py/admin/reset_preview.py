@@ -38,7 +38,7 @@ async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tup
     route = await admin.topic_route(topic)
     addresses = {broker.broker_name: preferred_address(broker) for broker in route.broker_datas}
     readable = {queues.broker_name: queues.read_queue_nums for queues in route.queue_datas}
-    # With `topic_list`, brokers also respond for a topic that the group has unsubscribed from.
+    # Setting `topic_list` makes brokers report the topic even if the group has unsubscribed.
     request = GetConsumeStats(consumer_group=group, topic=topic, topic_list=topic)
     progress: dict[MessageQueue, QueueProgress] = {}
     for address in addresses.values():

@@ -37,9 +37,10 @@ async def update(
     cluster: str | None = None,
     broker_address: str | None = None,
 ) -> tuple[str, ...]:
-    """Change settings on all members of one broker's group, or of every group in a cluster.
+    """Change settings on all members of one or more broker groups.
 
-    Return the addresses of the brokers to which the change was sent.
+    The change applies to the group of the broker at *broker_address*, or else to every group in
+    *cluster*. Return the addresses of the brokers to which the change was sent.
 
     **Raises** ResponseError if any member did not change its settings.
     """
@@ -63,11 +64,12 @@ async def _leaders(
 
 
 async def resume_transaction(admin: Admin, message_id: str) -> str:
-    """Restart check-backs for an expired half message, and return the broker's address.
+    """Make the broker check an expired transaction with its producer again.
 
-    *message_id* is the offset message id of the copy in TRANS_CHECK_MAX_TIME_TOPIC.
+    *message_id* is the offset message id of the half message's copy in TRANS_CHECK_MAX_TIME_TOPIC.
+    Return the broker's address.
 
-    **Raises** UnknownName if it is any other kind of id.
+    **Raises** UnknownName if *message_id* is any other kind of id.
     """
     group, _position = await locate_message(admin, message_id)
     if group is None:

@@ -1,8 +1,8 @@
-"""Checks that the servers agree on a group's stable address, and that it reaches the group.
+"""Checks that the servers agree on a group's stable address, and that the address works.
 
 This module does no I/O. An operator adds, changes or removes the setting on one member at a time,
-and waits for `dledger health` after each restart. A disagreement between members is therefore only
-a note, provided that every address that clients receive works.
+and waits for `dledger health` to succeed after each restart. A disagreement between members is
+therefore reported only as a note, provided that all advertised addresses work.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -34,7 +34,10 @@ def addresses_of(
 
 
 def wrong_destination(runtime: Mapping[str, str], members: Sequence[MemberState]) -> str | None:
-    """Return an explanation if the broker with these statistics is not in *members*, or None."""
+    """Check that the broker that reported the statistics *runtime* is one of *members*.
+
+    Return None if it is, and otherwise a description of the problem.
+    """
     address = runtime.get("memberAddress")
     if address is None:  # Releases before 0.4 report only their node name.
         nodes = {member.node for member in members if "memberAddress" not in member.runtime}
@@ -78,7 +81,7 @@ def evaluate_stable_address(
 
 
 def out_of_reach(broker_name: str, address: str, members: Iterable[str]) -> MembersOutOfReach:
-    """Return the error for a group that responds at its stable *address* but not at *members*."""
+    """Return the error for a group that is reachable only at its stable address."""
     return MembersOutOfReach(
         address,
         f"{broker_name} responds at its stable address {address}, but none of its members can be"
@@ -99,7 +102,11 @@ def describe_failure(address: str, error: ClientError) -> str:
 def _advertised_addresses(
     broker_name: str, name_servers: Sequence[NameServerState]
 ) -> dict[str, str]:
-    """Return the stable address, or an empty string, for each name server that knows the group."""
+    """Return the stable address that each name server advertises for the group.
+
+    The value is empty if a name server advertises none. Name servers that do not know the group are
+    omitted.
+    """
     return {
         name_server.address: name_server.stable_addresses.get(broker_name, "")
         for name_server in name_servers

@@ -56,7 +56,7 @@ def run_admin(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> 
 class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
     """The address at which a broker listens for clients.
 
-    Commands that do not use this type take the name of a broker group for `-b`.
+    This is the type of `-b` in most commands. In the others, `-b` is the name of a broker group.
     """
 
     name = "host:port"

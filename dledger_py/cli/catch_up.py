@@ -21,7 +21,9 @@ async def wait_caught_up(
     member: tuple[str, str] | None = None,
     voting: bool = False,
 ) -> bool:
-    """Wait until all members, or the given (broker group, node), have caught up with their leader.
+    """Wait until members have caught up with their leader.
+
+    *member* is a (broker group, node) pair. If it is None, wait for all members.
 
     A member has caught up when it has applied the entries that its leader had committed at the
     previous poll. The previous poll is used because, under load, the newest entry is always in

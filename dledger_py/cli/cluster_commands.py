@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from dledger_py.cluster.attached import AttachedCluster
 
 START_WAIT_S = 60.0
-"""How long `start` waits for the cluster's parent process.
+"""How long `start` waits for a response from the cluster's parent process.
 
-The parent process waits for the server with a shorter timeout.
+The parent process uses a shorter timeout while it waits for the server to start.
 """
 
 _data = click.option(
@@ -103,7 +103,8 @@ def cluster() -> None:
     "--stable-address/--no-stable-address",
     default=True,
     show_default=True,
-    help="Give clients one address for each broker group, which the current leader serves.",
+    help="Give clients a single address for each broker group. The address always reaches the "
+    "current leader.",
 )
 @click.option(
     "--detach",
@@ -391,8 +392,8 @@ def _wait_leaders(
 ) -> dict[str, str]:
     """Wait up to *wait_s* for these groups to have a leader, and return the leaders by group.
 
-    A group that has no leader in time is omitted. *found* is called with a group's name as soon as
-    its leader is known.
+    Groups that still have no leader after the timeout are omitted. *found* is called with a group's
+    name as soon as its leader is known.
     """
     import trio
 

@@ -27,7 +27,7 @@ from dledger_py.runtime.signals import Signals, open_signals
 LEADER_WATCH_S = 0.5
 """How often to poll for leader changes once all servers are running.
 
-The result is only printed for the user, so the interval can be long.
+Leader changes are only printed for the user, so the interval can be long.
 """
 
 FIRST_LEADER_WAIT_S = 30.0

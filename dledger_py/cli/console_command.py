@@ -30,7 +30,8 @@ from dledger_py.cli.connection import name_servers_option, security_options
 def console(**options: Any) -> None:
     """Run the web console until Ctrl-C is pressed.
 
-    The console has no credentials. If access control is enabled, users sign in with their own keys.
+    The console has no credentials of its own. If access control is enabled, each user signs in with
+    an access key and a secret key.
     """
     from dledger_py.console.program import run
 

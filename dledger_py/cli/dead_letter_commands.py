@@ -129,9 +129,9 @@ def resend_dead_letters(
 
 
 def _warn_if_unknown(name_servers: str, group: str) -> None:
-    """Print a warning if no broker knows the consumer group, because its name may be misspelt.
+    """Print a warning if the consumer group does not exist, because its name may be misspelt.
 
-    This is not an error, because a group without consumers has no dead letters.
+    This is not an error, because a group that has never had consumers simply has no dead letters.
     """
     from dledger_py.admin import groups
 

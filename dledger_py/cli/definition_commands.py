@@ -40,8 +40,8 @@ _cluster = click.option(
 def export_definitions(name_servers: str, cluster: str | None, file: Path | None) -> None:
     """Export topics and consumer groups to FILE.
 
-    The export contains their settings, but no messages or offsets. If FILE is omitted or is -, it
-    is written to standard output. `dledger import` reads this format and the output of
+    The export contains their settings, but no messages or offsets. If FILE is omitted or is -, the
+    export is written to standard output. `dledger import` reads both this format and the output of
     `mqadmin exportMetadata`.
     """
     from dledger_py.admin import definitions
@@ -106,7 +106,7 @@ def import_definitions(name_servers: str, cluster: str | None, dry_run: bool, fi
 def _show(planned: "Plan", heading: str) -> None:
     """Print a row for each topic and consumer group.
 
-    If its changes differ between broker groups, print one row for each variant.
+    If the changes to one of them differ between broker groups, print a row for each variant.
     """
     addresses: dict[tuple[str, str, str, str], list[str]] = {}
     shrunk: dict[str, None] = {}

@@ -35,8 +35,8 @@ PORT: Final[dict[str, Any]] = {"type": click.IntRange(0, 65_535), "metavar": "PO
 @click.option(
     "--advertise",
     metavar="HOST",
-    help="Broker host to give to clients that connect through forwarded ports. Defaults to the "
-    "address that the client connected to.",
+    help="Broker host to advertise to clients that connect through forwarded ports. Defaults to "
+    "the address that the client connected to.",
 )
 @click.option(
     "--port", default=9876, help="Name server port. If it is 0, all servers use free ports.", **PORT

@@ -68,7 +68,7 @@ class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic only fr
     "--consumeFromMinEnable",
     "consume_from_min_enable",
     type=bool,
-    help="RocketMQ's group setting of the same name.",
+    help="Value of RocketMQ's consumeFromMinEnable group setting.",
 )
 @click.option(
     "-d",
@@ -107,14 +107,14 @@ class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic only fr
     '\'{"type":"EXPONENTIAL","exponentialRetryPolicy":{"initial":5000}}\'.',
 )
 @click.option(
-    "-i", "--brokerId", "broker_id", type=int, help="RocketMQ's group setting of the same name."
+    "-i", "--brokerId", "broker_id", type=int, help="Value of RocketMQ's brokerId group setting."
 )
 @click.option(
     "-w",
     "--whichBrokerWhenConsumeSlowly",
     "which_broker_when_consume_slowly",
     type=int,
-    help="RocketMQ's group setting of the same name.",
+    help="Value of RocketMQ's whichBrokerWhenConsumeSlowly group setting.",
 )
 @click.option(
     "-a",
@@ -204,7 +204,7 @@ def delete_group(
 def group_settings(name_servers: str, as_json: bool, group: str, cluster: str | None) -> None:
     """Show the settings of a consumer group.
 
-    The settings are listed for each broker group that knows the consumer group.
+    The settings are listed for each broker group in which the consumer group exists.
     """
     from dledger_py.admin import groups
     from dledger_py.remoting.commands.json_bodies import plain

@@ -57,7 +57,7 @@ POLL_S = 0.5
     "--broker-config",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Connect with the name servers, cluster key and certificates from this broker "
+    help="Read the name server addresses, cluster key and certificates from this broker "
     "configuration file.",
 )
 def health(
@@ -71,9 +71,9 @@ def health(
 ) -> None:
     """Check the health of a cluster.
 
-    The cluster is healthy if every broker group has a leader, all its voters and a route, and every
-    stable address reaches a member of its group. The exit code is 0 if the cluster is healthy, and
-    1 otherwise.
+    The cluster is healthy if every broker group has a leader and a route, all voters are ready, and
+    every stable address reaches a member of its group. The exit code is 0 if the cluster is
+    healthy, and 1 otherwise.
     """
     import trio
 

@@ -15,9 +15,9 @@ from dledger_py.runtime.text_files import write_utf8
 
 
 class _LazyCommands(UserDict[str, click.Command]):
-    """A command table that imports the other commands only if the command is not `dev`.
+    """A command table that loads `dev` eagerly and all other commands on first use.
 
-    This shortens the startup of `dledger dev`, which users wait for.
+    This shortens the startup time of `dledger dev`.
     """
 
     def __init__(self) -> None:

@@ -75,7 +75,7 @@ _wait = click.option(
     "--moreStats",
     "more",
     is_flag=True,
-    help="Show the total numbers of messages stored and delivered instead.",
+    help="Show the total numbers of stored and delivered messages instead of the usual columns.",
 )
 def cluster_list(name_servers: str, as_json: bool, cluster: str | None, more: bool) -> None:
     """List the members of all broker groups.
@@ -233,11 +233,11 @@ def replace_member(
     """Re-add a member after data loss (not in mqadmin).
 
     The member is removed from its broker group and added again. Its process may already be running.
-    Until it is replaced, the group ignores a member whose data directory was emptied, because that
-    member has forgotten its votes.
+    A member whose data directory was emptied has lost the record of its votes, so the group ignores
+    that member until you replace it.
 
-    Without --force, a member that still has its data is not replaced, because it could not vote
-    until it had received the log again.
+    Replacing a member that still has its data requires --force, because the member then cannot vote
+    until it has received the log again.
     """
     group = run_admin(
         name_servers,

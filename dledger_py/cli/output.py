@@ -29,9 +29,9 @@ class Column:
 
 
 def program() -> str:
-    """Return the command that started this program, for use in commands that users may copy.
+    """Return the command that started this program, for use in suggested command lines.
 
-    This may be a path, because the user's virtual environment may not be activated.
+    The result may be a path, because the user's virtual environment may not be activated.
     """
     called = Path(sys.argv[0])
     if called.name != "dledger":
@@ -159,8 +159,7 @@ def _print_rich(shape: Sequence[Column], cells: list[list[str]]) -> None:
                 line.append(padding if right else "").append(text, style=style)
                 line.append("" if right else padding).append(GAP)
             line.rstrip()
-            # Let the terminal wrap a very long address, so that no line breaks are inserted into
-            # it.
+            # Let the terminal wrap very long addresses, so that they can be copied in one piece.
             console.print(line, soft_wrap=True)
 
 

@@ -1,6 +1,6 @@
 """Shows the progress of long commands on standard error.
 
-A terminal gets a progress bar, and other outputs get a line at regular intervals.
+On a terminal, progress is shown as a bar. Otherwise, a line is printed at regular intervals.
 """
 
 import os

@@ -22,7 +22,10 @@ IN_FLIGHT_MAX: Final = 64
 """The maximum number of unacknowledged lines. A higher limit does not increase throughput."""
 
 DELAY_DAYS_MAX: Final = 36_500
-"""Keeps the delivery time within the range of `datetime`. The broker applies its own limit."""
+"""The maximum delay, which keeps the delivery time within the range of `datetime`.
+
+The broker applies its own limit.
+"""
 
 READ_BYTES: Final = 64 << 10
 """The number of bytes per read, which matches the size of a pipe buffer."""

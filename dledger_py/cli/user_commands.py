@@ -1,8 +1,8 @@
 """The `dledger access` commands that manage the cluster key and users.
 
 No option accepts a secret, because command lines are visible in process lists. A generated secret
-is printed once. It is printed even if the outcome is uncertain, because some broker groups may
-already have stored it.
+is printed once, even if the outcome of the request is uncertain, because some broker groups may
+already have stored the secret.
 """
 
 import secrets
@@ -34,7 +34,7 @@ SECRET_BYTES: Final = 20
 """The size of a generated secret, which equals the size of a SHA-1 digest."""
 
 STDIN_BYTES_MAX: Final = 4096
-"""The maximum input size, which exceeds the size of the longest secret in any encoding."""
+"""The maximum size of a secret on standard input. Any valid secret fits, in any encoding."""
 
 _save = click.option(
     "--save", type=FILE, help="Also write the credentials to this new file, with mode 600."
@@ -99,8 +99,8 @@ def init(
 @click.option(
     "--replace",
     is_flag=True,
-    help="If NAME already exists, set its secret and add it to any broker groups that do not "
-    "have it.",
+    help="If NAME already exists, replace its secret, and create the user in any broker groups "
+    "where it is missing.",
 )
 def add_user(
     target: AccessTarget,
@@ -190,9 +190,10 @@ def _existing(target: AccessTarget, name: str, *, replace: bool) -> "list[User]"
 
 @contextmanager
 def _new_secret(name: str, given: str | None, save: Path | None) -> Iterator[str]:
-    """Provide the secret that the `with` block sets.
+    """Provide a new secret to a `with` block that stores it in the cluster.
 
-    The credentials file is written first, so that an invalid path does not change the cluster.
+    The credentials file is written first, so that the cluster stays unchanged if the path is
+    invalid.
     """
     from dledger_py.client.credentials import Credentials
     from dledger_py.client.errors import Refused

@@ -1,8 +1,8 @@
-"""Inspects, kills members of, and stops a cluster that another process is running.
+"""Controls a cluster that was started by another process.
 
-The state file lists the cluster's processes. A signal is never sent to a process whose start time
-differs from the one in the file. This module is meant for the command line, so its waits block the
-thread.
+This module can inspect the cluster, kill its members and stop it. The state file lists the
+cluster's processes. A signal is never sent to a process whose start time differs from the one in
+the file. The functions are meant for the command line and block the calling thread.
 """
 
 import signal

@@ -29,7 +29,7 @@ LINE_MAX_BYTES = 4096
 """The maximum size of a request, which contains only a short name."""
 
 RESPONSE_MAX_BYTES = 64 * 1024
-"""The maximum size of a response. An error includes fifteen lines of a log."""
+"""The maximum size of a response. An error response can include fifteen lines of log output."""
 
 READ_TIMEOUT_S = 5.0
 """How long a client may take to send its request."""
@@ -40,8 +40,8 @@ async def serve(
 ) -> None:
     """Handle requests until cancelled."""
     with _address(cluster.directory) as address, trio.socket.socket(socket.AF_UNIX) as listener:
-        # A killed parent process may have left its socket behind. This process holds the
-        # directory's lock.
+        # A killed parent process may have left its socket behind. Removing the socket is safe,
+        # because this process holds the directory's lock.
         with suppress(FileNotFoundError):
             os.unlink(address)
         await listener.bind(address)

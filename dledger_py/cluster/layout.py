@@ -31,12 +31,15 @@ NAMESRV_METRICS_PORT = 5558
 PORT_STEP = 10
 """The distance between the ports of two members.
 
-It leaves room for the VIP port below and the peer port above. The first member uses 10909, 10911
-and 10912, and the second starts at 10919.
+Each member also needs a VIP channel port below its client port and a peer port above it. The first
+member uses 10909, 10911 and 10912, and the second starts at 10919.
 """
 
 GROUP_STEP = 100
-"""The distance between the ports of two broker groups: 10911, 11011, 11111 on the first node."""
+"""The distance between the ports of two broker groups.
+
+For example, the first node uses 10911, 11011 and 11111 for three groups.
+"""
 
 NODES_MAX = 9
 """The maximum number of nodes. Raft groups are small, and nine members tolerate four failures."""
@@ -89,7 +92,10 @@ class MemberPorts:
 
 
 Dialled = Callable[[str, str, str], str]
-"""Maps `(dialler, owner, address)` to the address at which one member reaches another."""
+"""A function that returns the address at which one member reaches another.
+
+Its arguments are the source node, the target node and the target's listening address.
+"""
 
 
 def directly(dialler: str, owner: str, address: str) -> str:
@@ -171,7 +177,7 @@ class Layout:
         return {member.node: member.addresses[number] for member in self.members}
 
     def with_joined(self, member: MemberPorts) -> "Layout":
-        """Return this layout with another member, which waits to be added to its broker groups."""
+        """Return this layout with a new member that has not yet joined its broker groups."""
         return evolve(self, members=(*self.members, member), joined=(*self.joined, member.node))
 
     def broker_toml(self, member: MemberPorts) -> str:
@@ -215,7 +221,8 @@ class Layout:
     ) -> dict[str, str]:
         """Return the addresses for one member's configuration.
 
-        These are its listening address and the addresses at which it reaches the other members.
+        The result contains the member's own listening address, and the addresses at which it
+        reaches the other members.
         """
         return {
             peer.node: address_of(peer)
@@ -349,7 +356,7 @@ def reserve_metrics(
 def listen_at_stable_addresses(
     reservations: PortReservations, broker_names: tuple[str, ...], wanted: Mapping[str, int]
 ) -> dict[str, str]:
-    """Listen on a stable address for each broker group, using the wanted port if it is free."""
+    """Listen on a stable address for each broker group, using the preferred port if it is free."""
     return {
         name: f"{reservations.host}:{reservations.listen_with_vip(wanted.get(name, 0))}"
         for name in broker_names
@@ -357,7 +364,10 @@ def listen_at_stable_addresses(
 
 
 def fixed_stable_ports(broker_names: tuple[str, ...], first: MemberPorts) -> dict[str, int]:
-    """Return each group's stable port, one step below its first member: 10901, 11001 and so on."""
+    """Return the port of each group's stable address, such as 10901 and 11001.
+
+    Each port is `PORT_STEP` below the port of the group's first member.
+    """
     return {name: port - PORT_STEP for name, port in zip(broker_names, first.ports, strict=True)}
 
 

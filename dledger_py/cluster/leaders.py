@@ -1,4 +1,4 @@
-"""Queries a name server for registered members. A local cluster sends no other request."""
+"""Queries a name server for registered members, which is the only request a local cluster makes."""
 
 from collections.abc import Mapping
 

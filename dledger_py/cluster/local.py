@@ -135,22 +135,27 @@ class LocalCluster:
     groups: int = field(default=1, kw_only=True)
     """The number of broker groups, from 1 to 9. Each node runs one member of every group."""
     flush: Literal["sync", "async"] = field(default="sync", kw_only=True)
-    """Whether a majority must have a message on disk (`sync`) or in memory (`async`) to ack it."""
+    """When a message is acknowledged.
+
+    With `sync`, a majority of members must have the message on disk. With `async`, they need to
+    have it only in memory.
+    """
     settings: Mapping[str, str] = field(factory=dict, kw_only=True)
     """Additional settings for every broker, with the keys and values that `--set` accepts."""
     namesrv_settings: Mapping[str, str] | None = field(default=None, kw_only=True)
     """The name server's settings. The default is the brokers' `access.*` and `tls.*` settings."""
     stable_address: bool = field(default=False, kw_only=True)
-    """Whether clients receive one address per broker group, which the current leader serves.
+    """Whether each broker group has a single client address that always reaches its leader.
 
     The addresses are available in `layout.stable_addresses`.
     """
     metrics: bool = field(default=False, kw_only=True)
-    """Whether the servers export metrics on loopback addresses, which `layout.metrics` lists."""
+    """Whether the servers export metrics. `layout.metrics` lists their loopback addresses."""
     ready_timeout_s: float = field(default=300.0, kw_only=True)
     """How long a broker may take to become ready, in seconds.
 
-    A broker first reads and verifies its entire log. If that fails, it exits immediately.
+    At startup, a broker reads and verifies its entire log. If verification fails, the broker exits
+    immediately.
     """
     grace_s: float = field(default=10.0, kw_only=True)
     """How many seconds a server may take to shut down before it is killed."""
@@ -160,9 +165,10 @@ class LocalCluster:
     )
     """The server modules that are run with `python -m`. Tests substitute their own modules."""
     dialled: Dialled = field(default=directly, kw_only=True)
-    """Maps (source node, target node, address) to the address that the source connects to.
+    """A function that returns the address at which one member connects to another.
 
-    Use this to put a proxy between the members. By default, they connect directly.
+    Its arguments are the source node, the target node and the target's listening address. Use it to
+    put a proxy between the members. By default, members connect directly.
     """
     on_exit: Callable[[str, int | None], None] = field(
         default=lambda name, code: None, kw_only=True
@@ -297,8 +303,9 @@ class LocalCluster:
     async def add_broker(self, node: str) -> MemberPorts:
         """Start an additional broker on ports that the kernel chooses, and return its ports.
 
-        The broker serves clients once `Admin.add_member` has added it to its broker group. The next
-        cluster in this directory must count it in `nodes`.
+        The broker serves clients once it has been added to its broker group with
+        `Admin.add_member`. When you next start a cluster in this directory, include the new broker
+        in `nodes`.
 
         **Raises** ServerFailed if the broker does not start, or ClusterError if the node already
         exists.
@@ -369,7 +376,7 @@ class LocalCluster:
         try:
             yield
         finally:
-            # This is bounded, because servers are killed after `grace_s`.
+            # The shielded shutdown cannot hang, because servers are killed after `grace_s`.
             with trio.CancelScope(shield=True):
                 await self._stop_all()
             self._nursery = None

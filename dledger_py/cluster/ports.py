@@ -23,7 +23,7 @@ from dledger_py.remoting.listeners import BACKLOG
 from dledger_py.runtime.owner_lookup import holder_of
 
 VIP_BELOW = 2
-"""RocketMQ clients that use the "VIP channel" connect to the broker's port minus two."""
+"""The distance from a broker's client port down to the port of RocketMQ's "VIP channel"."""
 
 PORT_MAX = 65_535
 
@@ -79,7 +79,7 @@ class PortReservations:
             return self.take_any()
 
     def take_any_with_vip(self) -> int:
-        """Reserve a port that the kernel chooses and its VIP port, and return the former."""
+        """Reserve a free port together with its VIP channel port, and return the main port."""
         for _ in range(ATTEMPTS_MAX):
             port = self.take_any()
             try:
@@ -107,10 +107,10 @@ class PortReservations:
         return True
 
     def listen_with_vip(self, wanted: int) -> int:
-        """Listen on a port and on its VIP port, and return the former.
+        """Listen on a port and on its VIP channel port, and return the main port.
 
-        Use *wanted* if both ports are free, and otherwise ports that the kernel chooses. The
-        sockets are added to `listeners`.
+        Use *wanted* if both ports are free, and otherwise let the kernel choose. The sockets are
+        added to `listeners`.
         """
         pair = (wanted, wanted - VIP_BELOW)
         usable = VIP_BELOW < wanted <= PORT_MAX and self._sockets.keys().isdisjoint(pair)

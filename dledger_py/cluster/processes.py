@@ -1,4 +1,4 @@
-"""Identifies processes in a way that prevents signals from reaching the wrong one.
+"""Identifies processes so that a signal never reaches the wrong process.
 
 A process is identified by its id *and* its start time, because ids are reused and
 `dledger cluster down` must not kill an unrelated process. Signals are sent through a pidfd that is

@@ -1,4 +1,4 @@
-"""Lets the owner of a local cluster connect to its servers with their key and certificate."""
+"""Locates the cluster key and certificates that are needed to connect to a local cluster."""
 
 import os
 from collections.abc import Mapping
@@ -24,7 +24,11 @@ class SecurityFiles:
 
     @classmethod
     def of(cls, *servers: Mapping[str, str]) -> "SecurityFiles":
-        """Return files that work for all *servers*, given their settings and the environment."""
+        """Return the security files for connecting to all *servers*.
+
+        Each argument contains one server's settings. Missing settings are read from the
+        environment.
+        """
         from dledger_py.runtime.settings import variable_of
 
         def values(name: str) -> list[str]:

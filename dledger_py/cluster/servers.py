@@ -54,7 +54,10 @@ class ServerProcess:
     arguments: Sequence[str]
     log_path: Path
     on_exit: Callable[["ServerProcess", bool], None] = lambda server, expected: None
-    """Called when the process exits. The flag is True if it was stopped or never became ready."""
+    """Called when the process exits.
+
+    The second argument is True if the exit was requested or happened during startup.
+    """
     listeners: Sequence[socket.socket] = ()
     """The listening sockets that the process inherits."""
     _popen: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
@@ -84,7 +87,7 @@ class ServerProcess:
                 os.close(write_end)
             self._popen = popen
             self._ended = trio.Event()
-            self._expected = True  # Until the server is ready, `start` reports its exit.
+            self._expected = True  # Until the server is ready, `start` reports any exit.
             self.paused = False
             self.exit_code = None
             self.process = ProcessId.of(popen.pid)

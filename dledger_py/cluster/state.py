@@ -1,10 +1,10 @@
 """The state file, which lets another process inspect a cluster or stop its servers.
 
 The process that runs the cluster replaces the entire file after every change. Readers trust a
-process id only together with its start time (see `processes`).
+process id only if the start time also matches (see `processes`).
 
-If a directory is a copy, its state file describes the original. The processes and ports in the file
-do not belong to the copy.
+If a cluster's directory is copied, the copied state file still describes the processes and ports of
+the original cluster.
 """
 
 import fcntl
@@ -79,7 +79,7 @@ class ClusterState:
 def write_state(directory: Path, state: ClusterState) -> None:
     """Replace the state file atomically.
 
-    The file is not fsynced, because none of its processes survives a power failure.
+    The file is not fsynced, because the processes that it lists would not survive a power failure.
     """
     document = {"version": _VERSION, **asdict(state)}
     new = directory / f"{STATE_FILE}.new"
@@ -187,7 +187,7 @@ def known_stable_ports(directory: Path) -> dict[str, int]:
 def _earlier_state(directory: Path) -> ClusterState | None:
     """Return the state of the previous run, or None if there was none.
 
-    Also return None if the directory is a copy, because the original needs its ports.
+    Also return None if the directory is a copy, because the ports belong to the original cluster.
     """
     try:
         state = read_state(directory)

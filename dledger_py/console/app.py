@@ -128,7 +128,7 @@ class _Dispatcher:
             log.exception("console.page_failed", path=request.scope["path"])
             response = errors.explain(ctx, Rejected("See the console's log for details.", 500))
         if ctx.cookie != request.cookies.get(name):
-            # Behind a proxy, only the origin of the sign-in form shows that the browser uses TLS.
+            # Behind a proxy, only the Origin header shows whether the browser uses TLS.
             secure = request.headers.get("origin", request.scope["scheme"]).startswith("https")
             response.set_cookie(name, ctx.cookie, httponly=True, samesite="lax", secure=secure)
         response.headers.update(HEADERS)
@@ -143,7 +143,7 @@ class _Dispatcher:
             return await page(ctx)
 
     async def _load_status(self, ctx: PageRequest) -> None:
-        """Detect unresponsive servers, and end the session if its keys are no longer valid."""
+        """Load the cluster status, and end the session if the user's keys have become invalid."""
         if not ctx.is_refresh:
             ctx.viewer.clear_cache()
         try:

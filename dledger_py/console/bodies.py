@@ -16,7 +16,7 @@ VIEWS: Final = ("auto", "json", "text", "bytes")
 TEXT_BYTES_MAX: Final = 64 * 1024
 DUMP_BYTES_MAX: Final = 4 * 1024
 EXCERPT_BYTES_MAX: Final = 120
-JSON_DEPTH_MAX: Final = 32  # Indentation multiplies the size by the depth.
+JSON_DEPTH_MAX: Final = 32  # The size of the indented output grows with the nesting depth.
 
 
 @frozen

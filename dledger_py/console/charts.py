@@ -81,7 +81,7 @@ def periods(
 
 
 def _terms(events: Sequence[Event], leader: str, end_ms: float) -> Iterator[tuple[Event, float]]:
-    """Yield each election, and the time until which its winner was the leader."""
+    """Yield each election, and the time at which the elected leader's term ended."""
     elected: Event | None = None
     lost_ms = 0
     for event in events:

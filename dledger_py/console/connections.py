@@ -1,7 +1,7 @@
-"""An `Admin` for pages, which reuses connections and waits only once for an unresponsive server.
+"""An `Admin` for the console's pages, which reuses connections and skips unresponsive servers.
 
-A server that misses a deadline is marked as *silent*. Until it responds to a background probe,
-requests to it fail immediately and routes omit it.
+A server that misses a deadline is marked as unresponsive. Until it responds to a background probe,
+requests to that server fail immediately and routes omit it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -18,7 +18,7 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
 from dledger_py.remoting.wire.schema import Request
 
-SILENT_S_MAX: Final = 60.0  # This limit stops the probes of a member that was removed.
+SILENT_S_MAX: Final = 60.0  # Probing stops after this time, as the member may have been removed.
 PROBE_PAUSE_S: Final = 1.0
 
 
@@ -33,7 +33,10 @@ class ConsoleConnections:
     async def ask(
         self, address: str, request: Request[HeaderT], body: bytes, timeout_s: float
     ) -> Reply[HeaderT]:
-        """Send a read-only request. **Raises** ClientError if it fails or the server is silent."""
+        """Send a read-only request.
+
+        **Raises** ClientError if the request fails or the server is marked as unresponsive.
+        """
         if address not in self._silent:
             reply = await self._call(address, request, body, timeout_s)
             if reply is not None:
@@ -45,7 +48,10 @@ class ConsoleConnections:
         raise Unreachable(address, "it is not responding")
 
     def answering(self, groups: Iterable[BrokerData]) -> tuple[BrokerData, ...]:
-        """Return the groups without their silent members, or unchanged if none would remain."""
+        """Return the groups without their unresponsive members.
+
+        If no group would remain, return the groups unchanged.
+        """
         listed, kept = tuple(groups), []
         for group in listed:
             members = {
@@ -117,5 +123,5 @@ class Reader(Admin):
     async def members_known_to(
         self, name_servers: Sequence[NameServerState]
     ) -> tuple[MemberState, ...]:
-        """Return the members like `cluster_list`, using earlier responses of the name servers."""
+        """Return the same result as `cluster_list`, but from existing name server responses."""
         return await self._members(name_servers, None)

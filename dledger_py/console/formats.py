@@ -11,8 +11,7 @@ from dledger_py.client.errors import NoRoute, ResponseError
 
 NO_VALUE: Final = "\N{EN DASH}"
 
-# Control characters other than tabs and line endings, and characters that reorder the surrounding
-# text.
+# Matches control characters other than tabs and line endings, and bidirectional text controls.
 _HIDDEN: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 
 
@@ -53,7 +52,10 @@ def duration(seconds: float) -> str:
 
 
 def moment(at: float | datetime, *, precise: bool = False) -> str:
-    """Format a time in UTC, omitting today's date. A number is milliseconds since 1970."""
+    """Format a time in UTC, omitting the date if it is today.
+
+    A numeric argument is interpreted as milliseconds since 1970.
+    """
     if not at:
         return NO_VALUE
     try:

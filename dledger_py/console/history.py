@@ -10,16 +10,16 @@ from dledger_py.admin import GroupProgress, QueueLag
 
 KEPT_S: Final = 900
 SAMPLE_S: Final = 5
-# Each sampled consumer group costs every broker group two requests per sample.
+# Each sample of a consumer group requires two requests to every broker group.
 GROUPS_MAX: Final = 8
-QUEUES_MAX: Final = 50  # The queues of one consumer group that fit on a page.
+QUEUES_MAX: Final = 50  # The number of a consumer group's queues that fit on one page.
 
 
 class Series:
     """A series of values with monotonic timestamps.
 
-    A new value replaces the newest one until that one is a full sampling interval after its
-    predecessor.
+    Values are kept about one sampling interval apart. If the last two values are closer together
+    than that, the next value replaces the last one.
     """
 
     def __init__(self) -> None:
@@ -69,7 +69,10 @@ class History:
     lags: dict[str, LagHistory] = field(factory=dict)
 
     def watch(self, group: str) -> LagHistory:
-        """Start sampling this consumer group, evicting the least recently viewed if necessary."""
+        """Start sampling this consumer group.
+
+        If there are too many groups, the least recently viewed group is evicted.
+        """
         self.lags[group] = self.lags.pop(group, LagHistory())
         if len(self.lags) > GROUPS_MAX:
             del self.lags[next(iter(self.lags))]

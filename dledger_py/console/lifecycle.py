@@ -49,7 +49,10 @@ class Lifecycle:
 
 
 async def follow(admin: Admin, message: Message) -> Lifecycle:
-    """Return the history that the user may see and that the brokers find within `TIMEOUT_S`."""
+    """Return the history of a message.
+
+    The result includes only the steps that the user may see and that are found within `TIMEOUT_S`.
+    """
     search = _Search(admin, message)
     with trio.move_on_after(TIMEOUT_S) as deadline:
         await search.run()
@@ -88,7 +91,8 @@ class _Search:
 
     async def _add_failures(self, group: str) -> None:
         retry_topic, popped = RETRY_PREFIX + group, self.message.topic
-        # This is also the name of the pull retry topic of a consumer group called `group_topic`.
+        # The second name is ambiguous, because it is also the pull retry topic of a consumer group
+        # that is named `<group>_<topic>`.
         shared = f"{retry_topic}_{popped}"
         for topic in (retry_topic, shared, f"{retry_topic}+{popped}"):
             for copy in await self._copies(topic):

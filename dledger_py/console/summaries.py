@@ -14,7 +14,7 @@ from dledger_py.remoting.commands.groups import GetAllGroups, GroupTable
 from dledger_py.remoting.commands.operations import QueryTopicGroups
 from dledger_py.remoting.commands.statistics import GroupList
 
-# No request returns all the names that RocketMQ reserves.
+# These names are hard-coded, because no request lists all the names that RocketMQ reserves.
 SYSTEM_TOPIC_PREFIXES: Final = ("rmq_sys_", "RMQ_SYS_")
 SYSTEM_TOPICS: Final = frozenset(
     {

@@ -3,7 +3,8 @@
 Invariants:
 - Each request is signed with this user's keys. Viewers do not share connections, responses or
   samples.
-- A page shows samples only after the cluster has accepted the same request again.
+- Before a page shows stored samples, it repeats the request that produced them, to confirm that the
+  user still has permission.
 """
 
 import secrets
@@ -29,16 +30,16 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 
 T = TypeVar("T")
 
-STATUS_TIMEOUT_S: Final = 1.0  # A page waits this long, and only once, for an unresponsive server.
+STATUS_TIMEOUT_S: Final = 1.0  # How long a page waits before it marks a server as unresponsive.
 STATUS_CACHE_S: Final = 1.0
 READ_TIMEOUT_S: Final = 5.0
 CHANGE_TIMEOUT_S: Final = 15.0
 
 ANONYMOUS: Final = Credentials("console-guest", secrets.token_urlsafe())
-"""The credentials for users who have not signed in. No cluster knows them.
+"""The credentials for users who have not signed in. They are not valid in any cluster.
 
-Without explicit credentials, the client would read them from the environment, and every visitor
-would act with those.
+Without explicit credentials, the client would read credentials from the environment, and every
+visitor would get the corresponding permissions.
 """
 
 

@@ -44,8 +44,8 @@ class _Settings(Config):
 class _Connection(TCPServer):
     async def _read_data(self) -> None:
         await super()._read_data()
-        # Without this, Hypercorn would keep a connection that the browser has closed until it times
-        # out.
+        # Without this, Hypercorn would keep the connection until its timeout, even though the
+        # browser has closed it.
         await self.context.terminated.set()
 
 
@@ -87,7 +87,7 @@ async def _serve(
             stream = trio.SSLStream(stream, https, server_side=True, https_compatible=True)
         await _Connection(ASGIWrapper(handle), _Settings(), WorkerContext(None), {}, stream).run()
     except Exception:
-        # If the slot is unused, the budget closed the socket or the peer is not a browser.
+        # If no request arrived, the connection was evicted or the peer is not a browser.
         if slot.used:
             log.exception("console.connection_failed", peer=slot.peer)
     finally:

@@ -49,7 +49,7 @@ async def consensus(ctx: PageRequest) -> Response:
 
 
 def active_warnings(events: Sequence[Event], cluster_status: ClusterStatus) -> list[Event]:
-    """Return the current warnings that members have reported and that `Health` does not cover."""
+    """Return the active warnings from members' events, which `Health` does not include."""
     leaders = {
         group.name: (group.health.leader, group.health.term) for group in cluster_status.groups
     }

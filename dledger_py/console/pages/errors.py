@@ -45,7 +45,7 @@ def explain(ctx: PageRequest, error: Exception) -> Response:
 def describe(ctx: PageRequest, error: Exception) -> tuple[int, str]:
     """Return the HTTP status and the message to show to the user."""
     notes = getattr(error, "__notes__", ())
-    # A send wraps the denial in another error.
+    # A failed send wraps AccessDenied in another error, so unwrap it.
     if isinstance(error, Refused) and isinstance(error.__cause__, AccessDenied):
         error = error.__cause__
     text = "The request timed out." if isinstance(error, trio.TooSlowError) else reason(error)

@@ -15,7 +15,7 @@ from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.errors import describe
 
 BODY_BYTES_MAX: Final = 64 * 1024
-# Dead letters are resent sequentially, and must finish within one request timeout.
+# Dead letters are resent one at a time, and the whole batch must fit in one request timeout.
 RESENT_MAX: Final = 500
 
 
@@ -43,7 +43,7 @@ async def send(ctx: PageRequest) -> Response:
         stored = await queue_browser.message_at(ctx.viewer.reader, queue, receipt.queue_offset)
     except ClientError:
         stored = None
-    # The message is delayed, or this user may not read it.
+    # The message cannot be shown if it is delayed or if this user may not read it.
     if stored is None or stored.message_id != receipt.message_id:
         return ctx.go_to(link("/topic/send", topic=topic), notice)
     return ctx.go_to(queue_link("/message", queue, offset=receipt.queue_offset), notice)
