@@ -70,18 +70,18 @@ INSTEAD: Final = (
 )
 
 
-def _combine(given: Properties) -> None:
-    port = given.read("listenPort", number, LISTEN_PORT)
-    bind_host = given.text("bindAddress", "0.0.0.0")
+def _combine(properties: Properties) -> None:
+    port = properties.read("listenPort", number, LISTEN_PORT)
+    bind_host = properties.text("bindAddress", "0.0.0.0")
     if bind_host == "0.0.0.0":  # In Java, this address includes IPv6.
         bind_host = any_address(own_address())
-    given.give("listen", f"{bind_host}:{port}", "listenPort")
-    file = given.read("kvConfigPath", path, "")
+    properties.give("listen", f"{bind_host}:{port}", "listenPort")
+    file = properties.read("kvConfigPath", path, "")
     if not file:
         return
     if Path(file).name != FILE_NAME:
         raise ValueError(f"kvConfigPath = {file!r}: the file must be named {FILE_NAME}")
-    given.give("data_dir", str(Path(file).parent), "kvConfigPath")
+    properties.give("data_dir", str(Path(file).parent), "kvConfigPath")
 
 
 NAMESRV_CONF: Final = PropertyFormat(

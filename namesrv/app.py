@@ -108,13 +108,13 @@ class NameServer:
     def _settings(self) -> PolicySettings:
         config, file = self.config, PolicyFile(self.config.data_dir)
         host, port = config.listen_address
-        shown = {
+        fixed_settings = {
             "bindAddress": host,
             "listenPort": port,
             "kvConfigPath": KvFile(config.data_dir).path.absolute(),
             "scanNotActiveBrokerInterval": config.expiry_scan_ms,
         }
-        return PolicySettings(self.table, file, shown)
+        return PolicySettings(self.table, file, fixed_settings)
 
     def _now_ms(self) -> int:
         return self.clock() if self.clock else self.host.monotonic_ns() // 1_000_000

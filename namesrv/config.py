@@ -7,7 +7,7 @@ from attrs import Factory, frozen
 
 from dledger_py.access.settings import AccessSettings
 from dledger_py.monitoring.settings import MetricsSettings
-from dledger_py.namesrv.loopback import check_shown_as
+from dledger_py.namesrv.loopback import check_advertised_host
 from dledger_py.namesrv.records import RoutePolicy
 from dledger_py.remoting import proxy_protocol
 from dledger_py.runtime.client_tls import TlsSettings
@@ -64,7 +64,7 @@ class NamesrvConfig:
                 f"expiry_scan_ms = {self.expiry_scan_ms}: must be between 1 and "
                 f"{EXPIRY_SCAN_MS_MAX}"
             )
-        check_shown_as(self.loopback_brokers_as)
+        check_advertised_host(self.loopback_brokers_as)
         proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # Raises ValueError if invalid.
         check_level("log_level", self.log_level)
 

@@ -161,10 +161,10 @@ class RegistrationHandler:
     ) -> Response[QueryDataVersionReply]:
         reported = decode_body(DataVersion, context.frame.body)
         member = {"cluster": request.cluster_name, "address": request.broker_addr}
-        known = self.table.data_version(**member)
+        stored_version = self.table.data_version(**member)
         self.table.refresh(**member, now_ms=self.clock())
-        body = b"" if known is None else encode_body(known)
-        return Response(QueryDataVersionReply(changed=known != reported), body=body)
+        body = b"" if stored_version is None else encode_body(stored_version)
+        return Response(QueryDataVersionReply(changed=stored_version != reported), body=body)
 
     @handles(BrokerHeartbeat)
     def heartbeat(self, request: BrokerHeartbeat, context: RequestContext) -> Response[None]:
@@ -276,24 +276,26 @@ class RouteQueryHandler:
 
     @handles(GetUnitTopics)
     def unit_topics(self, request: GetUnitTopics, context: RequestContext) -> Response[None]:
-        return self._marked_topics(lambda flags: bool(flags & UNIT_FLAG))
+        return self._topics_with_flags(lambda flags: bool(flags & UNIT_FLAG))
 
     @handles(GetUnitSubscribedTopics)
     def unit_subscribed_topics(
         self, request: GetUnitSubscribedTopics, context: RequestContext
     ) -> Response[None]:
-        return self._marked_topics(lambda flags: bool(flags & UNIT_SUBSCRIBED_FLAG))
+        return self._topics_with_flags(lambda flags: bool(flags & UNIT_SUBSCRIBED_FLAG))
 
     @handles(GetForeignUnitSubscribedTopics)
     def foreign_unit_subscribed_topics(
         self, request: GetForeignUnitSubscribedTopics, context: RequestContext
     ) -> Response[None]:
         both = UNIT_FLAG | UNIT_SUBSCRIBED_FLAG
-        return self._marked_topics(lambda flags: flags & both == UNIT_SUBSCRIBED_FLAG)
+        return self._topics_with_flags(lambda flags: flags & both == UNIT_SUBSCRIBED_FLAG)
 
-    def _marked_topics(self, matches: Callable[[int], bool]) -> Response[None]:
+    def _topics_with_flags(self, matches: Callable[[int], bool]) -> Response[None]:
         self._check_topic_list()
-        return Response(body=encode_body(TopicList(topic_list=self.table.marked_topics(matches))))
+        return Response(
+            body=encode_body(TopicList(topic_list=self.table.topics_with_flags(matches)))
+        )
 
     @handles(GetBrokerMembers)
     def members(self, request: GetBrokerMembers, context: RequestContext) -> Response[None]:
@@ -308,8 +310,8 @@ class RouteQueryHandler:
     def _reachable(
         self, groups: Iterable[BrokerData], context: RequestContext
     ) -> tuple[BrokerData, ...]:
-        reached = context.connection.local[0]
-        return tuple(for_client(group, self.loopback_brokers_as, reached) for group in groups)
+        local_ip = context.connection.local[0]
+        return tuple(for_client(group, self.loopback_brokers_as, local_ip) for group in groups)
 
     def _check_topic_list(self) -> None:
         if not self.table.policy.enable_topic_list:

@@ -38,8 +38,8 @@ class KvTable:
     def put(self, namespace: str, key: str, value: str) -> None:
         if len(namespace) + len(key) + len(value) > ENTRY_MAX_BYTES:
             raise EntryRefused(f"the entry is too large; the limit is {ENTRY_MAX_BYTES} bytes")
-        known = key in self._namespaces.get(namespace, ())
-        if not known and self.size >= ENTRIES_MAX:
+        key_exists = key in self._namespaces.get(namespace, ())
+        if not key_exists and self.size >= ENTRIES_MAX:
             raise EntryRefused(f"the table is full; the limit is {ENTRIES_MAX} entries")
         self._namespaces.setdefault(namespace, {})[key] = value
 

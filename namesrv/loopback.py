@@ -15,28 +15,28 @@ from attrs import evolve
 from dledger_py.remoting.commands.routes import BrokerData
 
 AUTO: Final = "auto"
-REGISTERED: Final = "127.0.0.1:"
+LOOPBACK_PREFIX: Final = "127.0.0.1:"
 
 
-def check_shown_as(shown_as: str) -> None:
-    """**Raises** ValueError unless `shown_as` is empty, `AUTO` or a valid host."""
+def check_advertised_host(advertised_host: str) -> None:
+    """**Raises** ValueError unless `advertised_host` is empty, `AUTO` or a valid host."""
     try:
-        valid = not ip_address(shown_as).is_unspecified
+        valid = not ip_address(advertised_host).is_unspecified
     except ValueError:
-        valid = re.fullmatch(r"[\w.-]{0,253}", shown_as, re.ASCII) is not None
+        valid = re.fullmatch(r"[\w.-]{0,253}", advertised_host, re.ASCII) is not None
     if not valid:
         raise ValueError(
-            f"loopback_brokers_as = {shown_as!r}: expected a host that clients can connect to, "
-            "without a port"
+            f"loopback_brokers_as = {advertised_host!r}: expected a host that clients can "
+            "connect to, without a port"
         )
 
 
-def for_client(group: BrokerData, shown_as: str, reached: str) -> BrokerData:
-    """Return the broker group as seen by a client that connected to the IP address `reached`."""
-    reached = reached.removeprefix("::ffff:")
-    if not shown_as or reached in ("127.0.0.1", "::1"):
+def for_client(group: BrokerData, advertised_host: str, local_ip: str) -> BrokerData:
+    """Return the broker group as seen by a client that connected to the IP address `local_ip`."""
+    local_ip = local_ip.removeprefix("::ffff:")
+    if not advertised_host or local_ip in ("127.0.0.1", "::1"):
         return group
-    host = reached if shown_as == AUTO else shown_as
+    host = local_ip if advertised_host == AUTO else advertised_host
     prefix = f"[{host}]:" if ":" in host else f"{host}:"
     return evolve(
         group,
@@ -47,8 +47,8 @@ def for_client(group: BrokerData, shown_as: str, reached: str) -> BrokerData:
 
 def _with_prefix(addresses: Mapping[int, str], prefix: str) -> dict[int, str]:
     return {
-        broker_id: address.replace(REGISTERED, prefix, 1)
-        if address.startswith(REGISTERED)
+        broker_id: address.replace(LOOPBACK_PREFIX, prefix, 1)
+        if address.startswith(LOOPBACK_PREFIX)
         else address
         for broker_id, address in addresses.items()
     }

@@ -21,20 +21,20 @@ class NameServerMonitor:
         return [] if self.table.statistics().members else ["no broker is registered"]
 
     async def collect(self, samples: Samples) -> None:
-        out, pacer = samples.labelled(node_type="nameserver"), Pacer()
-        collect_server(out, self.server.statistics(), ready=not self.why_not_ready())
-        out.gauge(
+        writer, pacer = samples.labelled(node_type="nameserver"), Pacer()
+        collect_server(writer, self.server.statistics(), ready=not self.why_not_ready())
+        writer.gauge(
             "dledger_route_topics",
             "The number of topics that have a route.",
             self.table.statistics().topics,
         )
         if self.tls and self.tls.files.loaded and (expiry := self.tls.files.loaded.expires):
-            collect_expiry(out, "clients", expiry.at.timestamp())
+            collect_expiry(writer, "clients", expiry.at.timestamp())
         registered = {group.broker_name: group for group in self.table.broker_groups()}
-        lost = {group.broker_name: group for group in self.table.lost_groups()}
-        for name, group in (lost | registered).items():
+        lost_groups = {group.broker_name: group for group in self.table.lost_groups()}
+        for name, group in (lost_groups | registered).items():
             ids = group.broker_addrs if name in registered else {}
-            gauge = out.labelled(cluster=group.cluster, node_id=name).gauge
+            gauge = writer.labelled(cluster=group.cluster, node_id=name).gauge
             gauge(
                 "dledger_route_members",
                 "The number of registered members in the broker group.",

@@ -87,12 +87,12 @@ class PolicySettings:
     """The settings that override the configuration file, keyed by their RocketMQ names."""
     fixed: Mapping[str, object] = field(factory=dict)
     """The settings that are shown but cannot be changed."""
-    _start: RoutePolicy = field(init=False)
+    _initial_policy: RoutePolicy = field(init=False)
     """The policy from the file, the environment and the command line."""
 
     def __attrs_post_init__(self) -> None:
         self.changed = self.file.load()
-        self._start = self.table.policy
+        self._initial_policy = self.table.policy
         self.table.policy = self._policy_with(self.changed)
         if self.changed:
             log.info("settings.changed_before", **self.changed)
@@ -106,8 +106,8 @@ class PolicySettings:
     def change(self, request: UpdateNamesrvConfig, context: RequestContext) -> Response[None]:
         """Change settings. **Raises** Refused, without changing any, if one cannot be applied."""
         changed = dict(self.changed)
-        given = decode_settings(context.frame.body)
-        for name, text in given.items():
+        updates = decode_settings(context.frame.body)
+        for name, text in updates.items():
             if name not in CHANGEABLE:
                 raise Refused(
                     f"{name!r:.80} cannot be changed while the name server is running; the "
@@ -130,8 +130,10 @@ class PolicySettings:
             raise Refused(f"the change cannot be saved: {error}") from error
         self.changed = changed
         self.table.policy = self._policy_with(changed)
-        log.info("settings.changed", **given)
+        log.info("settings.changed", **updates)
         return Response()
 
     def _policy_with(self, changed: Mapping[str, bool]) -> RoutePolicy:
-        return evolve(self._start, **{CHANGEABLE[name]: value for name, value in changed.items()})
+        return evolve(
+            self._initial_policy, **{CHANGEABLE[name]: value for name, value in changed.items()}
+        )

@@ -13,7 +13,7 @@ from dledger_py.remoting.commands.topics import DataVersion, TopicConfig
 MASTER_ID: Final = 0
 """The broker id of a group's only writable member: the leader of the Raft group."""
 
-_PLACED_DIGITS: Final = 16
+_LOCATION_HASH_DIGITS: Final = 16
 """The number of hexadecimal digits in a location hash, which is always at least 2**63.
 
 See also: `dledger_py.ledger.members.LOCATION_HASH_BIT`.
@@ -39,7 +39,7 @@ class RegistrationOrigin:
     """The `cluster_id`, which all members share."""
     directory_ids: frozenset[str] = frozenset()
     """The ids of the members' data directories, or empty if the member does not know them yet."""
-    placed: frozenset[str] = frozenset()
+    location_hashes: frozenset[str] = frozenset()
     """The location hashes, each of which combines a directory id with the member's address.
 
     Older releases do not send these.
@@ -51,8 +51,12 @@ class RegistrationOrigin:
         if cluster is None:
             return None
         ids = frozenset(filter(None, directory_ids.split(",")))
-        placed = frozenset(id_ for id_ in ids if len(id_) == _PLACED_DIGITS and id_ >= "8")
-        return cls(cluster=cluster, directory_ids=ids - placed, placed=placed)
+        location_hashes = frozenset(
+            id_ for id_ in ids if len(id_) == _LOCATION_HASH_DIGITS and id_ >= "8"
+        )
+        return cls(
+            cluster=cluster, directory_ids=ids - location_hashes, location_hashes=location_hashes
+        )
 
     def is_same_group(self, other: "RegistrationOrigin") -> bool:
         """Check whether both origins definitely belong to the same broker group."""
@@ -69,8 +73,8 @@ class RegistrationOrigin:
         return not self.directory_ids.isdisjoint(other.directory_ids) and not self._overlaps(other)
 
     def _overlaps(self, other: "RegistrationOrigin") -> bool:
-        if self.placed and other.placed:
-            return not self.placed.isdisjoint(other.placed)
+        if self.location_hashes and other.location_hashes:
+            return not self.location_hashes.isdisjoint(other.location_hashes)
         return not self.directory_ids.isdisjoint(other.directory_ids)
 
 

@@ -53,7 +53,7 @@ DEFAULT_EXPIRY_MS = 120_000
 """How long a member stays registered without contact. Members register every 30 s, as in RocketMQ.
 """
 
-MAX_EXPIRY_MS = 3_600_000
+EXPIRY_MS_MAX = 3_600_000
 """The longest expiry time that a broker may request.
 
 The limit prevents a misconfigured broker from staying registered indefinitely after it has died.
@@ -182,13 +182,13 @@ class RouteTable:
         if registration.broker_id == MASTER_ID:
             group.leaderless_scans = 0
         if self._provides_topics(group, registration):
-            known = self._members.get(key)
+            previous = self._members.get(key)
             unchanged = (
                 holder == registration.address
-                and known is not None
-                and known.version == registration.version
+                and previous is not None
+                and previous.version == registration.version
             )
-            self._store_topics(group, registration, keep_known=unchanged)
+            self._store_topics(group, registration, keep_existing=unchanged)
         self._members[key] = _Member(
             broker_name=registration.broker_name,
             last_contact_ms=now_ms,
@@ -226,7 +226,7 @@ class RouteTable:
             id_ = group.id_of(address)
             if id_ is not None:
                 del group.addresses[id_]
-            self._tidy_group(group)
+            self._clean_up_group(group)
         if member is None:
             return None
         return RemovedMember(
@@ -264,7 +264,7 @@ class RouteTable:
         if not queues:
             return None
         brokers = [
-            self._routed(self._groups[name]) for name in sorted(queues) if name in self._groups
+            self._route_entry(self._groups[name]) for name in sorted(queues) if name in self._groups
         ]
         if not brokers:
             return None
@@ -300,7 +300,7 @@ class RouteTable:
         Groups with a stable address also list the addresses of their members.
         """
         return tuple(
-            evolve(self._routed(group), member_addrs=group.broker_data().broker_addrs)
+            evolve(self._route_entry(group), member_addrs=group.broker_data().broker_addrs)
             if self._stable_address(group)
             else group.broker_data()
             for _, group in sorted(self._groups.items())
@@ -331,7 +331,7 @@ class RouteTable:
             topic for topic, queues in self._topics.items() if not names.isdisjoint(queues)
         )
 
-    def marked_topics(self, matches: Callable[[int], bool]) -> tuple[str, ...]:
+    def topics_with_flags(self, matches: Callable[[int], bool]) -> tuple[str, ...]:
         """Return the topics whose `topicSysFlag` satisfies `matches`.
 
         The flag is taken from the first broker group that registered the topic.
@@ -388,10 +388,12 @@ class RouteTable:
 
     def register_topic(self, topic: str, queues: Iterable[QueueData]) -> None:
         """Add queues to a topic, ignoring the queues of unknown broker groups."""
-        known = {queue.broker_name: queue for queue in queues if queue.broker_name in self._groups}
-        if known:
+        queues_by_group = {
+            queue.broker_name: queue for queue in queues if queue.broker_name in self._groups
+        }
+        if queues_by_group:
             self._check_topics_max([topic])
-            self._topics.setdefault(topic, {}).update(known)
+            self._topics.setdefault(topic, {}).update(queues_by_group)
 
     # -- registration, step by step --------------------------------------------------------------
 
@@ -413,13 +415,13 @@ class RouteTable:
             return
         for address, other in others.items():
             if origin.is_other_group(other):
-                known = self._members.get((registration.cluster, own_address))
-                if known is not None and known.connection == connection:
+                previous = self._members.get((registration.cluster, own_address))
+                if previous is not None and previous.connection == connection:
                     # The broker had registered before it learned its data directory ids.
                     self.unregister(
                         cluster=registration.cluster, broker_name=name, address=own_address
                     )
-                raise RegistrationRefused(_name_taken(name, address, origin, other))
+                raise RegistrationRefused(_name_conflict_message(name, address, origin, other))
         if not origin.directory_ids:
             self._check_replaces_no_member(registration, others)
 
@@ -452,8 +454,8 @@ class RouteTable:
         return incumbent is not None and incumbent.version.state_version > claimed
 
     def _check_admission(self, registration: Registration, group: _Group | None) -> None:
-        known = group is not None and registration.broker_id in group.addresses
-        if not known and len(registration.topics) == 1:
+        id_is_registered = group is not None and registration.broker_id in group.addresses
+        if not id_is_registered and len(registration.topics) == 1:
             raise RegistrationRefused("register broker failed")  # The remark is RocketMQ's.
         if group is None and len(self._groups) >= GROUPS_MAX:
             raise RegistrationRefused(
@@ -497,24 +499,26 @@ class RouteTable:
             group.addresses
         )
 
-    def _store_topics(self, group: _Group, registration: Registration, *, keep_known: bool) -> None:
+    def _store_topics(
+        self, group: _Group, registration: Registration, *, keep_existing: bool
+    ) -> None:
         name = group.broker_name
-        acting = registration.broker_id != MASTER_ID and group.enable_acting_master
+        is_acting_master = registration.broker_id != MASTER_ID and group.enable_acting_master
         if self.policy.delete_topic_with_broker_registration:
-            kept = {topic.topic_name for topic in registration.topics}
+            registered_topics = {topic.topic_name for topic in registration.topics}
             changed = registration.body.changed_topics
             for topic in [
                 candidate
                 for candidate in (self._topics if changed is None else changed)
-                if candidate not in kept
+                if candidate not in registered_topics
             ]:
                 self._drop_queues(topic, name)
         for config in registration.topics:
             queues = self._topics.setdefault(config.topic_name, {})
-            if keep_known and name in queues:
+            if keep_existing and name in queues:
                 continue
             data = _queue_data(name, config)
-            queues[name] = evolve(data, perm=data.perm & ~PERM_WRITE) if acting else data
+            queues[name] = evolve(data, perm=data.perm & ~PERM_WRITE) if is_acting_master else data
 
     def _result(self, group: _Group, registration: Registration, *, is_new: bool) -> Registered:
         master = group.addresses.get(MASTER_ID)
@@ -544,7 +548,7 @@ class RouteTable:
             del self._lost[next(iter(self._lost))]
         return tuple(entry for entry in removed if entry is not None)
 
-    def _tidy_group(self, group: _Group) -> None:
+    def _clean_up_group(self, group: _Group) -> None:
         if not group.addresses:
             del self._groups[group.broker_name]
             for topic in [t for t, queues in self._topics.items() if group.broker_name in queues]:
@@ -562,7 +566,7 @@ class RouteTable:
 
     # -- helpers ---------------------------------------------------------------------------------
 
-    def _routed(self, group: _Group) -> BrokerData:
+    def _route_entry(self, group: _Group) -> BrokerData:
         """Return the broker group as it appears in routes."""
         stable_address = self._stable_address(group)
         if stable_address is None:
@@ -601,7 +605,7 @@ class RouteTable:
         return servers
 
 
-def _name_taken(
+def _name_conflict_message(
     name: str, address: str, origin: RegistrationOrigin, other: RegistrationOrigin
 ) -> str:
     if origin.cluster != other.cluster:
@@ -638,4 +642,4 @@ def _queue_data(broker_name: str, config: TopicConfig) -> QueueData:
 def _expiry_ms(requested_ms: int | None) -> int:
     if requested_ms is None or requested_ms <= 0:
         return DEFAULT_EXPIRY_MS
-    return min(requested_ms, MAX_EXPIRY_MS)
+    return min(requested_ms, EXPIRY_MS_MAX)

@@ -48,6 +48,6 @@ def with_acting_master(broker: BrokerData, queue: QueueData) -> BrokerData:
     ):
         return broker
     smallest, *others = sorted(broker.broker_addrs)
-    shown = {MASTER_ID: broker.broker_addrs[smallest]}
-    shown.update((id_, broker.broker_addrs[id_]) for id_ in others)
-    return evolve(broker, broker_addrs=shown)
+    addresses = {MASTER_ID: broker.broker_addrs[smallest]}
+    addresses.update((id_, broker.broker_addrs[id_]) for id_ in others)
+    return evolve(broker, broker_addrs=addresses)

@@ -52,10 +52,13 @@ def with_write_only_name(
     group = next(group for group in route.broker_datas if group.broker_name == queues.broker_name)
     if topic in (group.cluster, group.broker_name):  # Tools and proxies use these to list brokers.
         return route
-    own, second = _with_two_masters(group)
+    original, alias = _with_two_masters(group)
     return evolve(
         route,
-        broker_datas=(*(own if other is group else other for other in route.broker_datas), second),
+        broker_datas=(
+            *(original if other is group else other for other in route.broker_datas),
+            alias,
+        ),
         queue_datas=(*route.queue_datas, _write_only(queues)),
     )
 

@@ -49,10 +49,10 @@ class Account:
 
 def is_signed_with(secret: bytes, frame: Frame) -> bool:
     """Check the request's signature, using a constant-time comparison."""
-    given = frame.fields.get(SIGNATURE, "").encode()
+    signature = frame.fields.get(SIGNATURE, "").encode()
     for unsigned in _unsigned_fields(frame):
         expected = compute_signature(secret, frame.fields, frame.body, unsigned)
-        if hmac.compare_digest(expected.encode(), given):
+        if hmac.compare_digest(expected.encode(), signature):
             return True
     return False
 

@@ -76,12 +76,12 @@ class ClusterKeys:
         cipher = AESGCM(self._derived(b"secrets")[0])
         return b64encode(nonce + cipher.encrypt(nonce, secret.encode(), user.encode())).decode()
 
-    def decrypt(self, user: str, stored: str) -> bytes | None:
+    def decrypt(self, user: str, encrypted: str) -> bytes | None:
         """Decrypt a user's secret, or return None if none of these keys encrypted it."""
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        raw = b64decode(stored)
+        raw = b64decode(encrypted)
         for key in self._derived(b"secrets"):
             try:
                 return AESGCM(key).decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], user.encode())

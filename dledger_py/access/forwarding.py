@@ -45,9 +45,9 @@ def proxied_fields(
 
 def confirmed_source(fields: Mapping[str, str], keys: ClusterKeys) -> str | None:
     """Return the client's address if a member has signed it, or else None."""
-    given = fields.get(MEMBER_SIGNATURE, "").encode()
+    signature = fields.get(MEMBER_SIGNATURE, "").encode()
     for secret in keys.forwarding_secrets:
-        if hmac.compare_digest(_signature(secret, fields), given):
+        if hmac.compare_digest(_signature(secret, fields), signature):
             return fields[BORN_HOST].rpartition(":")[0]
     return None
 

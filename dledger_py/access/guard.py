@@ -29,7 +29,7 @@ from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.schema import Malformed
 from dledger_py.remoting.wire.signatures import ACCESS_KEY
 
-NOT_RECOGNISED: Final = (
+AUTHENTICATION_FAILED: Final = (
     "authentication failed: check the access key and the secret key; the server's log has the"
     " reason"
 )
@@ -46,7 +46,7 @@ class AccessDenied(Refused):
 
     code = ResponseCode.NO_PERMISSION
 
-    def __init__(self, reason: str, remark: str = NOT_RECOGNISED) -> None:
+    def __init__(self, reason: str, remark: str = AUTHENTICATION_FAILED) -> None:
         super().__init__(f"access denied: {remark}")
         self.reason = reason
 
@@ -256,29 +256,29 @@ class Guard:
             # Compute a signature anyway, so that timing does not reveal whether the user exists.
             is_signed_with(b"", frame)
             raise AccessDenied("unknown access key")
-        signed = [
+        verified_accounts = [
             account
             for account in accounts
             if account.secret and is_signed_with(account.secret, frame)
         ]
-        if not signed:
+        if not verified_accounts:
             self._refusals.count_failure(name, source)
             if not any(account.secret for account in accounts):
                 raise AccessDenied(
                     "access.key_file does not contain the key that encrypted the user's secret"
                 )
             raise AccessDenied("wrong signature")
-        if not any(account.user.enabled for account in signed):
+        if not any(account.user.enabled for account in verified_accounts):
             raise AccessDenied("the user is disabled")
         signers = connection.attributes.setdefault(_SIGNERS, {})
-        if signers.get(name) != signed[0].secret:
+        if signers.get(name) != verified_accounts[0].secret:
             # Servers are exempt, because random cluster keys cannot be guessed and a client must
             # not be able to lock the servers out.
             if name != SERVER_USER and self._refusals.is_locked(name, source):
                 raise AccessDenied("too many wrong signatures in this minute")
-            signers[name] = signed[0].secret
+            signers[name] = verified_accounts[0].secret
             connection.mark_authenticated()
-        return signed
+        return verified_accounts
 
     def _accounts(self, name: str) -> Sequence[Account]:
         return self._servers if name == SERVER_USER else self._directory.find(name)
@@ -294,12 +294,12 @@ def _authorize(
     for account in accounts:
         if account.user.is_super and account.user.enabled:
             return account
-        for needed in (need,) if need else needs_of(frame, account.cluster):
-            if not account.may(needed, source):
+        for required in (need,) if need else needs_of(frame, account.cluster):
+            if not account.may(required, source):
                 break
         else:
             return account
-    resource, actions = needed
+    resource, actions = required
     missing = f"no permission for {' or '.join(actions)} on {resource[:RESOURCE_CHARS_MAX]!r}"
     where = " from this address" if account.policies.allows_any(resource, actions, None) else ""
     raise AccessDenied(missing + where, f"user {account.user.name} has {missing}")

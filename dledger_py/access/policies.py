@@ -70,8 +70,10 @@ class Policies:
     def allows_any(self, resource: str, actions: Collection[str], source: str | None) -> bool:
         """Check whether any action is allowed from `source`, or from anywhere if that is None."""
         if resource == EVERY_TOPIC:
-            named = (name for _, name in self._entries if name.startswith("Topic:"))
-            return all(self.allows_any(name, actions, source) for name in ("Topic:*", *named))
+            topic_patterns = (name for _, name in self._entries if name.startswith("Topic:"))
+            return all(
+                self.allows_any(name, actions, source) for name in ("Topic:*", *topic_patterns)
+            )
         for action in actions:
             deciding = action.deciding if isinstance(action, Substitute) else (action,)
             if self.allows(resource, deciding, source):
@@ -178,12 +180,12 @@ def parse_resource(text: str) -> str:
     return f"{parse_word('resource type', kind, RESOURCE_TYPES)}:{name}"
 
 
-def parse_word(what: str, text: str, words: Sequence[str]) -> str:
+def parse_word(label: str, text: str, words: Sequence[str]) -> str:
     """Return the word that matches `text`, ignoring case. **Raises** ValueError if none does."""
     for word in words:
         if word.lower() == text.strip().lower():
             return word
-    raise ValueError(f"invalid {what} {text[:64]!r}: expected one of {', '.join(words)}")
+    raise ValueError(f"invalid {label} {text[:64]!r}: expected one of {', '.join(words)}")
 
 
 def acl_of(user: str, entries: Sequence[PolicyRule]) -> AclInfo:

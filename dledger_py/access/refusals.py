@@ -14,7 +14,7 @@ FAILURES_MAX: Final = 60
 
 SOURCES_MAX: Final = 10_000  # Sources beyond this number share one counter per user.
 LINES_MAX: Final = 100  # per minute
-SHOWN_MAX: Final = 128  # The number of characters of an access key that are logged.
+LOGGED_KEY_CHARS_MAX: Final = 128  # The number of characters of an access key that are logged.
 _MINUTE_NS: Final = 60 * 10**9
 
 
@@ -37,15 +37,19 @@ class Refusals:
     def log(self, *, user: str, source: str, code: int | str, reason: str, enforced: bool) -> None:
         """Log a rejection, unless an identical one was logged in the current minute."""
         self._expire()
-        user = user[:SHOWN_MAX]
+        user = user[:LOGGED_KEY_CHARS_MAX]
         if len(self._logged) >= LINES_MAX or (user, source, reason) in self._logged:
             return
         self._logged.add((user, source, reason))
-        facts = {"user": user if user.isprintable() else repr(user), "source": source, "code": code}
+        log_fields = {
+            "user": user if user.isprintable() else repr(user),
+            "source": source,
+            "code": code,
+        }
         if enforced:
-            log.warning("access.refused", reason=reason, **facts)
+            log.warning("access.refused", reason=reason, **log_fields)
         else:
-            log.warning("access.would_refuse", reason=reason, **facts)
+            log.warning("access.would_refuse", reason=reason, **log_fields)
 
     def _key(self, user: str, source: str) -> tuple[str, str]:
         self._expire()

@@ -90,9 +90,9 @@ class AccessAdmin(Requester):
 
         Each entry maps to the names of the broker groups that do not have it.
         """
-        found = await _compare_groups(await all_groups(self, cluster), _entries_of)
+        entries = await _compare_groups(await all_groups(self, cluster), _entries_of)
         return {
-            entry: missing_in for entry, missing_in in found.items() if user in (None, entry.user)
+            entry: missing_in for entry, missing_in in entries.items() if user in (None, entry.user)
         }
 
     async def create_user(
@@ -148,12 +148,12 @@ class AccessAdmin(Requester):
 
         async def change(group: GroupEndpoint) -> bool:
             # Brokers also report success if the user does not exist.
-            before = await _users_of(group)
+            existing_users = await _users_of(group)
             await group.ask_unless(ResponseCode.USER_NOT_EXIST, DeleteUser(username=name))
-            return any(user.name == name for user in before)
+            return any(user.name == name for user in existing_users)
 
-        existed = await change_all(await all_groups(self, cluster), change)
-        return tuple(group for group in existed if existed[group])
+        had_user = await change_all(await all_groups(self, cluster), change)
+        return tuple(group for group in had_user if had_user[group])
 
     async def allow(
         self,
@@ -308,14 +308,16 @@ def _user_body(
 async def _compare_groups(
     groups: Sequence[GroupEndpoint], read: Callable[[GroupEndpoint], Awaitable[set[RecordT]]]
 ) -> dict[RecordT, tuple[str, ...]]:
-    found = await map_concurrently(groups, read)
+    records_by_group = await map_concurrently(groups, read)
     return {
         record: tuple(
             group.name
-            for group, records in zip(groups, found, strict=True)
+            for group, records in zip(groups, records_by_group, strict=True)
             if record not in records
         )
-        for record in sorted({record for group_records in found for record in group_records})
+        for record in sorted(
+            {record for group_records in records_by_group for record in group_records}
+        )
     }
 
 

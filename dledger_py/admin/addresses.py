@@ -24,8 +24,11 @@ async def expand_names(addresses: Sequence[str]) -> tuple[str, ...]:
     expanded: list[str] = []
     for address in addresses:
         host, port = parse_address(address)
-        found = () if "/" in host else await _resolve(host)
-        ipv4, ipv6 = [ip for ip in found if ":" not in ip], [ip for ip in found if ":" in ip]
+        resolved_ips = () if "/" in host else await _resolve(host)
+        ipv4, ipv6 = (
+            [ip for ip in resolved_ips if ":" not in ip],
+            [ip for ip in resolved_ips if ":" in ip],
+        )
         ips = max(ipv4, ipv6, key=len)
         expanded += [f"{host}/{ip}:{port}" for ip in ips] if len(ips) > 1 else [address]
     return tuple(expanded)
@@ -41,8 +44,8 @@ async def _resolve(host: str) -> Sequence[str]:
     """Return the IP addresses of a host, or an empty sequence if it cannot be resolved."""
     with anyio.move_on_after(RESOLVE_S):
         try:
-            found = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            results = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError):
             return ()
-        return sorted({str(address[0]) for *_, address in found})
+        return sorted({str(address[0]) for *_, address in results})
     return ()

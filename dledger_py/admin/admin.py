@@ -117,12 +117,12 @@ class Admin(MemberAdmin):
 
     async def topic_groups(self) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
         """Return a (cluster, topic, consumer groups) tuple for every topic in every cluster."""
-        found = []
+        rows = []
         for cluster in sorted((await self.cluster_routes()).cluster_addr_table):
             topics = sorted(await self.topic_list(cluster=cluster))
             groups = await map_concurrently(topics, self._groups_of_topic)
-            found += [(cluster, *pair) for pair in zip(topics, groups, strict=True)]
-        return tuple(found)
+            rows += [(cluster, *pair) for pair in zip(topics, groups, strict=True)]
+        return tuple(rows)
 
     async def topic_route(self, topic: str) -> TopicRoute:
         """Return the route of a topic, which lists its brokers and queues as clients see them.
@@ -156,7 +156,7 @@ class Admin(MemberAdmin):
             reply = await self.ask(address, GetTopicStats(topic=topic))
             return decode_response(TopicStats, reply.body, address)
 
-        found = await map_concurrently(addresses, ask)
+        responses = await map_concurrently(addresses, ask)
         queues = tuple(
             QueueState(
                 broker_name=queue.broker_name,
@@ -165,10 +165,10 @@ class Admin(MemberAdmin):
                 max_offset=offsets.max_offset,
                 last_update_ms=offsets.last_update_timestamp,
             )
-            for stats in found
+            for stats in responses
             for queue, offsets in sorted(stats.offset_table.items(), key=lambda item: item[0])
         )
-        return queues, sum(stats.topic_put_tps for stats in found)
+        return queues, sum(stats.topic_put_tps for stats in responses)
 
     async def update_topic(
         self,
@@ -194,8 +194,10 @@ class Admin(MemberAdmin):
         addresses = await self.masters(cluster, broker_address)
 
         async def change(address: str) -> None:
-            known = await self.topic_config(address, topic)
-            config = known or TopicConfig(topic_name=topic, read_queue_nums=8, write_queue_nums=8)
+            current_config = await self.topic_config(address, topic)
+            config = current_config or TopicConfig(
+                topic_name=topic, read_queue_nums=8, write_queue_nums=8
+            )
             request = CreateTopic(
                 topic=topic,
                 default_topic="TBW102",
@@ -254,10 +256,12 @@ class Admin(MemberAdmin):
         """
         cluster = cluster or await self.only_cluster()
         addresses = await self.masters(cluster, None)
-        known = await map_concurrently(addresses, lambda address: self.topic_config(address, topic))
+        configs = await map_concurrently(
+            addresses, lambda address: self.topic_config(address, topic)
+        )
         await self.tell_masters(DeleteTopic(topic=topic), cluster, None)
         await self.ask_every_name_server(DeleteTopicRoute(topic=topic, cluster_name=cluster))
-        return tuple(broker for broker, config in zip(addresses, known, strict=True) if config)
+        return tuple(broker for broker, config in zip(addresses, configs, strict=True) if config)
 
     # -- groups ------------------------------------------------------------------------------------
 
@@ -270,7 +274,7 @@ class Admin(MemberAdmin):
         which consumer groups exist.
         """
         topics = set(await self.topic_list())
-        found: set[str] = set()
+        group_names: set[str] = set()
         ambiguous: dict[str, list[str]] = {}
         for topic in topics:
             if not topic.startswith(RETRY_PREFIX):
@@ -278,18 +282,20 @@ class Admin(MemberAdmin):
             name, is_pop_retry, _popped = topic.removeprefix(RETRY_PREFIX).partition("+")
             owners = [
                 name[:index]
-                for index, letter in enumerate(name)
-                if letter == "_" and index and name[index + 1 :] in topics
+                for index, character in enumerate(name)
+                if character == "_" and index and name[index + 1 :] in topics
             ]
             if owners and not is_pop_retry:
                 ambiguous[name] = owners
             else:
-                found.add(name)
+                group_names.add(name)
         if ambiguous:
-            known = await self._groups_of_brokers()
+            existing_groups = await self._groups_of_brokers()
             for name, owners in ambiguous.items():
-                found.update(known.intersection([name] if name in known else owners))
-        return tuple(sorted(found))
+                group_names.update(
+                    existing_groups.intersection([name] if name in existing_groups else owners)
+                )
+        return tuple(sorted(group_names))
 
     async def consumer_progress(
         self, group: str, *, topic: str | None = None, cluster: str | None = None
@@ -308,9 +314,9 @@ class Admin(MemberAdmin):
             request = GetConsumeStats(consumer_group=group, topic=topic)
             return decode_response(ConsumeStats, (await self.ask(address, request)).body, address)
 
-        found = await map_concurrently(addresses, ask)
+        responses = await map_concurrently(addresses, ask)
         connections = await map_concurrently(addresses, lambda a: self._consumers(a, group))
-        queues = [item for stats in found for item in stats.offset_table.items()]
+        queues = [item for stats in responses for item in stats.offset_table.items()]
         online = {client.client_id for result in connections for client in result.connection_set}
         if not queues and not online:
             suffix = "" if topic is None else f" in topic {topic!r}"
@@ -329,7 +335,7 @@ class Admin(MemberAdmin):
                 )
                 for queue, progress in sorted(queues, key=lambda item: item[0])
             ),
-            consume_tps=sum(stats.consume_tps for stats in found),
+            consume_tps=sum(stats.consume_tps for stats in responses),
             online=len(online),
             model=connections[0].message_model.name if online else "",
         )
@@ -343,8 +349,8 @@ class Admin(MemberAdmin):
             )
 
         groups = groups_of(await self.cluster_routes(), None)
-        found = await map_concurrently([preferred_address(group) for group in groups], ask)
-        return {name for table in found for name in table.subscription_group_table}
+        tables = await map_concurrently([preferred_address(group) for group in groups], ask)
+        return {name for table in tables for name in table.subscription_group_table}
 
     async def topic_config(self, address: str, topic: str) -> TopicConfig | None:
         """Return a topic's settings on the broker at *address*, or None if it does not exist."""
@@ -379,5 +385,5 @@ class Admin(MemberAdmin):
         return decode_response(ConsumerConnections, reply.body, address)
 
 
-def _or_current(given: ValueT | None, current: ValueT) -> ValueT:
-    return current if given is None else given
+def _or_current(new_value: ValueT | None, current: ValueT) -> ValueT:
+    return current if new_value is None else new_value

@@ -28,7 +28,7 @@ from dledger_py.remoting.wire.schema import Request
 
 ResultT = TypeVar("ResultT")
 
-PATIENCE_TIMEOUTS: Final = 3
+RETRY_TIMEOUT_FACTOR: Final = 3
 """How long to keep retrying a broker group, as a multiple of the request timeout.
 
 This gives the group time to elect a leader.
@@ -56,8 +56,8 @@ class GroupEndpoint:
 
         **Raises** ClientError if the request fails.
         """
-        deadline = anyio.current_time() + PATIENCE_TIMEOUTS * self.requester.timeout_s
-        uncertain: Indefinite | None = None
+        deadline = anyio.current_time() + RETRY_TIMEOUT_FACTOR * self.requester.timeout_s
+        indefinite_error: Indefinite | None = None
         failures = 0
         while True:
             address = self.addresses[failures % len(self.addresses)]
@@ -65,11 +65,11 @@ class GroupEndpoint:
                 return (await self.requester.ask(address, request, body)).body
             except ClientError as error:
                 if not _is_temporary(error) or anyio.current_time() >= deadline:
-                    if uncertain is not None:
-                        raise uncertain from error
+                    if indefinite_error is not None:
+                        raise indefinite_error from error
                     raise
                 if isinstance(error, Indefinite):
-                    uncertain = error
+                    indefinite_error = error
             failures += 1
             await anyio.sleep(retry.LONGEST_PAUSE_S)
 
@@ -99,16 +99,16 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEnd
     **Raises** UnknownName if no broker is registered, or if *cluster* is None and there are several
     clusters.
     """
-    info = await _registered(requester)
-    known = {**(info.lost_groups or {}), **info.broker_addr_table}
-    clusters = sorted({group.cluster for group in known.values()})
+    info = await _merged_registrations(requester)
+    groups_by_name = {**(info.lost_groups or {}), **info.broker_addr_table}
+    clusters = sorted({group.cluster for group in groups_by_name.values()})
     if cluster is None and len(clusters) > 1:
         raise UnknownName(f"there are several clusters; specify one of {', '.join(clusters)}")
     groups = [
         GroupEndpoint(
             requester, name, tuple(address for _, address in sorted(group.broker_addrs.items()))
         )
-        for name, group in sorted(known.items())
+        for name, group in sorted(groups_by_name.items())
         if cluster in (None, group.cluster)
     ]
     if not groups:
@@ -117,7 +117,7 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEnd
     return groups
 
 
-async def _registered(requester: Requester) -> ClusterInfo:
+async def _merged_registrations(requester: Requester) -> ClusterInfo:
     """Return the merged registrations of all name servers.
 
     A name server that has just started may know only some of the broker groups.

@@ -19,7 +19,7 @@ from dledger_py.remoting.wire import properties as props
 DEAD_LETTER_PREFIX: Final = "%DLQ%"
 RETRY_PREFIX: Final = "%RETRY%"
 
-_NOT_COPIED: Final = frozenset(
+_EXCLUDED_PROPERTIES: Final = frozenset(
     {
         props.UNIQ_KEY,
         props.KEYS,
@@ -71,23 +71,23 @@ async def resend_dead_letter(
 
     The durability guarantee and the errors are the same as for `Client.send`.
     """
-    kept = {
+    properties = {
         name: value
         for name, value in dead_letter.properties.items()
-        if name not in _NOT_COPIED and not name.startswith("TIMER_")
+        if name not in _EXCLUDED_PROPERTIES and not name.startswith("TIMER_")
     }
     if to is not None:  # The copy is a new message in the target topic, so drop its pop metadata.
-        kept.pop(props.FIRST_POP_TIME, None)
+        properties.pop(props.FIRST_POP_TIME, None)
     if len(props.encode(dead_letter.properties).encode()) > props.PROPERTIES_SIZE_MAX // 2:
         # This property identifies the message as a copy, so that the broker trims oversized
         # properties instead of rejecting the message. A dead letter with large properties may have
         # lost it.
-        kept.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
+        properties.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
     return await client.send(
         to or RETRY_PREFIX + group,
         dead_letter.body,
         tag=dead_letter.tag,
         keys=dead_letter.keys,
-        properties=kept,
+        properties=properties,
         queue=0 if to is None else None,
     )

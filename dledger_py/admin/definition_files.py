@@ -33,13 +33,13 @@ An export with the maximum number of topics and consumer groups per broker group
 PROBLEMS_MAX: Final = 20
 """The maximum number of problems in one error message, so that it fits on a screen."""
 
-_EXPECTED: Final = "expected JSON in the format that dledger export writes"
+_FORMAT_HINT: Final = "expected JSON in the format that dledger export writes"
 
 _COMMENT_KEY: Final = re.compile(r"//|#|\$|_*comment", re.IGNORECASE)
 """Matches keys that are commonly used as comments, because JSON has no comment syntax."""
 
 _IGNORED_KEYS: Final = ("dataVersion", "mappingDataVersion", "rocketmqVersion", "exportTime")
-_NOT_IMPORTED: Final = (
+_UNSUPPORTED_KEYS: Final = (
     *("forbiddenTable", "topicQueueMappingDetailMap", "topicQueueMappingInfoMap"),
     *("subscriptionDataSet", "topicMessageType", "mappingDetail"),
 )
@@ -108,13 +108,13 @@ def from_text(text: str) -> Definitions:
     **Raises** DefinitionsError if there are problems. The error lists them with line numbers.
     """
     if not text.strip():
-        raise DefinitionsError(f"the file is empty; {_EXPECTED}")
+        raise DefinitionsError(f"the file is empty; {_FORMAT_HINT}")
     try:
         document = parse_json(text)
     except InvalidJson as error:
         raise DefinitionsError(str(error)) from error
     if not isinstance(document, JsonObject):
-        raise DefinitionsError(f"the file does not contain a JSON object; {_EXPECTED}")
+        raise DefinitionsError(f"the file does not contain a JSON object; {_FORMAT_HINT}")
     return _Reader().read(document)
 
 
@@ -132,10 +132,10 @@ class _Reader:
             for key in self._known_keys(document, kinds, "the file")
         }
         if self._problems:
-            listed = [f"line {line}: {text}" for line, text in sorted(self._problems)]
-            if len(listed) > PROBLEMS_MAX:
-                listed[PROBLEMS_MAX:] = [f"and {len(listed) - PROBLEMS_MAX} more problems"]
-            raise DefinitionsError("\n".join(listed))
+            messages = [f"line {line}: {text}" for line, text in sorted(self._problems)]
+            if len(messages) > PROBLEMS_MAX:
+                messages[PROBLEMS_MAX:] = [f"and {len(messages) - PROBLEMS_MAX} more problems"]
+            raise DefinitionsError("\n".join(messages))
         if not any(tables.values()):
             raise DefinitionsError(f"neither {TOPIC.table_key} nor {GROUP.table_key} has an entry")
         return Definitions(
@@ -154,10 +154,10 @@ class _Reader:
                 continue
             subject = f"{kind.noun} {name[:SHOWN_MAX]!r}"
             settings = self._value(entry, kind.example, table.lines[name], subject) or {}
-            if (named := settings.setdefault(kind.name_key, name)) != name:
+            if (declared_name := settings.setdefault(kind.name_key, name)) != name:
                 problem = (
-                    f"{subject} has the {kind.name_key} {named[:SHOWN_MAX]!r}; make the two names"
-                    f" equal, or remove {kind.name_key}"
+                    f"{subject} has the {kind.name_key} {declared_name[:SHOWN_MAX]!r}; make the"
+                    f" two names equal, or remove {kind.name_key}"
                 )
                 self._problems.append((entry.lines[kind.name_key], problem))
             entries[name] = settings
@@ -193,47 +193,52 @@ class _Reader:
         self._wrong_type(line, subject, value, expected)
         return None
 
-    def _members(self, found: JsonObject, example: Settings, subject: str) -> dict[str, Any]:
+    def _members(self, json_object: JsonObject, example: Settings, subject: str) -> dict[str, Any]:
         """Parse an object.
 
         If the example is empty, any key is accepted. This is the case for attributes, whose keys
         are validated by the broker.
         """
-        example = example or dict.fromkeys(found, "")
+        example = example or dict.fromkeys(json_object, "")
         members = {
-            key: self._value(found[key], example[key], found.lines[key], f"{subject}: {key}")
-            for key in self._known_keys(found, example, subject)
+            key: self._value(
+                json_object[key], example[key], json_object.lines[key], f"{subject}: {key}"
+            )
+            for key in self._known_keys(json_object, example, subject)
         }
         return {key: value for key, value in members.items() if value is not None}
 
-    def _known_keys(self, found: JsonObject, known: Collection[str], subject: str) -> Iterator[str]:
+    def _known_keys(
+        self, json_object: JsonObject, valid_keys: Collection[str], subject: str
+    ) -> Iterator[str]:
         """Yield the known keys that have a value. A null value is treated as a missing key."""
-        for key, value in found.items():
-            line = found.lines[key]
-            if key in known:
+        for key, value in json_object.items():
+            line = json_object.lines[key]
+            if key in valid_keys:
                 if value is not None:
                     yield key
-            elif key in _NOT_IMPORTED:
+            elif key in _UNSUPPORTED_KEYS:
                 if value:
                     note = f"line {line}: {key} is not imported, since this broker does not use it"
                     self._notes.setdefault(key, note)
             elif key not in _IGNORED_KEYS and not _COMMENT_KEY.match(key):
-                problem = (
-                    f"{subject} has the unknown key {key[:SHOWN_MAX]!r}; {_advice(key, known)}"
-                )
+                suggestion = _suggest_key(key, valid_keys)
+                problem = f"{subject} has the unknown key {key[:SHOWN_MAX]!r}; {suggestion}"
                 self._problems.append((line, problem))
 
     def _wrong_type(self, line: int, subject: str, value: Any, expected: str) -> None:
         containers: dict[type, str] = {list: "a list", JsonObject: "an object"}
-        shown = containers.get(type(value)) or json.dumps(value)
-        self._problems.append((line, f"{subject} is {shown[:SHOWN_MAX]}; expected {expected}"))
+        description = containers.get(type(value)) or json.dumps(value)
+        self._problems.append(
+            (line, f"{subject} is {description[:SHOWN_MAX]}; expected {expected}")
+        )
 
 
-def _advice(key: str, known: Collection[str]) -> str:
-    by_spelling = {name.lower(): name for name in known}
+def _suggest_key(key: str, valid_keys: Collection[str]) -> str:
+    by_spelling = {name.lower(): name for name in valid_keys}
     close = difflib.get_close_matches(key[:SHOWN_MAX].lower(), by_spelling, n=1, cutoff=0.7)
     return (
         f"did you mean {by_spelling[close[0]]!r}?"
         if close
-        else f"the valid keys are {', '.join(known)}"
+        else f"the valid keys are {', '.join(valid_keys)}"
     )

@@ -61,7 +61,7 @@ SYSTEM_TOPICS: Final = frozenset(
 )
 """System topics that may be missing from a broker's list because it has not created them."""
 
-LEFT_OUT_PREFIXES: Final = ("%RETRY%", "%DLQ%", "rmq_sys_")
+INTERNAL_TOPIC_PREFIXES: Final = ("%RETRY%", "%DLQ%", "rmq_sys_")
 
 BATCH_SIZE: Final = 100
 """The number of topics or consumer groups per request. A broker creates them together."""
@@ -79,7 +79,7 @@ class Change:
     def differences(self) -> Iterator[tuple[str, Any, Any]]:
         """Yield the key, old value and new value of each changed setting. None means unset."""
         if self.old is not None:
-            old, new = _flat(self.old), _flat(self.new)
+            old, new = _flatten(self.old), _flatten(self.new)
             yield from ((key, old.get(key), new[key]) for key in new if old.get(key) != new[key])
 
 
@@ -104,10 +104,10 @@ class _Tables:
     def of(self, kind: DefinitionKind) -> Mapping[str, Settings]:
         return self.topics if kind is TOPIC else self.groups
 
-    def is_left_out(self, kind: DefinitionKind, name: str) -> bool:
+    def is_internal(self, kind: DefinitionKind, name: str) -> bool:
         if kind is GROUP:
             return name in BUILT_IN_GROUPS
-        return name in self.system_topics or name.startswith(LEFT_OUT_PREFIXES)
+        return name in self.system_topics or name.startswith(INTERNAL_TOPIC_PREFIXES)
 
 
 async def read_cluster(
@@ -121,19 +121,23 @@ async def read_cluster(
     groups: dict[str, Settings] = {}
     for tables in (await _read_tables(admin, cluster, progress)).values():
         groups |= {
-            n: group for n, group in tables.groups.items() if not tables.is_left_out(GROUP, n)
+            group_name: group
+            for group_name, group in tables.groups.items()
+            if not tables.is_internal(GROUP, group_name)
         }
         for name, topic in tables.topics.items():
-            if not tables.is_left_out(TOPIC, name):
-                known = topics.get(name, topic)
-                queues = {key: max(topic[key], known[key]) for key in topic if "QueueNums" in key}
+            if not tables.is_internal(TOPIC, name):
+                previous = topics.get(name, topic)
+                queues = {
+                    key: max(topic[key], previous[key]) for key in topic if "QueueNums" in key
+                }
                 topics[name] = {**topic, **queues}
     return Definitions(topics=topics, groups=groups)
 
 
 async def plan(
     admin: Admin,
-    wanted: Definitions,
+    definitions: Definitions,
     cluster: str | None = None,
     progress: ProgressReporter = SILENT,
 ) -> Plan:
@@ -144,24 +148,26 @@ async def plan(
 
     **Raises** DefinitionsError if a setting has an invalid value.
     """
-    found = await _read_tables(admin, cluster, progress)
-    changes: dict[str, list[Change]] = {address: [] for address in found}
+    tables_by_address = await _read_tables(admin, cluster, progress)
+    changes: dict[str, list[Change]] = {address: [] for address in tables_by_address}
     left_out = []
-    for kind, table in ((TOPIC, wanted.topics), (GROUP, wanted.groups)):
-        for name, given in sorted(table.items()):
-            if any(tables.is_left_out(kind, name) for tables in found.values()):
+    for kind, table in ((TOPIC, definitions.topics), (GROUP, definitions.groups)):
+        for name, file_settings in sorted(table.items()):
+            if any(tables.is_internal(kind, name) for tables in tables_by_address.values()):
                 left_out.append(name)
                 continue
-            existing = {address: tables.of(kind).get(name) for address, tables in found.items()}
-            elsewhere: Settings = next(filter(None, existing.values()), {})
+            existing = {
+                address: tables.of(kind).get(name) for address, tables in tables_by_address.items()
+            }
+            fallback_settings: Settings = next(filter(None, existing.values()), {})
             for address, old in existing.items():
-                new = _merged(kind, old or elsewhere, given)
+                new = _merge_settings(kind, old or fallback_settings, file_settings)
                 if new != old:
                     changes[address].append(Change(kind=kind, name=name, old=old, new=new))
     return Plan(changes=changes, left_out=tuple(left_out))
 
 
-async def check(admin: Admin, planned: Plan) -> None:
+async def check(admin: Admin, import_plan: Plan) -> None:
     """Ask each broker group to validate its changes without applying them.
 
     Brokers from earlier releases ignore the request.
@@ -169,22 +175,22 @@ async def check(admin: Admin, planned: Plan) -> None:
     **Raises** ResponseError if a broker rejects a change.
     """
     try:
-        for address, changes in planned.changes.items():
-            for request, body in _checks(changes):
+        for address, changes in import_plan.changes.items():
+            for request, body in _validation_requests(changes):
                 await admin.ask(address, request, encode_body(body))
     except ResponseError as error:
         error.hint = "nothing was changed"
         raise
 
 
-async def apply(admin: Admin, planned: Plan, progress: ProgressReporter = SILENT) -> None:
+async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SILENT) -> None:
     """Apply the planned changes.
 
     **Raises** ClientError if a request fails. Some changes may have been applied in that case.
     """
-    progress.begin("importing", sum(map(len, planned.changes.values())), "definitions")
+    progress.begin("importing", sum(map(len, import_plan.changes.values())), "definitions")
     try:
-        for address, changes in planned.changes.items():
+        for address, changes in import_plan.changes.items():
             for batch in _batches(changes, TOPIC):
                 topics = TopicConfigs(topic_config_list=_topics(batch))
                 await admin.ask(address, CreateTopics(), encode_body(topics))
@@ -225,51 +231,62 @@ async def _read_tables(
     return dict(zip(addresses, await map_concurrently(addresses, read), strict=True))
 
 
-def _checks(changes: Sequence[Change]) -> Iterator[tuple[CreateTopics | CreateGroups, object]]:
+def _validation_requests(
+    changes: Sequence[Change],
+) -> Iterator[tuple[CreateTopics | CreateGroups, object]]:
     for kind in (TOPIC, GROUP):
-        before = 0
+        created_count = 0
         for batch in _batches(changes, kind):
             if kind is TOPIC:
-                yield CreateTopics(), TopicConfigs(check_only=_topics(batch), created_before=before)
+                yield (
+                    CreateTopics(),
+                    TopicConfigs(check_only=_topics(batch), created_before=created_count),
+                )
             else:
-                yield CreateGroups(), GroupConfigs(check_only=_groups(batch), created_before=before)
-            before += sum(change.old is None for change in batch)
+                yield (
+                    CreateGroups(),
+                    GroupConfigs(check_only=_groups(batch), created_before=created_count),
+                )
+            created_count += sum(change.old is None for change in batch)
 
 
-def _merged(kind: DefinitionKind, old: Settings, given: Settings) -> Settings:
+def _merge_settings(kind: DefinitionKind, old: Settings, updates: Settings) -> Settings:
     """Return the complete settings after the import.
 
     **Raises** DefinitionsError if a setting has an invalid value.
     """
-    attributes = {key.lstrip("+"): value for key, value in given.get("attributes", {}).items()}
-    merged = _overlaid(old, {**given, "attributes": attributes})
+    attributes = {key.lstrip("+"): value for key, value in updates.get("attributes", {}).items()}
+    merged = _deep_merge(old, {**updates, "attributes": attributes})
     record = TopicConfig if kind is TOPIC else GroupConfig
     try:
-        complete: Settings = plain(decode_body(record, json.dumps(merged).encode()))
+        full_settings: Settings = plain(decode_body(record, json.dumps(merged).encode()))
     except MalformedBody as error:
         problem = str(error).removeprefix(f"{record.__name__}.")
-        raise DefinitionsError(f"{kind.noun} {given[kind.name_key]!r}: {problem}") from error
-    return complete
+        raise DefinitionsError(f"{kind.noun} {updates[kind.name_key]!r}: {problem}") from error
+    return full_settings
 
 
-def _overlaid(old: Settings, given: Settings) -> Settings:
+def _deep_merge(old: Settings, updates: Settings) -> Settings:
     """Return the old settings updated with the given ones, merging nested objects."""
     merged = dict(old)
-    for key, value in given.items():
+    for key, value in updates.items():
         is_nested = isinstance(value, Mapping) and isinstance(old.get(key), Mapping)
-        merged[key] = _overlaid(old[key], value) if is_nested else value
+        merged[key] = _deep_merge(old[key], value) if is_nested else value
     return merged
 
 
-def _flat(settings: Settings) -> dict[str, Any]:
+def _flatten(settings: Settings) -> dict[str, Any]:
     flat = dict(settings)
     flat.update(flat.pop("attributes"))
     return flat
 
 
 def _batches(changes: Sequence[Change], kind: DefinitionKind) -> Iterator[Sequence[Change]]:
-    of_kind = [change for change in changes if change.kind is kind]
-    return (of_kind[start : start + BATCH_SIZE] for start in range(0, len(of_kind), BATCH_SIZE))
+    matching_changes = [change for change in changes if change.kind is kind]
+    return (
+        matching_changes[start : start + BATCH_SIZE]
+        for start in range(0, len(matching_changes), BATCH_SIZE)
+    )
 
 
 def _topics(changes: Sequence[Change]) -> tuple[TopicConfig, ...]:

@@ -11,8 +11,10 @@ def merged_events(events: Iterable[Event]) -> tuple[Event, ...]:
 
     If several members reported the same leader change, only the earliest report is kept.
     """
-    first: dict[object, Event] = {}
+    earliest_reports: dict[object, Event] = {}
     for event in sorted(events, key=attrgetter("at_ms")):
-        shared = event.key.startswith("leader.")
-        first.setdefault((event.broker_name, event.key, event.term) if shared else event, event)
-    return tuple(first.values())
+        is_leader_event = event.key.startswith("leader.")
+        earliest_reports.setdefault(
+            (event.broker_name, event.key, event.term) if is_leader_event else event, event
+        )
+    return tuple(earliest_reports.values())

@@ -55,7 +55,7 @@ The broker itself waits ten seconds for the client's response.
 """
 
 NO_OFFSET = -1
-THE_END_MS = -1
+END_OF_QUEUE_MS = -1
 
 
 @frozen(kw_only=True)
@@ -67,7 +67,7 @@ class GroupSettings:
 
 
 @frozen(kw_only=True)
-class ResetTo:
+class NewOffset:
     """The new offset of a consumer group in one queue."""
 
     broker_name: str
@@ -90,10 +90,10 @@ async def settings(
             return None
         return GroupSettings(broker_name=broker.broker_name, config=config)
 
-    found = tuple(result for result in await map_concurrently(brokers, ask) if result is not None)
-    if not found:
+    results = tuple(result for result in await map_concurrently(brokers, ask) if result is not None)
+    if not results:
         raise UnknownName(f"no broker knows consumer group {group!r}")
-    return found
+    return results
 
 
 async def update(
@@ -156,19 +156,19 @@ async def delete(
     request = DeleteGroup(group_name=group, clean_offset=clean)
     addresses = await admin.masters(cluster, broker_address)
 
-    async def knows(address: str) -> bool:
+    async def has_data(address: str) -> bool:
         if await _settings_at(admin, address, group) is not None:
             return True
         return clean and await _has_leftovers(admin, address, group)
 
-    known = await map_concurrently(addresses, knows)
+    had_data = await map_concurrently(addresses, has_data)
     await admin.tell_masters(request, cluster, broker_address)
     for prefix in ("%RETRY%", "%DLQ%") if clean else ():
         if broker_address is None:
             await admin.delete_topic(prefix + group, cluster=cluster)
         else:
             await admin.tell_masters(DeleteTopic(topic=prefix + group), None, broker_address)
-    return tuple(address for address, existed in zip(addresses, known, strict=True) if existed)
+    return tuple(address for address, existed in zip(addresses, had_data, strict=True) if existed)
 
 
 async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> ConsumerConnections:
@@ -190,30 +190,34 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
             raise
         return decode_response(ConsumerConnections, reply.body, address)
 
-    found = [result for result in await map_concurrently(brokers, ask) if result is not None]
-    if not found:
+    responses = [result for result in await map_concurrently(brokers, ask) if result is not None]
+    if not responses:
         raise UnknownName(f"no consumer of group {group!r} is online")
     clients = {
-        client.client_id: client for connections in found for client in connections.connection_set
+        client.client_id: client
+        for connections in responses
+        for client in connections.connection_set
     }
     return evolve(
-        found[0],
+        responses[0],
         connection_set=tuple(clients.values()),
-        subscription_differences=_differences(found) or None,
+        subscription_differences=_differences(responses) or None,
     )
 
 
-def _differences(found: Iterable[ConsumerConnections]) -> dict[str, dict[str, tuple[str, ...]]]:
+def _differences(responses: Iterable[ConsumerConnections]) -> dict[str, dict[str, tuple[str, ...]]]:
     """Merge the conflicting subscriptions that the brokers report.
 
     The result maps each topic to its expressions, and each expression to client ids.
     """
     merged: dict[str, dict[str, tuple[str, ...]]] = {}
-    for connections in found:
+    for connections in responses:
         for topic, expressions in (connections.subscription_differences or {}).items():
-            known = merged.setdefault(topic, {})
+            ids_by_expression = merged.setdefault(topic, {})
             for expression, ids in expressions.items():
-                known[expression] = tuple(sorted({*known.get(expression, ()), *ids}))
+                ids_by_expression[expression] = tuple(
+                    sorted({*ids_by_expression.get(expression, ()), *ids})
+                )
     return merged
 
 
@@ -258,9 +262,13 @@ async def producers_of(admin: Admin, group: str, topic: str) -> tuple[ClientConn
             raise
         return decode_response(ProducerConnections, reply.body, address)
 
-    found = await map_concurrently(addresses, ask)
+    responses = await map_concurrently(addresses, ask)
     return tuple(
-        {c.client_id: c for connections in found for c in connections.connection_set}.values()
+        {
+            client.client_id: client
+            for connections in responses
+            for client in connections.connection_set
+        }.values()
     )
 
 
@@ -275,11 +283,11 @@ async def reset(
     group: str,
     topic: str,
     *,
-    at_ms: int = THE_END_MS,
+    at_ms: int = END_OF_QUEUE_MS,
     queue_id: int = -1,
     offset: int = NO_OFFSET,
     broker_name: str | None = None,
-) -> tuple[ResetTo, ...]:
+) -> tuple[NewOffset, ...]:
     """Reset a consumer group's offsets, and return the new offsets.
 
     The target is a point in time, the end of each queue, or an offset in one queue. Connected
@@ -308,10 +316,10 @@ async def reset(
         address = leader_of(broker)
         return decode_response(OffsetsByQueue, (await admin.ask(address, request)).body, address)
 
-    found = await map_concurrently(brokers, reset_at)
+    responses = await map_concurrently(brokers, reset_at)
     return tuple(
-        ResetTo(broker_name=queue.broker_name, queue_id=queue.queue_id, offset=new_offset)
-        for offsets in found
+        NewOffset(broker_name=queue.broker_name, queue_id=queue.queue_id, offset=new_offset)
+        for offsets in responses
         for queue, new_offset in sorted(offsets.offset_table.items(), key=lambda item: item[0])
     )
 
@@ -335,10 +343,10 @@ async def names(admin: Admin) -> tuple[str, ...]:
         address = preferred_address(broker)
         return decode_response(GroupTable, (await admin.ask(address, GetAllGroups())).body, address)
 
-    found = set(await admin.consumer_groups())
+    group_names = set(await admin.consumer_groups())
     for table in await map_concurrently(brokers, ask):
-        found.update(table.subscription_group_table)
-    return tuple(sorted(found))
+        group_names.update(table.subscription_group_table)
+    return tuple(sorted(group_names))
 
 
 async def is_known(admin: Admin, group: str) -> bool:

@@ -101,19 +101,21 @@ def evaluate_health(
     `Admin.stable_address_states`. *expected* names the broker groups that must exist, whether or
     not a name server knows them.
     """
-    responding = [server for server in name_servers if server.info is not None]
-    found = [
-        _name_server_finding(server, bool(responding))
+    responsive_servers = [server for server in name_servers if server.info is not None]
+    findings = [
+        _name_server_finding(server, bool(responsive_servers))
         for server in name_servers
         if server.info is None
     ]
     grouped = by_group(members)
     groups = [
-        _with_stable_address(_evaluate_group(name, group, responding), group, responding, stable)
+        _with_stable_address(
+            _evaluate_group(name, group, responsive_servers), group, responsive_servers, stable
+        )
         for name, group in sorted(grouped.items())
     ]
-    if responding:
-        found += [
+    if responsive_servers:
+        findings += [
             Finding(
                 severity=Severity.UNAVAILABLE,
                 about="group",
@@ -124,20 +126,20 @@ def evaluate_health(
             if name not in grouped
         ]
         if not grouped and not expected:
-            found.append(
+            findings.append(
                 Finding(
                     severity=Severity.UNAVAILABLE,
                     about="group",
                     text="no broker is registered with "
-                    + ", ".join(server.address for server in responding),
+                    + ", ".join(server.address for server in responsive_servers),
                 )
             )
-    found += [finding for group in groups for finding in group.findings]
+    findings += [finding for group in groups for finding in group.findings]
     worst_first = list(Severity)[::-1]
     return Health(
         name_servers=tuple(name_servers),
         groups=tuple(groups),
-        findings=tuple(sorted(found, key=lambda problem: worst_first.index(problem.severity))),
+        findings=tuple(sorted(findings, key=lambda problem: worst_first.index(problem.severity))),
     )
 
 
@@ -171,11 +173,11 @@ def _with_stable_address(
     working = next((state for state in states if state.failure is None), None)
     if working is not None and all(member.failure for member in members):
         group = _evaluate_from_outside(group, members, working)
-    shown = (name_server.stable_addresses.get(name) for name_server in name_servers)
+    advertised_addresses = (name_server.stable_addresses.get(name) for name_server in name_servers)
     return evolve(
         group,
         findings=(*group.findings, *evaluate_stable_address(members, name_servers, states)),
-        stable_address=next(filter(None, shown), ""),
+        stable_address=next(filter(None, advertised_addresses), ""),
         reached_node="" if working is None else working.runtime.get("raftNode", ""),
     )
 
@@ -219,7 +221,7 @@ def _member_report(member: MemberState, leader: MemberState | None) -> MemberRep
         membership=member.membership,
         leads=member is leader,
         failure=member.failure,
-        in_touch=_is_in_touch(member, leader),
+        in_touch=_is_connected(member, leader),
         lag=_lag(member, leader),
         disk_low=member.runtime.get("diskRefusesSends") == "true",
         disk_free_bytes=member.index("diskFreeBytes") or 0,
@@ -257,7 +259,7 @@ def _master_among(members: Sequence[MemberState]) -> MemberState | None:
     return masters[0] if masters else None
 
 
-def _is_in_touch(member: MemberState, leader: MemberState | None) -> bool:
+def _is_connected(member: MemberState, leader: MemberState | None) -> bool:
     """Check whether the member responds and, if there is a leader, follows that leader."""
     if member.failure is not None:
         return False

@@ -74,7 +74,7 @@ class MemberAdmin(AccessAdmin):
         name_servers = await self.name_server_states()
         members = await self._members(name_servers, cluster)
         for group in by_group(members).values():
-            await self._require_in_reach(group, name_servers)
+            await self._check_members_reachable(group, name_servers)
         return members
 
     async def raft_status(self, *, cluster: str | None = None) -> tuple[RaftState, ...]:
@@ -113,8 +113,8 @@ class MemberAdmin(AccessAdmin):
             for state in name_servers:
                 if isinstance(state.error, NOT_ADMITTED):
                     raise state.error
-        tried = members if try_stable_addresses else ()
-        stable = await self.stable_address_states(name_servers, tried)
+        members_to_check = members if try_stable_addresses else ()
+        stable = await self.stable_address_states(name_servers, members_to_check)
         return evaluate_health(name_servers, members, expected=groups, stable=stable)
 
     async def stable_address_states(
@@ -147,14 +147,18 @@ class MemberAdmin(AccessAdmin):
         info = await self.cluster_routes()
         groups = groups_of(info, None) if broker_name is None else [_only_group(info, broker_name)]
         addresses = [address for group in groups for address in group.members.values()]
-        found = dict(zip(addresses, await map_concurrently(addresses, self._events), strict=True))
+        events_by_address = dict(
+            zip(addresses, await map_concurrently(addresses, self._events), strict=True)
+        )
         for group in groups:
             members = group.member_addrs or {}
-            if members and all(found[address] is None for address in members.values()):
+            if members and all(events_by_address[address] is None for address in members.values()):
                 stable = preferred_address(group)
                 if await self._events(stable) is not None:
                     raise stable_addresses.out_of_reach(group.broker_name, stable, members.values())
-        return merged_events(event for events in found.values() for event in events or ())
+        return merged_events(
+            event for events in events_by_address.values() for event in events or ()
+        )
 
     async def transfer_leader(self, node: str, *, broker_name: str | None = None) -> str:
         """Make the member *node* the leader of its broker group, and return the group's name.
@@ -292,27 +296,31 @@ class MemberAdmin(AccessAdmin):
         if not responses:
             raise next(server.error for server in name_servers if server.error is not None)
         info = merged(responses)
-        lost = [
+        lost_groups = [
             lost_group
             for lost_group in (info.lost_groups or {}).values()
             if cluster in (None, lost_group.cluster)
         ]
-        only_lost = bool(lost) and cluster is not None and cluster not in info.cluster_addr_table
+        only_lost = (
+            bool(lost_groups) and cluster is not None and cluster not in info.cluster_addr_table
+        )
         groups = () if only_lost else groups_of(info, cluster)
-        listed = [
+        members_to_query = [
             MemberState(
                 cluster=group.cluster,
                 broker_name=group.broker_name,
-                broker_id=NOT_REGISTERED_ID if group in lost else broker_id,
+                broker_id=NOT_REGISTERED_ID if group in lost_groups else broker_id,
                 address=address,
                 runtime={},
             )
-            for group in (*groups, *lost)
+            for group in (*groups, *lost_groups)
             for broker_id, address in sorted(group.broker_addrs.items())
         ]
-        known = identified(await map_concurrently(listed, self._query_member))
-        others = await map_concurrently(unregistered(known), self._query_member)
-        return tuple(sorted((*known, *others), key=lambda member: member.broker_name))
+        registered_members = identified(
+            await map_concurrently(members_to_query, self._query_member)
+        )
+        others = await map_concurrently(unregistered(registered_members), self._query_member)
+        return tuple(sorted((*registered_members, *others), key=lambda member: member.broker_name))
 
     async def _query_member(self, member: MemberState) -> MemberState:
         """Return the member with its statistics, or with the reason why they are unavailable."""
@@ -346,7 +354,7 @@ class MemberAdmin(AccessAdmin):
                 return evolve(state, failure=failure)
         return evolve(state, runtime=runtime)
 
-    async def _require_in_reach(
+    async def _check_members_reachable(
         self, members: Sequence[MemberState], name_servers: Sequence[NameServerState]
     ) -> None:
         """Raise MembersOutOfReach if this broker group responds only at its stable address."""

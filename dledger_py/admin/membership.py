@@ -23,7 +23,7 @@ class ListedMember:
     """The member's client address, or empty if it is unknown. Older releases do not report it."""
 
 
-def merged(found: Iterable[ClusterInfo]) -> ClusterInfo:
+def merged(responses: Iterable[ClusterInfo]) -> ClusterInfo:
     """Merge the registrations of several name servers.
 
     If two name servers disagree about a member, the first one takes precedence. A stable address
@@ -31,25 +31,25 @@ def merged(found: Iterable[ClusterInfo]) -> ClusterInfo:
     """
     groups: dict[str, BrokerData] = {}
     clusters: dict[str, tuple[str, ...]] = {}
-    lost: dict[str, BrokerData] = {}
-    for info in found:
-        lost |= info.lost_groups or {}
+    lost_groups: dict[str, BrokerData] = {}
+    for info in responses:
+        lost_groups |= info.lost_groups or {}
         for name, group in info.broker_addr_table.items():
-            known = groups.setdefault(name, group)
-            if known.member_addrs is not None or group.member_addrs is not None:
-                groups[name] = group if known.member_addrs is None else known
+            existing = groups.setdefault(name, group)
+            if existing.member_addrs is not None or group.member_addrs is not None:
+                groups[name] = group if existing.member_addrs is None else existing
                 continue
-            addresses = dict(known.broker_addrs)
+            addresses = dict(existing.broker_addrs)
             for broker_id, address in group.broker_addrs.items():
                 if address not in addresses.values():
                     addresses.setdefault(broker_id, address)
-            groups[name] = evolve(known, broker_addrs=addresses)
+            groups[name] = evolve(existing, broker_addrs=addresses)
         for cluster, names in info.cluster_addr_table.items():
             clusters[cluster] = tuple(dict.fromkeys((*clusters.get(cluster, ()), *names)))
     return ClusterInfo(
         broker_addr_table=groups,
         cluster_addr_table=clusters,
-        lost_groups={name: group for name, group in lost.items() if name not in groups},
+        lost_groups={name: group for name, group in lost_groups.items() if name not in groups},
     )
 
 
@@ -66,8 +66,8 @@ def leader_among(members: Iterable[MemberState]) -> MemberState | None:
 
     If several members claim to be the leader, return the one with the highest term.
     """
-    leading = [member for member in members if member.failure is None and member.role == "leader"]
-    return max(leading, key=lambda member: member.term or 0, default=None)
+    leaders = [member for member in members if member.failure is None and member.role == "leader"]
+    return max(leaders, key=lambda member: member.term or 0, default=None)
 
 
 def listed(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
@@ -76,10 +76,10 @@ def listed(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
     This uses the leader's log, or else the log of the member with the highest term and the most
     entries. The result is empty if no member reports the membership.
     """
-    responding = [member for member in members if member.runtime.get("raftMembership")]
-    if not responding:
+    reporters = [member for member in members if member.runtime.get("raftMembership")]
+    if not reporters:
         return ()
-    source = leader_among(responding) or max(responding, key=_progress)
+    source = leader_among(reporters) or max(reporters, key=_progress)
     addresses = _pairs(source.runtime.get("raftClientAddresses", ""), "=")
     memberships = _pairs(source.runtime["raftMembership"], ":")
     return tuple(
@@ -93,23 +93,25 @@ def identified(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
 
     The result is ordered by broker group.
     """
-    found = []
+    results = []
     for group in by_group(members).values():
-        known = {entry.node: entry for entry in listed(group)}
-        node_by_address = {entry.address: entry.node for entry in known.values() if entry.address}
+        entries_by_node = {entry.node: entry for entry in listed(group)}
+        node_by_address = {
+            entry.address: entry.node for entry in entries_by_node.values() if entry.address
+        }
         nodes = [
             state.node or state.runtime.get("raftNode") or node_by_address.get(state.address, "")
             for state in group
         ]
         unnamed = [number for number, node in enumerate(nodes) if not node]
-        unassigned = known.keys() - set(nodes)
+        unassigned = entries_by_node.keys() - set(nodes)
         # Older releases report no addresses, so match by elimination.
         if len(unnamed) == len(unassigned) == 1:
             (nodes[unnamed[0]],) = unassigned
         for member, node in zip(group, nodes, strict=True):
-            membership = known[node].membership if node in known else ""
-            found.append(evolve(member, node=node, membership=membership))
-    return tuple(found)
+            membership = entries_by_node[node].membership if node in entries_by_node else ""
+            results.append(evolve(member, node=node, membership=membership))
+    return tuple(results)
 
 
 def unregistered(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
@@ -117,10 +119,10 @@ def unregistered(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
 
     *members* must be the result of `identified`. The returned members have no statistics.
     """
-    found = []
+    missing_members = []
     for name, group in by_group(members).items():
-        present = {member.node for member in group}
-        found += [
+        registered_nodes = {member.node for member in group}
+        missing_members += [
             MemberState(
                 cluster=group[0].cluster,
                 broker_name=name,
@@ -131,9 +133,9 @@ def unregistered(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
                 runtime={},
             )
             for entry in listed(group)
-            if entry.node not in present
+            if entry.node not in registered_nodes
         ]
-    return tuple(found)
+    return tuple(missing_members)
 
 
 def _progress(member: MemberState) -> tuple[int, int]:
@@ -143,5 +145,5 @@ def _progress(member: MemberState) -> tuple[int, int]:
 
 def _pairs(text: str, separator: str) -> dict[str, str]:
     """Parse a list of pairs, such as `n0=a,n1=b`."""
-    found = (pair.partition(separator) for pair in text.split(",") if pair)
-    return {name: value for name, _, value in found}
+    pairs = (pair.partition(separator) for pair in text.split(",") if pair)
+    return {name: value for name, _, value in pairs}

@@ -54,7 +54,7 @@ MESSAGES_MAX: Final = 64
 This is also the default limit for a complete search.
 """
 
-UNIQUE_MAX: Final = 32
+UNIQUE_ID_MATCHES_MAX: Final = 32
 """The maximum number of messages with the same unique id that one request returns."""
 
 TRACES_MAX: Final = 1000
@@ -84,7 +84,7 @@ class Track:
     """The status of one message in one consumer group."""
 
     group: str
-    standing: ConsumeStatus
+    status: ConsumeStatus
     detail: str = ""
 
 
@@ -95,7 +95,7 @@ class KeyedMessages:
     messages: tuple[Message, ...]
     more: bool = False
     """Whether older matching messages exist beyond the requested limit."""
-    given_up: bool = False
+    is_incomplete: bool = False
     """Whether a broker stopped before it had searched its entire log."""
 
 
@@ -124,43 +124,47 @@ async def search(
     route = await admin.topic_route(topic)
 
     async def ask(group: BrokerData) -> KeyedMessages:
-        return await _pages(admin, group, request, most + 1)
+        return await _search_group(admin, group, request, most + 1)
 
     pages = await map_concurrently(route.broker_datas, ask)
-    found = [message for page in pages for message in page.messages]
-    found.sort(key=lambda message: message.stored_at, reverse=True)
+    matches = [message for page in pages for message in page.messages]
+    matches.sort(key=lambda message: message.stored_at, reverse=True)
     return KeyedMessages(
-        messages=tuple(found[:most]),
-        more=len(found) > most,
-        given_up=any(page.given_up for page in pages),
+        messages=tuple(matches[:most]),
+        more=len(matches) > most,
+        is_incomplete=any(page.is_incomplete for page in pages),
     )
 
 
-async def _pages(
-    admin: Admin, group: BrokerData, request: QueryMessage, most: int
+async def _search_group(
+    admin: Admin, group: BrokerData, request: QueryMessage, limit: int
 ) -> KeyedMessages:
     """Return the newest matching messages of one broker group, using as many requests as needed."""
     address = preferred_address(group)
-    found: dict[int, Message] = {}  # by log position
-    given_up = False
+    matches: dict[int, Message] = {}  # by log position
+    is_incomplete = False
     next_page: QueryMessage | None = request
-    while next_page is not None and len(found) < most:
+    while next_page is not None and len(matches) < limit:
         try:
             reply = await admin.ask(address, next_page)
         except ResponseError as error:
             if error.code == ResponseCode.QUERY_NOT_FOUND:
                 break
-            if not found:
+            if not matches:
                 raise
-            given_up = True
+            is_incomplete = True
             break
         page = messages_in(reply.body, group.broker_name, address)
-        is_new = any(position not in found for position in page)
-        found |= {position: message for position, message in page.items() if position not in found}
+        is_new = any(position not in matches for position in page)
+        matches |= {
+            position: message for position, message in page.items() if position not in matches
+        }
         next_page, skipped = _next_page(next_page, page, is_new=is_new)
-        given_up |= skipped
-    newest = sorted(found, reverse=True)[:most]
-    return KeyedMessages(messages=tuple(found[position] for position in newest), given_up=given_up)
+        is_incomplete |= skipped
+    newest = sorted(matches, reverse=True)[:limit]
+    return KeyedMessages(
+        messages=tuple(matches[position] for position in newest), is_incomplete=is_incomplete
+    )
 
 
 def _next_page(
@@ -171,7 +175,7 @@ def _next_page(
     The request is None if there can be no older messages. *is_new* is true if *page* contains
     messages that earlier pages did not.
     """
-    if not page or (request.by_unique_key and len(page) < UNIQUE_MAX):
+    if not page or (request.by_unique_key and len(page) < UNIQUE_ID_MATCHES_MAX):
         # It is not worth searching the entire log again for more copies of the same message.
         return None, False
     oldest = min(page)
@@ -217,18 +221,18 @@ async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
     """Return the status of a message in each consumer group of its topic, sorted by group name."""
     broker, topic = message.queue.broker, message.queue.topic
     route = await admin.topic_route(topic)
-    found = [group for group in route.broker_datas if group.broker_name == broker]
-    if not found:
+    broker_groups = [group for group in route.broker_datas if group.broker_name == broker]
+    if not broker_groups:
         raise NoRoute(topic, f"it currently has no broker group {broker!r}")
-    address = preferred_address(found[0])
+    address = preferred_address(broker_groups[0])
     reply = await admin.ask(address, QueryTopicGroups(topic=topic))
     groups = decode_response(GroupList, reply.body, address).group_list
 
     async def ask(group: str) -> Track:
         try:
-            return await _track(admin, found[0], message, group)
+            return await _track(admin, broker_groups[0], message, group)
         except ClientError as error:
-            return Track(group=group, standing=ConsumeStatus.UNKNOWN, detail=str(error))
+            return Track(group=group, status=ConsumeStatus.UNKNOWN, detail=str(error))
 
     return await map_concurrently(sorted(groups), ask)
 
@@ -245,16 +249,16 @@ async def trace(
 
     **Raises** NoRoute if the trace topic does not exist.
     """
-    found = await search(
+    result = await search(
         admin, topic, message_id, begin_ms=begin_ms, end_ms=end_ms, most=TRACES_MAX
     )
     bodies = []
-    for message in reversed(found.messages):
+    for message in reversed(result.messages):
         try:
             bodies.append(message.body)
         except UnsupportedCompression:
             bodies.append(message.stored_body)  # These bytes will be counted as unreadable.
-    return evolve(trace_of(message_id, bodies), more=found.more or found.given_up)
+    return evolve(trace_of(message_id, bodies), more=result.more or result.is_incomplete)
 
 
 async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | None, int]:
@@ -269,13 +273,15 @@ async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | No
     if position > LOG_POSITION_MAX:
         return None, 0
     groups = (await admin.cluster_routes()).broker_addr_table.values()
-    routed = [(group, address) for group in groups for address in group.broker_addrs.values()]
+    route_addresses = [
+        (group, address) for group in groups for address in group.broker_addrs.values()
+    ]
     # Messages that were stored before the group had a stable address contain a member's address.
     # Members are checked last, because this machine may be unable to resolve their names.
-    hidden = [
+    member_addresses = [
         (group, address) for group in groups for address in (group.member_addrs or {}).values()
     ]
-    for group, address in (*routed, *hidden):
+    for group, address in (*route_addresses, *member_addresses):
         if await is_at(address, host, port):
             return group, position
     return None, 0
@@ -292,29 +298,33 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
     request = GetConsumeStats(consumer_group=group, topic=queue.topic, topic_list=queue.topic)
     reply = await admin.ask(address, request)
     progress = decode_response(ConsumeStats, reply.body, address).offset_table.get(queue)
-    online = await _connected(admin, broker.broker_addrs.values(), group)
+    online = await _connected_consumers(admin, broker.broker_addrs.values(), group)
     subscription = online.subscription_table.get(queue.topic) if online else None
     if progress is not None and progress.consumer_offset > message.queue_offset:
-        wanted = subscription is None or _matches_tags(subscription, message)
+        passes_filter = subscription is None or _matches_tags(subscription, message)
         return Track(
             group=group,
-            standing=ConsumeStatus.CONSUMED if wanted else ConsumeStatus.CONSUMED_BUT_FILTERED,
+            status=ConsumeStatus.CONSUMED
+            if passes_filter
+            else ConsumeStatus.CONSUMED_BUT_FILTERED,
             detail=f"offset {progress.consumer_offset} in its queue",
         )
     if online is None:
-        standing = ConsumeStatus.NOT_ONLINE
+        status = ConsumeStatus.NOT_ONLINE
     elif online.message_model is MessageModel.BROADCASTING:
-        standing = ConsumeStatus.CONSUME_BROADCASTING
+        status = ConsumeStatus.CONSUME_BROADCASTING
     elif online.consume_type is ConsumeType.CONSUME_ACTIVELY:
-        standing = ConsumeStatus.PULL
+        status = ConsumeStatus.PULL
     else:
-        standing = ConsumeStatus.NOT_CONSUME_YET
+        status = ConsumeStatus.NOT_CONSUME_YET
     offset = progress.consumer_offset if progress is not None else 0
-    behind = message.queue_offset - offset
-    return Track(group=group, standing=standing, detail=f"{behind} messages before it in its queue")
+    backlog = message.queue_offset - offset
+    return Track(
+        group=group, status=status, detail=f"{backlog} messages before it in its queue"
+    )
 
 
-async def _connected(
+async def _connected_consumers(
     admin: Admin, addresses: Iterable[str], group: str
 ) -> ConsumerConnections | None:
     """Return the group's consumers from the first member that reports any, or None."""
@@ -346,10 +356,10 @@ def messages_in(body: bytes, broker: str, address: str) -> dict[int, Message]:
     **Raises** MalformedAnswer if the body cannot be decoded.
     """
     try:
-        found = decode_records(body)
+        records = decode_records(body)
     except MalformedRecord as error:
         raise MalformedAnswer(address, str(error)) from error
     return {
         record.physical_offset: as_message(record, Queue(record.topic, broker, record.queue_id))
-        for record in found
+        for record in records
     }

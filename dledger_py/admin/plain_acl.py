@@ -110,9 +110,9 @@ async def apply(
     A disabled user stays disabled. The call can be repeated after a failure.
     """
     disabled = {user.name for user in await admin.users(cluster=cluster) if not user.enabled}
-    before: defaultdict[str, list[PolicyEntry]] = defaultdict(list)
+    existing_entries: defaultdict[str, list[PolicyEntry]] = defaultdict(list)
     for entry in await admin.policies(cluster=cluster):
-        before[entry.user].append(entry)
+        existing_entries[entry.user].append(entry)
     for account in accounts:
         name = account.name
         await admin.create_user(
@@ -123,8 +123,12 @@ async def apply(
             cluster=cluster,
         )
         await admin.set_entries(account.entries, cluster=cluster)
-        kept = {(imported.default, imported.resource) for imported in account.entries}
-        stale = [entry for entry in before[name] if (entry.default, entry.resource) not in kept]
+        imported_keys = {(imported.default, imported.resource) for imported in account.entries}
+        stale = [
+            entry
+            for entry in existing_entries[name]
+            if (entry.default, entry.resource) not in imported_keys
+        ]
         # Remove denials last, so that the user does not temporarily gain permissions.
         for obsolete in sorted(stale, key=lambda entry: not entry.allows):
             await admin.revoke(name, [obsolete.resource], default=obsolete.default, cluster=cluster)
@@ -159,12 +163,12 @@ class _Reader:
         members = _members(node, _ACCOUNT_KEYS)
         for key, check in (("accessKey", check_name), ("secretKey", check_secret)):
             if key not in members:
-                raise _invalid(node, f"the account has no {key}, or its value needs quotes")
+                raise _error_at(node, f"the account has no {key}, or its value needs quotes")
             text = _text(members[key])
             try:
                 check(text)
             except ValueError as error:
-                raise _invalid(members[key], f"{key}: {error}") from None
+                raise _error_at(members[key], f"{key}: {error}") from None
         name = _text(members["accessKey"])
         if whitelist := members.get("whiteRemoteAddress"):
             self._note(
@@ -183,7 +187,7 @@ class _Reader:
 
     def _entries(self, user: str, members: dict[str, yaml.Node]) -> Iterator[PolicyEntry]:
         defaults: dict[str, tuple[str, ...]] = {}
-        named: dict[str, tuple[str, ...]] = {}
+        explicit_actions: dict[str, tuple[str, ...]] = {}
         for kind in ("Group", "Topic"):
             node = members.get(f"default{kind}Perm")
             defaults[kind] = self._actions(node, _text(node)) if node else ()
@@ -191,14 +195,16 @@ class _Reader:
                 yield from entries_for(
                     user, [f"{kind}:*"], defaults[kind], allows=True, default=True
                 )
-            named.update(self._named(kind, _items(members.get(f"{kind.lower()}Perms"))))
-        for resource, actions in named.items():
+            explicit_actions.update(
+                self._explicit_permissions(kind, _items(members.get(f"{kind.lower()}Perms")))
+            )
+        for resource, actions in explicit_actions.items():
             yield from entries_for(user, [resource], actions or ["All"], allows=bool(actions))
             if actions and not set(actions).issuperset(defaults[resource.partition(":")[0]]):
                 # Deny the remaining actions, which the default permission would otherwise allow.
                 yield from entries_for(user, [resource], ["All"], allows=False, default=True)
 
-    def _named(
+    def _explicit_permissions(
         self, kind: str, nodes: Sequence[yaml.Node]
     ) -> Iterator[tuple[str, tuple[str, ...]]]:
         seen: set[str] = set()
@@ -216,7 +222,7 @@ class _Reader:
                 seen.add(resource)
                 yield parse_resource(resource), self._actions(node, permission)
             except ValueError:
-                raise _invalid(node, "expected name=permission, such as orders=PUB|SUB") from None
+                raise _error_at(node, "expected name=permission, such as orders=PUB|SUB") from None
 
     def _actions(self, node: yaml.Node, permission: str) -> tuple[str, ...]:
         if permission.strip() not in ACTIONS:
@@ -234,18 +240,20 @@ def _members(node: yaml.Node, keys: Sequence[str]) -> dict[str, yaml.Node]:
     """Validate the keys of a mapping node, and return its non-empty values by key."""
     expected = f"expected `key: value` with one of the keys {', '.join(keys)}"
     if not isinstance(node, yaml.MappingNode):
-        raise _invalid(node, expected)
+        raise _error_at(node, expected)
     seen: set[str] = set()
     for key, _ in node.value:
         if _text(key) in seen:
-            raise _invalid(key, "this key appears twice; check that every account starts with `- `")
+            raise _error_at(
+                key, "this key appears twice; check that every account starts with `- `"
+            )
         seen.add(key.value)
     merged = copy.deepcopy(node) if "<<" in seen else node  # Flattening modifies the nodes.
     yaml.constructor.SafeConstructor().flatten_mapping(merged)
     for key, _ in merged.value:
         if key.value not in keys:
             close = difflib.get_close_matches(str(key.value), keys, n=1)
-            raise _invalid(key, f"{expected}; did you mean {close[0]}?" if close else expected)
+            raise _error_at(key, f"{expected}; did you mean {close[0]}?" if close else expected)
     members = {key.value: value for key, value in merged.value}
     return {
         key: value
@@ -258,20 +266,20 @@ def _items(node: yaml.Node | None) -> list[yaml.Node]:
     if node is None:
         return []
     if not isinstance(node, yaml.SequenceNode):
-        raise _invalid(node, "expected a list, whose lines start with `- `")
+        raise _error_at(node, "expected a list, whose lines start with `- `")
     return [item for item in node.value if item.value]
 
 
 def _text(node: yaml.Node) -> str:
     if not isinstance(node, yaml.ScalarNode) or not node.tag.startswith(_STANDARD_TAG):
-        raise _invalid(node, "expected a string; put the value in quotes")
+        raise _error_at(node, "expected a string; put the value in quotes")
     return str(node.value)
 
 
 def _boolean(node: yaml.Node) -> bool:
     value = yaml.SafeLoader.bool_values.get(_text(node).lower())
     if value is None:
-        raise _invalid(node, "expected true or false")
+        raise _error_at(node, "expected true or false")
     return bool(value)
 
 
@@ -281,11 +289,11 @@ def _addresses(node: yaml.Node) -> str:
     Other values are omitted, because they might be secrets.
     """
     texts = map(_text, _items(node) if isinstance(node, yaml.SequenceNode) else [node])
-    shown = [
+    patterns = [
         text for text in texts if re.fullmatch(r"\*|([\da-f*{},-]*[.:]){2,}[\da-f*{},-]+", text)
     ]
-    return f" ({', '.join(shown)})" if shown else ""
+    return f" ({', '.join(patterns)})" if patterns else ""
 
 
-def _invalid(node: yaml.Node, text: str) -> InvalidAclFile:
+def _error_at(node: yaml.Node, text: str) -> InvalidAclFile:
     return InvalidAclFile(f"line {node.start_mark.line + 1}: {text}")

@@ -59,23 +59,23 @@ async def newest(
     admin: Admin, topic: str, queues: Sequence[QueueState], count: int
 ) -> list[ListedMessage]:
     """Return the last *count* messages in these queues, newest first."""
-    filled = [candidate for candidate in queues if candidate.max_offset > candidate.min_offset]
-    recent = sorted(filled, key=lambda candidate: -candidate.last_update_ms)[:count]
-    timed: list[tuple[float, ListedMessage]] = []
+    non_empty = [candidate for candidate in queues if candidate.max_offset > candidate.min_offset]
+    recent = sorted(non_empty, key=lambda candidate: -candidate.last_update_ms)[:count]
+    entries_with_times: list[tuple[float, ListedMessage]] = []
     for broker in dict.fromkeys(candidate.broker_name for candidate in recent):
         address = await address_of(admin, broker)
         broker_queues = [candidate for candidate in recent if candidate.broker_name == broker]
-        listed: list[ListedMessage] = []
+        entries: list[ListedMessage] = []
         for state in broker_queues:
             first = max(state.min_offset, state.max_offset - count)
             queue = Queue(topic, broker, state.queue_id)
-            listed += await _list_entries(admin, address, queue, first, count)
-        listed.sort(key=lambda entry: -entry.position)
+            entries += await _list_entries(admin, address, queue, first, count)
+        entries.sort(key=lambda entry: -entry.position)
         stored_s = broker_queues[0].last_update_ms / 1000
-        for fetched in await _fetch_messages(admin, address, listed[:count]):
+        for fetched in await _fetch_messages(admin, address, entries[:count]):
             stored_s = fetched.message.stored_at.timestamp() if fetched.message else stored_s
-            timed.append((stored_s, fetched))
-    return [entry for _, entry in sorted(timed, key=lambda pair: -pair[0])[:count]]
+            entries_with_times.append((stored_s, fetched))
+    return [entry for _, entry in sorted(entries_with_times, key=lambda pair: -pair[0])[:count]]
 
 
 async def message_at(admin: Admin, queue: Queue, offset: int) -> Message:
@@ -102,14 +102,16 @@ async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
     if not 0 <= position <= LOG_POSITION_MAX:
         return None
     groups = (await admin.cluster_routes()).broker_addr_table.values()
-    named = [
+    matching_groups = [
         group
         for group in groups
         if f"{host}:{port}" in (*group.broker_addrs.values(), *group.members.values())
     ]
-    for group in named or groups:
+    for group in matching_groups or groups:
         message = await _view(admin, preferred_address(group), group.broker_name, position)
-        if message is not None and (named or message.offset_message_id == message_id.upper()):
+        if message is not None and (
+            matching_groups or message.offset_message_id == message_id.upper()
+        ):
             return message
     return None
 
@@ -152,7 +154,7 @@ async def _list_entries(
 
 
 async def _fetch_messages(
-    admin: Admin, address: str, listed: Sequence[ListedMessage]
+    admin: Admin, address: str, entries: Sequence[ListedMessage]
 ) -> tuple[ListedMessage, ...]:
     async def fetch(entry: ListedMessage) -> ListedMessage:
         if entry.size_bytes > LISTED_BYTES_MAX:
@@ -163,7 +165,7 @@ async def _fetch_messages(
             return evolve(entry, withheld=True)
         return evolve(entry, message=message)
 
-    return await map_concurrently(listed, fetch)
+    return await map_concurrently(entries, fetch)
 
 
 async def _view(admin: Admin, address: str, broker_name: str, position: int) -> Message | None:

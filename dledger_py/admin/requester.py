@@ -49,7 +49,7 @@ async def map_concurrently(
 
     **Raises** the error of the first item that failed.
     """
-    listed = list(items)
+    item_list = list(items)
     results: dict[int, ResultT] = {}
     failures: dict[int, ClientError] = {}
     limit = anyio.CapacityLimiter(PARALLEL_REQUESTS_MAX)
@@ -62,11 +62,11 @@ async def map_concurrently(
                 failures[number] = error
 
     async with anyio.create_task_group() as tasks:
-        for number, item in enumerate(listed):
+        for number, item in enumerate(item_list):
             tasks.start_soon(run_item, number, item)
     if failures:
         raise failures[min(failures)]
-    return tuple(results[number] for number in range(len(listed)))
+    return tuple(results[number] for number in range(len(item_list)))
 
 
 def groups_of(info: ClusterInfo, cluster: str | None) -> Sequence[BrokerData]:
@@ -74,8 +74,10 @@ def groups_of(info: ClusterInfo, cluster: str | None) -> Sequence[BrokerData]:
     if cluster is None:
         return [group for _, group in sorted(info.broker_addr_table.items())]
     if cluster not in info.cluster_addr_table:
-        known = ", ".join(sorted(info.cluster_addr_table)) or "none"
-        raise UnknownName(f"cluster {cluster!r} is not registered (registered clusters: {known})")
+        cluster_names = ", ".join(sorted(info.cluster_addr_table)) or "none"
+        raise UnknownName(
+            f"cluster {cluster!r} is not registered (registered clusters: {cluster_names})"
+        )
     names = info.cluster_addr_table[cluster]
     return [info.broker_addr_table[name] for name in sorted(names)]
 
@@ -209,8 +211,12 @@ class Requester:
         try:
             yield with_members(info)
         except Unreachable as error:
-            hidden = (group.member_addrs or {} for group in info.broker_addr_table.values())
-            if not error.hint and any(error.address in members.values() for members in hidden):
+            member_addresses = (
+                group.member_addrs or {} for group in info.broker_addr_table.values()
+            )
+            if not error.hint and any(
+                error.address in members.values() for members in member_addresses
+            ):
                 error.hint = MEMBERS_HINT
             raise
 

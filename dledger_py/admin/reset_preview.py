@@ -3,7 +3,7 @@
 from attrs import frozen
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.groups import THE_END_MS
+from dledger_py.admin.groups import END_OF_QUEUE_MS
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.remoting.commands.offsets import SearchOffset
 from dledger_py.remoting.commands.operations import GetConsumeStats
@@ -31,7 +31,7 @@ class OffsetMove:
 
 
 async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tuple[OffsetMove, ...]:
-    """Return the offset changes that a reset to *at_ms*, or to `THE_END_MS`, would make.
+    """Return the offset changes that a reset to *at_ms*, or to `END_OF_QUEUE_MS`, would make.
 
     **Raises** NoRoute if the topic does not exist.
     """
@@ -47,7 +47,7 @@ async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tup
 
     async def move(queue: MessageQueue) -> OffsetMove:
         after = progress[queue].broker_offset
-        if at_ms != THE_END_MS:
+        if at_ms != END_OF_QUEUE_MS:
             search = SearchOffset(topic=topic, queue_id=queue.queue_id, timestamp=at_ms)
             after = (await admin.ask(addresses[queue.broker_name], search)).header.offset
         return OffsetMove(
@@ -57,9 +57,9 @@ async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tup
             after=after,
         )
 
-    moved = [
+    readable_queues = [
         candidate
         for candidate in progress
         if candidate.queue_id < readable.get(candidate.broker_name, 0)
     ]
-    return await map_concurrently(sorted(moved), move)
+    return await map_concurrently(sorted(readable_queues), move)

@@ -17,7 +17,7 @@ from dledger_py.admin.records import (
 from dledger_py.client.errors import ClientError, TlsFailed, Unreachable
 from dledger_py.monitoring.health import Finding, Severity
 
-ABOUT: Final = "stable address"
+FINDING_SUBJECT: Final = "stable address"
 
 
 def addresses_of(
@@ -64,18 +64,20 @@ def evaluate_stable_address(
     """
     name = members[0].broker_name
     advertised = _advertised_addresses(name, name_servers)
-    findings = [_broken(state, advertised) for state in states if state.failure is not None]
+    findings = [
+        _failure_finding(state, advertised) for state in states if state.failure is not None
+    ]
     nodes_by_address: dict[str, list[str]] = {}
     for member in members:
         if member.failure is None:
             nodes_by_address.setdefault(member.stable_address, []).append(member.node)
     if len(nodes_by_address) > 1:
-        return [*findings, _disagreement(name, nodes_by_address)]
-    for agreed in nodes_by_address:
+        return [*findings, _disagreement_finding(name, nodes_by_address)]
+    for configured_address in nodes_by_address:
         findings += [
-            _not_advertised(name, name_server, agreed, address)
+            _mismatch_finding(name, name_server, configured_address, address)
             for name_server, address in advertised.items()
-            if address != agreed
+            if address != configured_address
         ]
     return findings
 
@@ -114,11 +116,11 @@ def _advertised_addresses(
     }
 
 
-def _broken(state: StableAddressState, advertised: Mapping[str, str]) -> Finding:
+def _failure_finding(state: StableAddressState, advertised: Mapping[str, str]) -> Finding:
     clients_get_only_this = set(advertised.values()) == {state.address}
     return Finding(
         severity=Severity.UNAVAILABLE if clients_get_only_this else Severity.DEGRADED,
-        about=ABOUT,
+        about=FINDING_SUBJECT,
         text=f"the stable address {state.address} of {state.broker_name} does not work:"
         f" {state.failure}",
         broker_name=state.broker_name,
@@ -126,33 +128,37 @@ def _broken(state: StableAddressState, advertised: Mapping[str, str]) -> Finding
     )
 
 
-def _disagreement(broker_name: str, nodes_by_address: Mapping[str, Sequence[str]]) -> Finding:
+def _disagreement_finding(
+    broker_name: str, nodes_by_address: Mapping[str, Sequence[str]]
+) -> Finding:
     settings = "; ".join(
         f"{address or 'none'} on {', '.join(nodes)}" for address, nodes in nodes_by_address.items()
     )
     return Finding(
         severity=Severity.NOTE,
-        about=ABOUT,
+        about=FINDING_SUBJECT,
         text=f"the members of {broker_name} have different stable addresses ({settings}): set the"
         " same stable_address on all of them",
         broker_name=broker_name,
     )
 
 
-def _not_advertised(broker_name: str, name_server: str, agreed: str, advertised: str) -> Finding:
+def _mismatch_finding(
+    broker_name: str, name_server: str, configured: str, advertised: str
+) -> Finding:
     if advertised:
         text = (
             f"gives clients the stable address {advertised} for {broker_name}, but the members "
-            f"that respond have {agreed or 'none'}"
+            f"that respond have {configured or 'none'}"
         )
     else:
         text = (
-            f"does not give clients the stable address {agreed} of {broker_name}, so they are slow"
-            " to find a new leader. It must run dledger-py 0.4 or later"
+            f"does not give clients the stable address {configured} of {broker_name}, so they are"
+            " slow to find a new leader. It must run dledger-py 0.4 or later"
         )
     return Finding(
         severity=Severity.DEGRADED,
-        about=ABOUT,
+        about=FINDING_SUBJECT,
         text=f"name server {name_server} {text}",
         broker_name=broker_name,
         address=name_server,

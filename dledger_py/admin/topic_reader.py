@@ -24,8 +24,10 @@ async def stored_between(
         offset = await client.min_offset(topic, queue.queue_id, broker=queue.broker)
         if begin_ms > 0:
             begin = _EPOCH + timedelta(milliseconds=min(begin_ms, _LATEST_MS))
-            found = await client.search_offset(topic, queue.queue_id, begin, broker=queue.broker)
-            offset = max(offset, found)
+            begin_offset = await client.search_offset(
+                topic, queue.queue_id, begin, broker=queue.broker
+            )
+            offset = max(offset, begin_offset)
         async with aclosing(read_range(client, queue, offset, end, tags=tags)) as messages:
             async for message in messages:
                 stored_ms = round(message.stored_at.timestamp() * 1000)

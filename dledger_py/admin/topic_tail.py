@@ -16,10 +16,10 @@ from dledger_py.client.subscriptions import Selection
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.remoting.wire.codes import ResponseCode
 
-WAIT_S: Final = 15.0
+LONG_POLL_TIMEOUT_S: Final = 15.0
 """How long a broker suspends a pull while it waits for the next message."""
 
-PAUSE_S: Final = 1.0
+RETRY_DELAY_S: Final = 1.0
 """The delay before retrying a queue that could not be read, for example because its leader failed.
 """
 
@@ -53,11 +53,11 @@ async def open_tail(
     sender, receiver = anyio.create_memory_object_stream[Message]()
     rejections: list[ClientError] = []
     async with receiver, open_tasks() as tasks:
-        with anyio.CancelScope() as reading:
+        with anyio.CancelScope() as read_scope:
 
             def on_rejection(error: ClientError) -> None:
                 rejections.append(error)
-                reading.cancel()
+                read_scope.cancel()
 
             async with sender:
                 for queue, begin in start_offsets:
@@ -74,8 +74,8 @@ async def _start_offset(client: Client, queue: Queue, start: datetime | None) ->
     topic, number, broker = queue.topic, queue.queue_id, queue.broker
     if start is None:
         return await client.max_offset(topic, number, broker=broker)
-    found = await client.search_offset(topic, number, start, broker=broker)
-    return max(found, await client.min_offset(topic, number, broker=broker))
+    offset = await client.search_offset(topic, number, start, broker=broker)
+    return max(offset, await client.min_offset(topic, number, broker=broker))
 
 
 class _Reader:
@@ -93,8 +93,8 @@ class _Reader:
         self._client, self._queue, self._selection = client, queue, selection
         self._end, self._on_failure, self._on_rejection = end, on_failure, on_rejection
 
-    async def run(self, offset: int, found: MemoryObjectSendStream[Message]) -> None:
-        async with found:
+    async def run(self, offset: int, sender: MemoryObjectSendStream[Message]) -> None:
+        async with sender:
             while self._end is None or offset < self._end:
                 try:
                     result = await self._client.pull(
@@ -103,7 +103,7 @@ class _Reader:
                         offset,
                         broker=self._queue.broker,
                         tags=self._selection,
-                        wait_s=WAIT_S if self._end is None else 0.0,
+                        wait_s=LONG_POLL_TIMEOUT_S if self._end is None else 0.0,
                     )
                 except ClientError as error:
                     if isinstance(error, NOT_ADMITTED) or (
@@ -113,11 +113,11 @@ class _Reader:
                         self._on_rejection(error)
                         return
                     self._on_failure(error)
-                    await anyio.sleep(PAUSE_S)
+                    await anyio.sleep(RETRY_DELAY_S)
                     continue
                 for message in result.messages:
                     if self._end is None or message.queue_offset < self._end:
-                        await found.send(message)
+                        await sender.send(message)
                 if self._end is not None and result.status is PullStatus.NOTHING_NEW:
                     return
                 offset = max(offset, result.next_offset)

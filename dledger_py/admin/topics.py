@@ -38,7 +38,7 @@ class UnreadQueues:
         return sum(self.messages.values())
 
     @property
-    def are_written(self) -> bool:
+    def has_unread_write_queues(self) -> bool:
         """Whether producers still send to queues that no consumer reads."""
         return self.write_queues > self.read_queues
 
@@ -57,7 +57,7 @@ async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
         address = preferred_address(broker)
         config = await _config(admin, address, topic)
         reply = await admin.ask(address, GetTopicStats(topic=topic))
-        stored = {
+        offsets_by_queue = {
             queue.queue_id: offsets
             for queue, offsets in decode_response(
                 TopicStats, reply.body, address
@@ -65,41 +65,45 @@ async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
             if queue.queue_id >= config.read_queue_nums and offsets.max_offset > offsets.min_offset
         }
         reply = await admin.ask(address, QueryTopicGroups(topic=topic))
-        groups = decode_response(GroupList, reply.body, address).group_list if stored else ()
+        groups = (
+            decode_response(GroupList, reply.body, address).group_list if offsets_by_queue else ()
+        )
         waiting = {
             queue_id: 0 if groups else offsets.max_offset - offsets.min_offset
-            for queue_id, offsets in stored.items()
+            for queue_id, offsets in offsets_by_queue.items()
         }
         for group in groups:
             reply = await admin.ask(address, GetConsumeStats(consumer_group=group, topic=topic))
             for queue, progress in decode_response(
                 ConsumeStats, reply.body, address
             ).offset_table.items():
-                if queue.queue_id in stored:
-                    first = max(progress.consumer_offset, stored[queue.queue_id].min_offset)
+                if queue.queue_id in offsets_by_queue:
+                    first = max(
+                        progress.consumer_offset, offsets_by_queue[queue.queue_id].min_offset
+                    )
                     remaining = progress.broker_offset - first
                     waiting[queue.queue_id] = max(remaining, waiting[queue.queue_id])
         return _unread(broker.broker_name, config, waiting)
 
-    found = await map_concurrently(brokers, ask)
-    return tuple(unread for unread in found if unread.messages or unread.are_written)
+    results = await map_concurrently(brokers, ask)
+    return tuple(unread for unread in results if unread.messages or unread.has_unread_write_queues)
 
 
 async def unread_by(admin: Admin, queues: Iterable[QueueLag]) -> tuple[UnreadQueues, ...]:
     """Return the queues in which a consumer group lags because consumers do not read them."""
-    behind: dict[tuple[str, str], dict[int, int]] = {}
+    lags: dict[tuple[str, str], dict[int, int]] = {}
     for queue in queues:
         if queue.lag > 0:
-            behind.setdefault((queue.topic, queue.broker_name), {})[queue.queue_id] = queue.lag
-    brokers = (await admin.cluster_routes()).broker_addr_table if behind else {}
+            lags.setdefault((queue.topic, queue.broker_name), {})[queue.queue_id] = queue.lag
+    brokers = (await admin.cluster_routes()).broker_addr_table if lags else {}
 
     async def ask(key: tuple[str, str]) -> UnreadQueues:
         topic, broker = key
         config = await _config(admin, preferred_address(brokers[broker]), topic)
-        return _unread(broker, config, behind[key])
+        return _unread(broker, config, lags[key])
 
-    found = await map_concurrently([key for key in behind if key[1] in brokers], ask)
-    return tuple(unread for unread in found if unread.messages)
+    results = await map_concurrently([key for key in lags if key[1] in brokers], ask)
+    return tuple(unread for unread in results if unread.messages)
 
 
 async def _config(admin: Admin, address: str, topic: str) -> TopicConfig:

@@ -131,7 +131,7 @@ class Consumed:
     """One delivery to one consumer, including its result if that is known."""
 
     group: str
-    begun_ms: int
+    started_ms: int
     """The start time, or 0 if only the end of the delivery is known."""
     client_host: str
     retry_times: int
@@ -163,16 +163,16 @@ class Trace:
 
 
 @define
-class Parsed:
+class ParseResult:
     """The records in a body, and the number of records that could not be read."""
 
     records: list[Record] = field(factory=list)
     unreadable: int = 0
 
 
-def parse(body: bytes) -> Parsed:
+def parse(body: bytes) -> ParseResult:
     """Parse the records in the body of a trace message."""
-    parsed = Parsed()
+    parsed = ParseResult()
     for text in body.decode(errors="replace").split(RECORD_END):
         if not text:
             continue
@@ -207,7 +207,7 @@ def trace_of(message_id: str, bodies: Iterable[bytes]) -> Trace:
     return Trace(
         message_id=message_id,
         sent=_sorted_by_time(record for record in records if isinstance(record, Sent)),
-        consumed=tuple(sorted(consumed, key=lambda delivery: (delivery.group, delivery.begun_ms))),
+        consumed=tuple(sorted(consumed, key=lambda delivery: (delivery.group, delivery.started_ms))),
         transactions=_sorted_by_time(
             record for record in records if isinstance(record, TransactionEnded)
         ),
@@ -224,7 +224,7 @@ def _consumed(begin: DeliveryStarted | None, end: DeliveryFinished | None) -> Co
     group = begin.group if begin is not None else end.group if end is not None else ""
     return Consumed(
         group=group,
-        begun_ms=begin.at_ms if begin is not None else 0,
+        started_ms=begin.at_ms if begin is not None else 0,
         client_host=begin.client_host if begin is not None else "",
         retry_times=begin.retry_times if begin is not None else 0,
         ended=end is not None,

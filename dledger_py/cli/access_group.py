@@ -92,8 +92,8 @@ def report_change(change: str, groups: Sequence[str]) -> None:
     say(printable(f"{change} (in {', '.join(groups)})"))
 
 
-def print_compared(
-    found: Mapping[T, Sequence[str]], fields: Sequence[Field], *, as_json: bool
+def print_with_missing_groups(
+    missing_in: Mapping[T, Sequence[str]], fields: Sequence[Field], *, as_json: bool
 ) -> None:
     """Print records together with the broker groups that do not have them.
 
@@ -101,8 +101,13 @@ def print_compared(
     """
     if as_json:
         print_json(
-            [{**as_document(record, fields), "missingIn": found[record]} for record in found]
+            [
+                {**as_document(record, fields), "missingIn": missing_in[record]}
+                for record in missing_in
+            ]
         )
         return
-    missing = Field("missingIn", "Missing In", lambda record: ",".join(found[record]))
-    print_records(found, [*fields, missing] if any(found.values()) else fields, as_json=False)
+    missing = Field("missingIn", "Missing In", lambda record: ",".join(missing_in[record]))
+    print_records(
+        missing_in, [*fields, missing] if any(missing_in.values()) else fields, as_json=False
+    )

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from dledger_py.ledger.group_recovery import LogExtent
     from dledger_py.storage.manifest import BackupFile, Manifest
 
-PATIENCE_S = 5.0
+COMMIT_WAIT_TIMEOUT_S = 5.0
 """How long a backup waits for a running member to record that its entries are committed.
 
 A member writes its commit index to disk once per second.
@@ -45,7 +45,7 @@ _json = click.option(
     "--patience",
     "patience_s",
     type=Duration(),
-    default=f"{PATIENCE_S:g}s",
+    default=f"{COMMIT_WAIT_TIMEOUT_S:g}s",
     show_default=True,
     help="How long to wait for a running member to learn that its last entries are committed.",
 )
@@ -97,19 +97,19 @@ def verify_backup(directory: str, *, as_json: bool) -> NoReturn:
     from dledger_py.storage.backup import check_backup
 
     with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
-        found = check_backup(RealFiles(), _without_trailing_slash(directory), progress=progress)
+        result = check_backup(RealFiles(), _without_trailing_slash(directory), progress=progress)
     if as_json:
-        print_json(_as_document(directory, found.manifest, found.damage))
+        print_json(_as_document(directory, result.manifest, result.damage))
     else:
-        manifest = found.manifest
+        manifest = result.manifest
         say(f"backup of {manifest.identity}, taken at {manifest.taken}")
         members = ", ".join(manifest.members) or "not recorded in the log"
         say(f"members: {members}; term {manifest.term}; committed up to {manifest.committed}")
-        for line in found.damage:
+        for line in result.damage:
             say(f"DAMAGED: {line}", style="bold red")
-        if not found.damage:
+        if not result.damage:
             say(f"sound: {_summary(manifest)}", style="green")
-    raise click.exceptions.Exit(FAILED if found.damage else DONE)
+    raise click.exceptions.Exit(FAILED if result.damage else DONE)
 
 
 @click.command()
@@ -205,29 +205,31 @@ def rescue(directories: tuple[str, ...], accepted: bool, as_json: bool) -> None:
             "--accept-data-loss takes exactly one DIR: give the one with the most up-to-date log",
             USAGE,
         )
-    found = []
+    extents = []
     for directory in directories:
         with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
-            found.append(log_extent(RealFiles(), _without_trailing_slash(directory), progress))
-    found.sort(key=lambda log: (log.last_term, log.last_index), reverse=True)
-    groups = {(log.identity.cluster, log.identity.group) for log in found}
+            extents.append(log_extent(RealFiles(), _without_trailing_slash(directory), progress))
+    extents.sort(key=lambda log: (log.last_term, log.last_index), reverse=True)
+    groups = {(log.identity.cluster, log.identity.group) for log in extents}
     if len(groups) > 1:
         fail(
             f"these directories belong to {len(groups)} different broker groups: "
             f"{', '.join(map(str, sorted(groups)))}"
         )
     if not accepted:
-        _show_reach(found, as_json=as_json)
+        _show_extents(extents, as_json=as_json)
         return
-    _rescue(found[0], as_json=as_json)
+    _rescue(extents[0], as_json=as_json)
 
 
-def _show_reach(found: "list[LogExtent]", *, as_json: bool) -> None:
-    best = found[0]
+def _show_extents(extents: "list[LogExtent]", *, as_json: bool) -> None:
+    best = extents[0]
     if as_json:
-        print_json({"reach": [_reach_document(log) for log in found], "rescued": False})
+        print_json({"reach": [_extent_document(log) for log in extents], "rescued": False})
         return
-    shape = columns("Directory", "Member", ">Last term", ">Last index", ">Committed", "Members")
+    table_columns = columns(
+        "Directory", "Member", ">Last term", ">Last index", ">Committed", "Members"
+    )
     rows = [
         (
             log.directory,
@@ -237,9 +239,9 @@ def _show_reach(found: "list[LogExtent]", *, as_json: bool) -> None:
             log.committed,
             ",".join(log.members),
         )
-        for log in found
+        for log in extents
     ]
-    print_table(shape, rows)
+    print_table(table_columns, rows)
     _warn(best)
     say(
         f"Nothing was changed. To perform the rescue, run: {program()} log rescue "
@@ -262,16 +264,18 @@ def _warn(best: "LogExtent") -> None:
     )
 
 
-def _rescue(found: "LogExtent", *, as_json: bool) -> None:
+def _rescue(extent: "LogExtent", *, as_json: bool) -> None:
     from dledger_py.ledger.group_recovery import rescue_member
     from dledger_py.storage import RealFiles
 
     if not as_json:
-        _warn(found)
-    with _reported_errors(found.directory), progress_reporter(as_json=as_json) as progress:
-        restored = rescue_member(RealFiles(), found.directory, randbits, progress)
+        _warn(extent)
+    with _reported_errors(extent.directory), progress_reporter(as_json=as_json) as progress:
+        restored = rescue_member(RealFiles(), extent.directory, randbits, progress)
     if as_json:
-        print_json({"reach": [_reach_document(found)], "rescued": True, "term": restored.end.term})
+        print_json(
+            {"reach": [_extent_document(extent)], "rescued": True, "term": restored.end.term}
+        )
         return
     member = restored.identity.member
     say(
@@ -373,12 +377,12 @@ def _as_document(directory: str, manifest: "Manifest", damage: tuple[str, ...]) 
     }
 
 
-def _reach_document(found: "LogExtent") -> dict[str, Any]:
+def _extent_document(extent: "LogExtent") -> dict[str, Any]:
     return {
-        "directory": found.directory,
-        "member": found.identity.member,
-        "lastTerm": found.last_term,
-        "lastIndex": found.last_index,
-        "committed": found.committed,
-        "members": list(found.members),
+        "directory": extent.directory,
+        "member": extent.identity.member,
+        "lastTerm": extent.last_term,
+        "lastIndex": extent.last_index,
+        "committed": extent.committed,
+        "members": list(extent.members),
     }

@@ -28,14 +28,16 @@ def broker_config(
     from dledger_py.admin import settings
 
     check_single_target(broker, cluster)
-    found = run_admin(
+    broker_settings = run_admin(
         name_servers,
         lambda admin: settings.read_settings(admin, cluster=cluster, broker_address=broker),
     )
     if as_json:
-        print_json([{"address": address, "settings": dict(table)} for address, table in found])
+        print_json(
+            [{"address": address, "settings": dict(table)} for address, table in broker_settings]
+        )
         return
-    for address, table in found:
+    for address, table in broker_settings:
         say(address, style="bold")
         print_table(columns("Key", "Value"), sorted(table.items()))
 

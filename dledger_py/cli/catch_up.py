@@ -35,22 +35,22 @@ async def wait_caught_up(
     with trio.move_on_after(timeout_s):
         while True:
             states = raft_states(await admin.cluster_list(cluster=cluster))
-            wanted = [
+            selected_states = [
                 state for state in states if member in (None, (state.broker_name, state.node))
             ]
             newest = _committed(states)
             goals, committed = newest | committed, newest
             missing = sum(
                 max(0, goals.get(state.broker_name, 0) - (state.applied_index or 0))
-                for state in wanted
+                for state in selected_states
             )
             if missing and not missing_max:
                 progress.begin("catching up", missing, "entries")
             if missing_max := max(missing_max, missing):
                 progress.update(missing_max - missing, missing_max)
-            have_leaders = all(state.broker_name in newest for state in wanted)
-            are_voters = not voting or all(state.membership == "voter" for state in wanted)
-            if wanted and have_leaders and are_voters and not missing:
+            have_leaders = all(state.broker_name in newest for state in selected_states)
+            are_voters = not voting or all(state.membership == "voter" for state in selected_states)
+            if selected_states and have_leaders and are_voters and not missing:
                 return True
             await trio.sleep(POLL_INTERVAL_S)
     return False

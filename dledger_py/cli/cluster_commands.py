@@ -257,10 +257,10 @@ def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float
 
     attached = AttachedCluster.find(directory)
     attached.check_running()
-    known = attached.state.broker_names
-    if group is not None and group not in known:
-        fail(f"the cluster has no broker group {group!r} (it has {', '.join(known)})")
-    group = group or known[0]
+    group_names = attached.state.broker_names
+    if group is not None and group not in group_names:
+        fail(f"the cluster has no broker group {group!r} (it has {', '.join(group_names)})")
+    group = group or group_names[0]
     leader = _wait_leaders(attached, wait_s, (group,), other_than=None).get(group)
     if leader is None:
         fail(
@@ -278,7 +278,7 @@ def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float
         wait_s,
         led_groups,
         other_than=leader,
-        found=lambda name: took_s.setdefault(name, time.monotonic() - started_s),
+        on_leader=lambda name: took_s.setdefault(name, time.monotonic() - started_s),
     )
     if as_json:
         print_json(
@@ -294,10 +294,10 @@ def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float
             }
         )
     else:
-        detail = "" if len(known) == 1 else f", the leader of {', '.join(led_groups)}"
+        detail = "" if len(group_names) == 1 else f", the leader of {', '.join(led_groups)}"
         say(f"killed {leader} (pid {pid}){detail}")
         for name, successor in successors.items():
-            suffix = "" if len(known) == 1 else f" of {name}"
+            suffix = "" if len(group_names) == 1 else f" of {name}"
             say(
                 f"{successor} became the leader{suffix} after {took_s[name]:.2f} s",
                 style="bold green",
@@ -388,12 +388,12 @@ def _wait_leaders(
     groups: Collection[str],
     *,
     other_than: str | None,
-    found: Callable[[str], object] = lambda group: None,
+    on_leader: Callable[[str], object] = lambda group: None,
 ) -> dict[str, str]:
     """Wait up to *wait_s* for these groups to have a leader, and return the leaders by group.
 
-    Groups that still have no leader after the timeout are omitted. *found* is called with a group's
-    name as soon as its leader is known.
+    Groups that still have no leader after the timeout are omitted. *on_leader* is called with a
+    group's name as soon as its leader is known.
     """
     import trio
 
@@ -412,7 +412,7 @@ def _wait_leaders(
                     node = attached.node_at(routes.get(group, {}).get(0, ""))
                     if node is not None and node != other_than and group not in leaders:
                         leaders[group] = node
-                        found(group)
+                        on_leader(group)
                 if len(leaders) == len(groups):
                     return
                 await trio.sleep(LEADER_POLL_S)

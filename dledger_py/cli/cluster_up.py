@@ -24,13 +24,13 @@ from dledger_py.runtime import descriptors, process
 from dledger_py.runtime.port_checks import CannotListen, ListenAddress, listen_at
 from dledger_py.runtime.signals import Signals, open_signals
 
-LEADER_WATCH_S = 0.5
+LEADER_POLL_INTERVAL_S = 0.5
 """How often to poll for leader changes once all servers are running.
 
 Leader changes are only printed for the user, so the interval can be long.
 """
 
-FIRST_LEADER_WAIT_S = 30.0
+FIRST_LEADER_TIMEOUT_S = 30.0
 
 RESERVED_DESCRIPTORS = 384
 """The file descriptors reserved for the servers' processes, ports and connections.
@@ -38,7 +38,7 @@ RESERVED_DESCRIPTORS = 384
 Browser connections to the console cannot use them.
 """
 
-PREFERRED_WAIT_S = 20.0
+PREFERRED_LEADER_TIMEOUT_S = 20.0
 """How long to wait for each broker group to be led by its preferred node.
 
 This usually takes a second or two. A later leader change is reported when it happens.
@@ -89,9 +89,9 @@ class _Report:
                 *((member.node, *member.addresses) for member in members),
             ]
         rows = [("name server", self.cluster.namesrv_address, "")]
-        for place in members:
-            role = "leader" if place.node == self.leader else "follower"
-            rows.append((place.node, place.address, role))
+        for member in members:
+            role = "leader" if member.node == self.leader else "follower"
+            rows.append((member.node, member.address, role))
         return [*rows]
 
     def other_addresses(self) -> str:
@@ -205,9 +205,9 @@ async def _run_cluster(cluster: LocalCluster, ready_fd: int | None) -> None:
     started_s = time.monotonic()
     descriptors.reserve(RESERVED_DESCRIPTORS)
     async with cluster.running():
-        await cluster.wait_leaders(timeout_s=FIRST_LEADER_WAIT_S)
-        await cluster.wait_preferred(timeout_s=PREFERRED_WAIT_S)
-        leaders = await cluster.wait_leaders(timeout_s=FIRST_LEADER_WAIT_S)
+        await cluster.wait_leaders(timeout_s=FIRST_LEADER_TIMEOUT_S)
+        await cluster.wait_preferred(timeout_s=PREFERRED_LEADER_TIMEOUT_S)
+        leaders = await cluster.wait_leaders(timeout_s=FIRST_LEADER_TIMEOUT_S)
         console_socket = _listen_for_console(cluster)
         report = _Report(
             cluster=cluster,
@@ -236,11 +236,11 @@ def _listen_for_console(cluster: LocalCluster) -> socket.socket:
 
     Otherwise, listen on any free port.
     """
-    wanted = partial(ListenAddress, setting="console", host="127.0.0.1")
+    make_address = partial(ListenAddress, setting="console", host="127.0.0.1")
     if cluster.ports == FixedPorts():
         with suppress(CannotListen):
-            return listen_at(wanted(port=console.DEFAULT_PORT))
-    return listen_at(wanted(port=0))
+            return listen_at(make_address(port=console.DEFAULT_PORT))
+    return listen_at(make_address(port=0))
 
 
 async def _serve_control(
@@ -253,7 +253,7 @@ async def _watch_leaders(cluster: LocalCluster, leaders: Mapping[str, str | None
     """Report every leader change until the task is cancelled."""
     previous = leaders
     while True:
-        await trio.sleep(LEADER_WATCH_S)
+        await trio.sleep(LEADER_POLL_INTERVAL_S)
         current = await cluster.leaders()
         for group, leader in current.items():
             if leader == previous[group]:

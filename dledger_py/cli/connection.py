@@ -68,8 +68,11 @@ def _remember_option(context: click.Context, option: click.Parameter, value: str
 
 def security_options() -> SecurityOptions:
     """Return the security options that were passed to the running command."""
-    given = click.get_current_context().meta.get
-    return {"credentials_file": given("dledger.credentials_file"), "tls": given("dledger.tls_ca")}
+    get_option = click.get_current_context().meta.get
+    return {
+        "credentials_file": get_option("dledger.credentials_file"),
+        "tls": get_option("dledger.tls_ca"),
+    }
 
 
 def run_client(name_servers: str, use: "Callable[[Client], Awaitable[T]]") -> T:

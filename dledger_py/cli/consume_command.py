@@ -97,7 +97,7 @@ def consume(
         remaining = count
         async with connect(name_servers, **security_options()) as client:
             if group is None:
-                opened: AbstractAsyncContextManager[AsyncIterable[Message]] = open_tail(
+                message_source: AbstractAsyncContextManager[AsyncIterable[Message]] = open_tail(
                     client,
                     topic,
                     start=start,
@@ -107,8 +107,8 @@ def consume(
                 )
             else:
                 subscription = {topic: selection}
-                opened = client.consumer(group, subscription, from_=start or "last")
-            async with opened as messages:
+                message_source = client.consumer(group, subscription, from_=start or "last")
+            async with message_source as messages:
                 async for message in messages:
                     _print(message, verbose=verbose, as_json=as_json)
                     if group is not None:

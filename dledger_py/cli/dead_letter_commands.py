@@ -29,31 +29,31 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
     async def read(client: "Client") -> "list[Message]":
         return [message async for message in letters.dead_letters(client, group)]
 
-    found = run_client(name_servers, read)
+    messages = run_client(name_servers, read)
     if as_json:
-        print_json([_as_json(letter) for letter in found])
-    if not found:
+        print_json([_as_json(dead_letter) for dead_letter in messages])
+    if not messages:
         _warn_if_unknown(name_servers, group)
     if as_json:
         return
-    if not found:
+    if not messages:
         say(f"consumer group {group} has no dead letters")
         return
     print_table(
         columns("Broker Name", ">Offset", "Stored", "Topic", "Tag", "Keys", ">Tries", "Id", "Body"),
         [
             (
-                letter.queue.broker,
-                letter.queue_offset,
-                format_timestamp(round(letter.stored_at.timestamp() * 1000)),
-                letter.topic,
-                letter.tag,
-                " ".join(letter.keys),
-                letter.reconsume_times,
-                letter.message_id,
-                body_text(letter, None if body else BODY_SHOWN_CHARACTERS),
+                dead_letter.queue.broker,
+                dead_letter.queue_offset,
+                format_timestamp(round(dead_letter.stored_at.timestamp() * 1000)),
+                dead_letter.topic,
+                dead_letter.tag,
+                " ".join(dead_letter.keys),
+                dead_letter.reconsume_times,
+                dead_letter.message_id,
+                body_text(dead_letter, None if body else BODY_SHOWN_CHARACTERS),
             )
-            for letter in found
+            for dead_letter in messages
         ],
     )
 
@@ -93,30 +93,33 @@ def resend_dead_letters(
     sent: list[dict[str, object]] = []
 
     async def send(client: "Client") -> None:
-        found = [
+        messages = [
             message
             async for message in letters.dead_letters(client, group)
             if every or message.queue_offset in offsets
         ]
-        missing = set(offsets) - {letter.queue_offset for letter in found}
+        missing = set(offsets) - {dead_letter.queue_offset for dead_letter in messages}
         if missing:
             raise click.UsageError(
                 f"consumer group {group} has no dead letter at offset {min(missing)}; nothing "
                 "was sent"
             )
-        progress.begin("sending", len(found), "messages")
-        for letter in found:
-            receipt = await letters.resend_dead_letter(client, letter, group, to)
+        progress.begin("sending", len(messages), "messages")
+        for dead_letter in messages:
+            receipt = await letters.resend_dead_letter(client, dead_letter, group, to)
             progress.advance(1)
             sent.append(
                 {
-                    "offset": letter.queue_offset,
+                    "offset": dead_letter.queue_offset,
                     "topic": receipt.topic,
                     "messageId": receipt.message_id,
                 }
             )
             if not as_json:
-                say(f"offset {letter.queue_offset} sent to {receipt.topic} as {receipt.message_id}")
+                say(
+                    f"offset {dead_letter.queue_offset} sent to {receipt.topic} as "
+                    f"{receipt.message_id}"
+                )
 
     with progress_reporter(as_json=as_json) as progress:
         run_client(name_servers, send)
@@ -139,15 +142,15 @@ def _warn_if_unknown(name_servers: str, group: str) -> None:
         click.echo(f"dledger: no broker knows consumer group {group!r}", err=True)
 
 
-def _as_json(letter: "Message") -> dict[str, object]:
+def _as_json(message: "Message") -> dict[str, object]:
     return {
-        "brokerName": letter.queue.broker,
-        "queueId": letter.queue.queue_id,
-        "offset": letter.queue_offset,
-        "storedTimestamp": round(letter.stored_at.timestamp() * 1000),
-        "topic": letter.topic,
-        "messageId": letter.message_id,
-        "reconsumeTimes": letter.reconsume_times,
-        "properties": dict(letter.properties),
-        "body": body_text(letter, None),
+        "brokerName": message.queue.broker,
+        "queueId": message.queue.queue_id,
+        "offset": message.queue_offset,
+        "storedTimestamp": round(message.stored_at.timestamp() * 1000),
+        "topic": message.topic,
+        "messageId": message.message_id,
+        "reconsumeTimes": message.reconsume_times,
+        "properties": dict(message.properties),
+        "body": body_text(message, None),
     }

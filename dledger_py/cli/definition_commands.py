@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from dledger_py.admin import Admin
     from dledger_py.admin.definitions import Plan
 
-STANDARD: Final = Path("-")
+STDIO_PATH: Final = Path("-")
 """The file name that means standard input or standard output, as in most programs."""
 
 READ_QUEUES: Final = "readQueueNums"
@@ -47,14 +47,17 @@ def export_definitions(name_servers: str, cluster: str | None, file: Path | None
     from dledger_py.admin import definitions
 
     with progress_reporter() as progress:
-        found = run_admin(
+        exported = run_admin(
             name_servers, lambda admin: definitions.read_cluster(admin, cluster, progress)
         )
-    if file is None or file == STANDARD:
-        click.echo(found.as_text(), nl=False)
+    if file is None or file == STDIO_PATH:
+        click.echo(exported.as_text(), nl=False)
         return
-    file.write_text(found.as_text(), encoding="utf-8")
-    say(f"exported to {file} (topics: {len(found.topics)}, consumer groups: {len(found.groups)})")
+    file.write_text(exported.as_text(), encoding="utf-8")
+    say(
+        f"exported to {file} (topics: {len(exported.topics)}, consumer groups: "
+        f"{len(exported.groups)})"
+    )
 
 
 @click.command("import")
@@ -79,39 +82,39 @@ def import_definitions(name_servers: str, cluster: str | None, dry_run: bool, fi
     from dledger_py.runtime.text_files import NotText, decode_text, read_file
 
     async def run(admin: "Admin") -> "Plan":
-        planned = await definitions.plan(admin, wanted, cluster, progress)
+        plan = await definitions.plan(admin, file_definitions, cluster, progress)
         try:
-            await definitions.check(admin, planned)
+            await definitions.check(admin, plan)
         except AccessDenied as error:
             if not dry_run:
                 raise
             hint(f"this user is not permitted to make these changes: {error}")
         if not dry_run:
-            await definitions.apply(admin, planned, progress)
-        return planned
+            await definitions.apply(admin, plan, progress)
+        return plan
 
     try:
-        is_piped, limit = file == STANDARD, definition_files.FILE_BYTES_MAX
+        is_piped, limit = file == STDIO_PATH, definition_files.FILE_BYTES_MAX
         content = sys.stdin.buffer.read() if is_piped else read_file(file, limit)
-        wanted = definition_files.from_text(decode_text(content))
+        file_definitions = definition_files.from_text(decode_text(content))
         with progress_reporter() as progress:
-            planned = run_admin(name_servers, run)
+            plan = run_admin(name_servers, run)
     except (NotText, definition_files.DefinitionsError) as error:
         raise click.UsageError(f"{file}: {error}\nNothing was changed.") from error
-    for note in wanted.notes:
+    for note in file_definitions.notes:
         hint(f"{file}: {note}")
-    _show(planned, "Would be" if dry_run else "Is")
+    _show(plan, "Would be" if dry_run else "Is")
 
 
-def _show(planned: "Plan", heading: str) -> None:
+def _show(plan: "Plan", heading: str) -> None:
     """Print a row for each topic and consumer group.
 
     If the changes to one of them differ between broker groups, print a row for each variant.
     """
     addresses: dict[tuple[str, str, str, str], list[str]] = {}
-    shrunk: dict[str, None] = {}
-    unread: dict[str, None] = {}
-    for address, changes in planned.changes.items():
+    shrunk_topics: dict[str, None] = {}
+    unread_topics: dict[str, None] = {}
+    for address, changes in plan.changes.items():
         for change in changes:
             values = ", ".join(
                 f"{key} {_format_value(old)} -> {_format_value(new)}"
@@ -120,15 +123,13 @@ def _show(planned: "Plan", heading: str) -> None:
             row = (change.kind.noun, change.name, "changed" if change.old else "new", values)
             addresses.setdefault(row, []).append(address)
             if change.old and change.new.get(READ_QUEUES, 0) < change.old.get(READ_QUEUES, 0):
-                shrunk[change.name] = None
+                shrunk_topics[change.name] = None
             elif change.new.get(READ_QUEUES, 0) < change.new.get(WRITE_QUEUES, 0):
-                unread[change.name] = None
+                unread_topics[change.name] = None
     rows = [
         (
             *row,
-            values
-            if len(brokers) == len(planned.changes)
-            else f"{values} (on {', '.join(brokers)})",
+            values if len(brokers) == len(plan.changes) else f"{values} (on {', '.join(brokers)})",
         )
         for (*row, values), brokers in addresses.items()
     ]
@@ -136,18 +137,19 @@ def _show(planned: "Plan", heading: str) -> None:
         print_table(columns("Kind", "Name", heading, "Settings"), rows)
     else:
         say("all definitions already exist with these settings")
-    if shrunk:
+    if shrunk_topics:
         hint(
             f"{READ_QUEUES} is reduced, so consumers will not receive the messages in the "
-            f"remaining queues of: {_listed([*shrunk])}"
+            f"remaining queues of: {_format_names([*shrunk_topics])}"
         )
-    if unread:
+    if unread_topics:
         hint(
             f"{WRITE_QUEUES} is higher than {READ_QUEUES}, so consumers will not receive some "
-            f"messages of: {_listed([*unread])}. Set both to the same value; the default is 16"
+            f"messages of: {_format_names([*unread_topics])}. Set both to the same value; the "
+            "default is 16"
         )
-    if planned.left_out:
-        hint(f"skipped because the brokers manage them: {_listed(planned.left_out)}")
+    if plan.left_out:
+        hint(f"skipped because the brokers manage them: {_format_names(plan.left_out)}")
 
 
 def _format_value(value: object) -> str:
@@ -156,6 +158,6 @@ def _format_value(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value, separators=(",", ":"))
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
     return ", ".join(names[:NAMES_MAX]) + more

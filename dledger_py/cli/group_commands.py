@@ -129,27 +129,27 @@ def update_group(
     broker: str | None,
     cluster: str | None,
     group: str,
-    **given: Any,
+    **options: Any,
 ) -> None:
     """Create or update a consumer group.
 
     Settings that you do not specify keep their current values.
     """
     check_single_target(broker, cluster)
-    changes = {name: value for name, value in given.items() if value is not None}
+    changes = {name: value for name, value in options.items() if value is not None}
 
     from dledger_py.admin import groups
 
-    created_at = run_admin(
+    created_by_address = run_admin(
         name_servers,
         lambda admin: groups.create_or_update(
             admin, group, changes, cluster=cluster, broker_address=broker
         ),
     )
     if as_json:
-        print_json({"group": group, "brokers": list(created_at)})
+        print_json({"group": group, "brokers": list(created_by_address)})
         return
-    for address, created in created_at.items():
+    for address, created in created_by_address.items():
         change = "create subscription group to" if created else "update subscription group on"
         say(f"{change} {address} success.")
 
@@ -209,11 +209,11 @@ def group_settings(name_servers: str, as_json: bool, group: str, cluster: str | 
     from dledger_py.admin import groups
     from dledger_py.remoting.commands.json_bodies import plain
 
-    found = run_admin(name_servers, lambda admin: groups.settings(admin, group, cluster=cluster))
+    results = run_admin(name_servers, lambda admin: groups.settings(admin, group, cluster=cluster))
     if as_json:
-        print_json([{"brokerName": entry.broker_name} | plain(entry.config) for entry in found])
+        print_json([{"brokerName": entry.broker_name} | plain(entry.config) for entry in results])
         return
-    for group_config in found:
+    for group_config in results:
         say(group_config.broker_name, style="bold")
         print_table(
             columns("Key", "Value"),
@@ -224,7 +224,7 @@ def group_settings(name_servers: str, as_json: bool, group: str, cluster: str | 
         )
 
 
-QUEUE_LAG = (
+QUEUE_LAG_FIELDS = (
     Field("topic", "Topic", "topic"),
     Field("brokerName", "Broker Name", "broker_name"),
     Field("queueId", ">QID", "queue_id"),
@@ -253,13 +253,13 @@ def consumer_progress(
 
         if group is not None:
             return (await admin.consumer_progress(group, topic=topic, cluster=cluster),)
-        found = []
+        results = []
         for name in await groups.names(admin):
             try:
-                found.append(await admin.consumer_progress(name, topic=topic, cluster=cluster))
+                results.append(await admin.consumer_progress(name, topic=topic, cluster=cluster))
             except UnknownName:  # The group has consumed nothing, or only its retry topic remains.
                 continue
-        return tuple(found)
+        return tuple(results)
 
     async def request(
         admin: "Admin",
@@ -281,7 +281,7 @@ def consumer_progress(
         )
     else:
         (progress,) = groups
-        print_records(progress.queues, QUEUE_LAG, as_json=False)
+        print_records(progress.queues, QUEUE_LAG_FIELDS, as_json=False)
         say(f"\nConsume TPS: {progress.consume_tps:.2f}")
         say(f"Consume Diff Total: {progress.lag}")
         say(f"Consume Inflight Total: {progress.inflight}")
@@ -298,25 +298,27 @@ def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: s
     """
     from dledger_py.admin import groups
 
-    found = run_admin(name_servers, lambda admin: groups.consumers(admin, group, cluster=cluster))
-    _warn_about_differences(group, found)
+    connections = run_admin(
+        name_servers, lambda admin: groups.consumers(admin, group, cluster=cluster)
+    )
+    _warn_about_differences(group, connections)
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
 
-        print_json(plain(found))
+        print_json(plain(connections))
         return
-    _print_clients(found.connection_set)
+    _print_clients(connections.connection_set)
     say()
     print_table(
         columns("Topic", "Type", "Expression"),
         [
             (topic, subscription.expression_type, subscription.sub_string)
-            for topic, subscription in sorted(found.subscription_table.items())
+            for topic, subscription in sorted(connections.subscription_table.items())
         ],
     )
-    say(f"\nConsumeType: {found.consume_type.name}")
-    say(f"MessageModel: {found.message_model.name}")
-    say(f"ConsumeFromWhere: {found.consume_from_where.name}")
+    say(f"\nConsumeType: {connections.consume_type.name}")
+    say(f"MessageModel: {connections.message_model.name}")
+    say(f"ConsumeFromWhere: {connections.consume_from_where.name}")
 
 
 @admin.command("consumerStatus")
@@ -357,12 +359,12 @@ def consumer_status(
         }
         return online, states
 
-    online, found = run_admin(name_servers, request)
+    online, consumer_states = run_admin(name_servers, request)
     _warn_about_differences(group, online)
     if as_json:
-        print_json(found)
+        print_json(consumer_states)
         return
-    for reporter_id, state in found.items():
+    for reporter_id, state in consumer_states.items():
         say(reporter_id, style="bold")
         print(state if isinstance(state, str) else json.dumps(state, indent=2))
 
@@ -378,15 +380,15 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
     """
     from dledger_py.admin import groups
 
-    found = run_admin(name_servers, lambda admin: groups.producers_of(admin, group, topic))
-    if not found:
+    producers = run_admin(name_servers, lambda admin: groups.producers_of(admin, group, topic))
+    if not producers:
         fail(f"no producer of group {group} is connected to a broker of topic {topic}")
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
 
-        print_json(plain(found))
+        print_json(plain(producers))
         return
-    _print_clients(found)
+    _print_clients(producers)
 
 
 @admin.command("producer")
@@ -394,27 +396,27 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
 @click.option(
     "-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, required=True, help="Broker address."
 )
-def every_producer(name_servers: str, as_json: bool, broker: str) -> None:
+def list_producers(name_servers: str, as_json: bool, broker: str) -> None:
     """List all producers that are connected to a broker."""
     from dledger_py.admin import groups
 
-    found = run_admin(name_servers, lambda admin: groups.producers(admin, broker))
+    producers = run_admin(name_servers, lambda admin: groups.producers(admin, broker))
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
 
-        print_json(plain(found))
+        print_json(plain(producers))
         return
     print_table(
         columns("Group", "ClientId", "Addr", "Language", ">Version"),
         [
             (group, client.client_id, client.remote_address, client.language, client.version)
-            for group, clients in sorted(found.items())
+            for group, clients in sorted(producers.items())
             for client in clients
         ],
     )
 
 
-RESET_TO = (
+NEW_OFFSET_FIELDS = (
     Field("brokerName", "Broker Name", "broker_name"),
     Field("queueId", ">QID", "queue_id"),
     Field("offset", ">Offset", "offset"),
@@ -480,19 +482,19 @@ def _reset(
 ) -> None:
     from dledger_py.admin import groups
 
-    found = run_admin(
+    new_offsets = run_admin(
         name_servers,
         lambda admin: groups.reset(
             admin,
             group,
             topic,
-            at_ms=groups.THE_END_MS if at_ms is None else at_ms,
+            at_ms=groups.END_OF_QUEUE_MS if at_ms is None else at_ms,
             queue_id=-1 if queue_id is None else queue_id,
             offset=groups.NO_OFFSET if offset is None else offset,
             broker_name=broker,
         ),
     )
-    print_records(found, RESET_TO, as_json=as_json)
+    print_records(new_offsets, NEW_OFFSET_FIELDS, as_json=as_json)
 
 
 @admin.command("cloneGroupOffset")
@@ -542,21 +544,21 @@ def _progress(progress: "GroupProgress") -> dict[str, Any]:
         "consumeTps": progress.consume_tps,
         "diffTotal": progress.lag,
         "inflightTotal": progress.inflight,
-        "queues": [as_document(queue, QUEUE_LAG) for queue in progress.queues],
+        "queues": [as_document(queue, QUEUE_LAG_FIELDS) for queue in progress.queues],
     }
 
 
-def _warn_about_differences(group: str, found: "ConsumerConnections") -> None:
+def _warn_about_differences(group: str, connections: "ConsumerConnections") -> None:
     """Warn if consumers in a group have different subscriptions, because that loses messages."""
-    for topic, expressions in sorted((found.subscription_differences or {}).items()):
-        sides = "; ".join(
+    for topic, expressions in sorted((connections.subscription_differences or {}).items()):
+        details = "; ".join(
             f"{', '.join(ids)}: {repr(expression) if expression else 'not subscribed'}"
             for expression, ids in sorted(expressions.items())
         )
         hint(
             f"consumers in group {group} have different subscriptions to {topic}, so the group "
             "will lose messages from that topic until they all use the same subscription. "
-            f"{sides}"
+            f"{details}"
         )
 
 

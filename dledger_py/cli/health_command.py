@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from dledger_py.admin import Admin, GroupHealth, Health
     from dledger_py.runtime.client_tls import TlsSettings
 
-POLL_S = 0.5
+POLL_INTERVAL_S = 0.5
 """The interval between checks while `--wait` is in effect."""
 
 
@@ -87,24 +87,26 @@ def health(
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 
-    def is_enough(found: "Health") -> bool:
-        return found.serves if serving else found.healthy
+    def is_acceptable(report: "Health") -> bool:
+        return report.serves if serving else report.healthy
 
     async def ask() -> "Health":
         deadline = trio.current_time() + wait_s
-        found = await admin.health(groups=groups, try_stable_addresses=try_stable_addresses)
+        report = await admin.health(groups=groups, try_stable_addresses=try_stable_addresses)
         with trio.move_on_at(deadline):
-            while not is_enough(found):
-                await trio.sleep(POLL_S)
-                found = await admin.health(groups=groups, try_stable_addresses=try_stable_addresses)
-        return found
+            while not is_acceptable(report):
+                await trio.sleep(POLL_INTERVAL_S)
+                report = await admin.health(
+                    groups=groups, try_stable_addresses=try_stable_addresses
+                )
+        return report
 
-    found = trio.run(ask)
+    report = trio.run(ask)
     if as_json:
-        print_json(_as_json(found))
+        print_json(_as_json(report))
     else:
-        _show(found)
-    raise click.exceptions.Exit(DONE if is_enough(found) else FAILED)
+        _show(report)
+    raise click.exceptions.Exit(DONE if is_acceptable(report) else FAILED)
 
 
 def _connect_as_broker(file: Path, name_servers: str) -> "Admin":
@@ -119,11 +121,11 @@ def _connect_as_broker(file: Path, name_servers: str) -> "Admin":
     settings = _broker_settings(file)
     source = click.get_current_context().get_parameter_source("name_servers")
     addresses = name_servers if source is ParameterSource.COMMANDLINE else settings["namesrv"]
-    given, key_file = security_options(), settings["access"]["key_file"]
-    tls = given["tls"] or _tls_context(TlsSettings(**settings["tls"]))
-    if key_file and not given["credentials_file"]:
+    options, key_file = security_options(), settings["access"]["key_file"]
+    tls = options["tls"] or _tls_context(TlsSettings(**settings["tls"]))
+    if key_file and not options["credentials_file"]:
         return Admin.with_cluster_key(addresses, key_file, tls=tls)
-    return Admin(addresses, credentials_file=given["credentials_file"], tls=tls)
+    return Admin(addresses, credentials_file=options["credentials_file"], tls=tls)
 
 
 def _broker_settings(file: Path) -> dict[str, Any]:
@@ -160,8 +162,8 @@ def _tls_context(settings: "TlsSettings") -> "ssl.SSLContext | None":
     return context
 
 
-def _show(found: "Health") -> None:
-    state = _state(found)
+def _show(report: "Health") -> None:
+    state = _state(report)
     say(
         {
             "healthy": "healthy",
@@ -170,9 +172,9 @@ def _show(found: "Health") -> None:
         }[state],
         style={"healthy": "bold green", "degraded": "yellow"}.get(state, "bold red"),
     )
-    for finding in found.findings:
+    for finding in report.findings:
         say(f"  {printable(finding.text)}")
-    for group in found.groups:
+    for group in report.groups:
         say(printable(f"{group.broker_name}: {', '.join(_summary(group))}"))
 
 
@@ -185,16 +187,16 @@ def _summary(group: "GroupHealth") -> list[str]:
     return parts
 
 
-def _state(found: "Health") -> str:
-    return "healthy" if found.healthy else found.severity.value
+def _state(report: "Health") -> str:
+    return "healthy" if report.healthy else report.severity.value
 
 
-def _as_json(found: "Health") -> dict[str, Any]:
+def _as_json(report: "Health") -> dict[str, Any]:
     """Return the health report as a JSON document. Scripts rely on its keys."""
     return {
-        "status": _state(found),
-        "healthy": found.healthy,
-        "serves": found.serves,
+        "status": _state(report),
+        "healthy": report.healthy,
+        "serves": report.serves,
         "findings": [
             {
                 "severity": finding.severity.value,
@@ -204,7 +206,7 @@ def _as_json(found: "Health") -> dict[str, Any]:
                 "node": finding.node or None,
                 "address": finding.address or None,
             }
-            for finding in found.findings
+            for finding in report.findings
         ],
         "groups": [
             {
@@ -217,7 +219,7 @@ def _as_json(found: "Health") -> dict[str, Any]:
                 "stableAddress": group.stable_address or None,
                 "reachedNode": group.reached_node or None,
             }
-            for group in found.groups
+            for group in report.groups
         ],
         "nameServers": [
             {
@@ -226,6 +228,6 @@ def _as_json(found: "Health") -> dict[str, Any]:
                 "dledgerVersion": server.version or None,
                 "failure": None if server.error is None else str(server.error),
             }
-            for server in found.name_servers
+            for server in report.name_servers
         ],
     }

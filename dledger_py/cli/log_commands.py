@@ -20,7 +20,7 @@ from dledger_py.cli.progress import progress_reporter
 if TYPE_CHECKING:
     from dledger_py.storage.inspection import DumpedEntry, Finding, Inspection, SegmentSummary
 
-LIMIT = 1000
+DEFAULT_DUMP_LIMIT = 1000
 """The default maximum number of entries in a dump."""
 
 PREVIEW_BYTES = 24
@@ -60,12 +60,12 @@ def verify(directory: str, as_json: bool) -> None:
     if is_backup(RealFiles(), directory):
         verify_backup(directory, as_json=as_json)
     with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
-        found = inspect(RealFiles(), directory.rstrip("/") or "/", progress)
+        inspection = inspect(RealFiles(), directory.rstrip("/") or "/", progress)
     if as_json:
-        print_json(_as_document(found))
+        print_json(_as_document(inspection))
     else:
-        _print_inspection(found)
-    raise click.exceptions.Exit(DONE if found.sound else FAILED)
+        _print_inspection(inspection)
+    raise click.exceptions.Exit(DONE if inspection.sound else FAILED)
 
 
 @log.command()
@@ -77,7 +77,7 @@ def verify(directory: str, as_json: bool) -> None:
 @click.option(
     "--limit",
     type=click.IntRange(1),
-    default=LIMIT,
+    default=DEFAULT_DUMP_LIMIT,
     show_default=True,
     help="Maximum number of entries to show.",
 )
@@ -141,11 +141,11 @@ def _reported_errors(directory: str) -> Iterator[None]:
 # -- verify
 
 
-def _print_inspection(found: "Inspection") -> None:
-    state = found.hard_state
+def _print_inspection(inspection: "Inspection") -> None:
+    state = inspection.hard_state
     say(
-        str(found.identity)
-        if found.identity
+        str(inspection.identity)
+        if inspection.identity
         else "unknown owner: the identity of the directory cannot be read"
     )
     if state is not None:
@@ -153,22 +153,22 @@ def _print_inspection(found: "Inspection") -> None:
             f"term {state.term}, vote {state.vote or 'none'}, committed at least up to "
             f"{state.commit}"
         )
-    shape = columns(
+    table_columns = columns(
         "Segment", ">Size", ">First", ">Last", ">Terms", ">Entries", ">Watermark", "State"
     )
-    print_table(shape, [_row(segment) for segment in found.segments])
-    for finding in found.findings:
-        if finding is not found.first_damage:
+    print_table(table_columns, [_row(segment) for segment in inspection.segments])
+    for finding in inspection.findings:
+        if finding is not inspection.first_damage:
             say(f"{finding.severity.value}: {_location(finding)}: {finding.reason}")
             say(f"  {finding.meaning}; {finding.advice}")
-    damage = found.first_damage
+    damage = inspection.first_damage
     if damage is not None:
         say(f"DAMAGED: {_location(damage)}: {damage.reason}", style="bold red")
         say(f"  it is {damage.meaning}.")
         say(f"  {damage.advice}.")
         return
-    entries = sum(segment.entries for segment in found.segments)
-    tail = " after the torn tail is truncated" if found.torn_tail else ""
+    entries = sum(segment.entries for segment in inspection.segments)
+    tail = " after the torn tail is truncated" if inspection.torn_tail else ""
     say(f"sound{tail}: {entries} entries", style="green")
 
 
@@ -194,18 +194,18 @@ def _location(finding: "Finding") -> str:
     return f"{finding.file}, byte {finding.offset}{entry}"
 
 
-def _as_document(found: "Inspection") -> dict[str, Any]:
-    identity, state = found.identity, found.hard_state
-    first = found.first_damage
+def _as_document(inspection: "Inspection") -> dict[str, Any]:
+    identity, state = inspection.identity, inspection.hard_state
+    first = inspection.first_damage
     return {
-        "directory": found.directory,
-        "sound": found.sound,
+        "directory": inspection.directory,
+        "sound": inspection.sound,
         "identity": identity
         and {"cluster": identity.cluster, "group": identity.group, "member": identity.member},
         "hardState": state and {"term": state.term, "vote": state.vote, "commit": state.commit},
         "firstDamage": first and _finding_document(first),
-        "findings": [_finding_document(finding) for finding in found.findings],
-        "segments": [_segment_document(segment) for segment in found.segments],
+        "findings": [_finding_document(finding) for finding in inspection.findings],
+        "segments": [_segment_document(segment) for segment in inspection.segments],
     }
 
 

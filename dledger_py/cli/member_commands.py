@@ -87,10 +87,10 @@ def cluster_list(name_servers: str, as_json: bool, cluster: str | None, more: bo
     if as_json or not more:
         print_records(members, MEMBER, as_json=as_json)
     else:
-        shape = columns("Cluster Name", "Broker Name", ">BID", ">In Total", ">Out Total")
+        table_columns = columns("Cluster Name", "Broker Name", ">BID", ">In Total", ">Out Total")
         keys = ("msgPutTotalTodayNow", "msgGetTotalTodayNow")
         print_table(
-            shape,
+            table_columns,
             [
                 (m.cluster, m.broker_name, _broker_id(m), *(m.runtime.get(key) for key in keys))
                 for m in members
@@ -114,9 +114,9 @@ def raft_status(
     from dledger_py.admin.records import raft_states
 
     _wait_for_catch_up(name_servers, as_json, wait_s, cluster=cluster)
-    found = run_admin(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
-    print_records(raft_states(found), RAFT_MEMBER, as_json=as_json)
-    _exit_if_unavailable(found, name_servers)
+    members = run_admin(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
+    print_records(raft_states(members), RAFT_MEMBER, as_json=as_json)
+    _exit_if_unavailable(members, name_servers)
 
 
 @admin.command("transferLeader")
@@ -307,10 +307,10 @@ def _exit_if_unavailable(members: "Sequence[MemberState]", name_servers: str) ->
 
     if not members:
         fail(f"no broker is registered with {name_servers}")
-    found = [item for item in evaluate_health((), members).findings if item.about != "disk"]
-    for finding in found:
+    findings = [item for item in evaluate_health((), members).findings if item.about != "disk"]
+    for finding in findings:
         click.echo(f"dledger: {finding.text}", err=True)
-    if any(problem.severity is Severity.UNAVAILABLE for problem in found) or any(
+    if any(problem.severity is Severity.UNAVAILABLE for problem in findings) or any(
         member.failure is not None and member.broker_id >= 0 for member in members
     ):
         raise click.exceptions.Exit(FAILED)

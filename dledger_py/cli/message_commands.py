@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from dledger_py.client import Client, Message, Receipt
 
 BODY_SHOWN_CHARACTERS = 40
-PRINTED_MAX = 1000
+BODY_CHARACTERS_MAX = 1000
 PRINTED_MESSAGES_MAX = 1000
 """The default maximum number of messages to print."""
 
@@ -80,20 +80,20 @@ def query_by_key(
     """
     from dledger_py.admin import messages
 
-    found = run_admin(
+    result = run_admin(
         name_servers,
         lambda admin: messages.search(
             admin, topic, key, begin_ms=begin_ms, end_ms=end_ms, most=limit
         ),
     )
-    _print(found.messages, as_json, f"no message in topic {topic} has key {key}")
-    if found.more:
-        oldest = format_timestamp(_ms(found.messages[-1].stored_at))
+    _print(result.messages, as_json, f"no message in topic {topic} has key {key}")
+    if result.more:
+        oldest = format_timestamp(_ms(result.messages[-1].stored_at))
         hint(
             f"more than {limit} messages match; use -c {10 * limit} to show more, or -e '{oldest}' "
             "to show older ones"
         )
-    if found.given_up:
+    if result.is_incomplete:
         hint(
             "older messages were not searched; narrow the time range with -b and -e, or try "
             "again later"
@@ -111,27 +111,27 @@ def _query_by_id(
         from dledger_py.admin import messages
 
         if unique:
-            found = (await messages.search(admin, topic, message_id, unique=True)).messages
+            matches = (await messages.search(admin, topic, message_id, unique=True)).messages
         else:
-            found = await messages.by_id(admin, topic, message_id)
-        return found, await messages.tracks(admin, found[0]) if found else ()
+            matches = await messages.by_id(admin, topic, message_id)
+        return matches, await messages.tracks(admin, matches[0]) if matches else ()
 
-    found, tracks = run_admin(name_servers, request)
+    matches, tracks = run_admin(name_servers, request)
     if as_json:
-        listed = [_track_as_json(track) for track in tracks]
-        print_json([message_as_json(match) | {"tracks": listed} for match in found])
+        track_documents = [_track_as_json(track) for track in tracks]
+        print_json([message_as_json(match) | {"tracks": track_documents} for match in matches])
     else:
-        for message in found:
+        for message in matches:
             _print_details(message)
-        if found and not tracks:
+        if matches and not tracks:
             say(f"\nno consumer group uses topic {topic}")
-        elif found:
+        elif matches:
             say("\nConsumer groups", style="bold")
             print_table(
                 columns("Group", "Status", "Detail"),
-                [(track.group, track.standing.name, track.detail) for track in tracks],
+                [(track.group, track.status.name, track.detail) for track in tracks],
             )
-    if not found:
+    if not matches:
         _exit_not_found(f"no message in topic {topic} has id {message_id}")
 
 
@@ -182,13 +182,13 @@ def query_by_offset(
         name_servers,
         lambda client: client.pull(topic, queue_id, offset, broker=broker, max_messages=1),
     )
-    found = [pulled for pulled in result.messages if pulled.queue_offset == offset]
+    matches = [pulled for pulled in result.messages if pulled.queue_offset == offset]
     if as_json:
-        print_json([message_as_json(match) for match in found])
+        print_json([message_as_json(match) for match in matches])
     else:
-        for message in found:
+        for message in matches:
             _print_details(message)
-    if not found:
+    if not matches:
         _exit_not_found(f"queue {queue_id} of topic {topic} has no message at offset {offset}")
 
 
@@ -231,10 +231,10 @@ def send_message(
     """
     from dledger_py.client.messages import checked_text
 
-    piped = sys.stdin.buffer.read() if body is None else b""
+    stdin_bytes = sys.stdin.buffer.read() if body is None else b""
 
     async def send(client: "Client") -> "Receipt":
-        content = piped if body is None else checked_text("body", body).encode()
+        content = stdin_bytes if body is None else checked_text("body", body).encode()
         return await client.send(topic, content, tag=tag, keys=keys.split(), queue=queue_id)
 
     receipt = run_sender(name_servers, send)
@@ -269,21 +269,21 @@ def print_messages(
     """
     from dledger_py.admin.topic_reader import stored_between
 
-    found: list[Message] = []
+    matches: list[Message] = []
 
     async def read(client: "Client") -> None:
         async for message in stored_between(client, topic, begin_ms, end_ms, tags=tags):
-            found.append(message)
-            if len(found) > limit:
+            matches.append(message)
+            if len(matches) > limit:
                 return
 
     run_client(name_servers, read)
-    shown = found[:limit]
+    first_matches = matches[:limit]
     if as_json:
-        print_json([message_as_json(match) for match in shown])
+        print_json([message_as_json(match) for match in first_matches])
     else:
-        _print_table(shown)
-    if len(found) > limit:
+        _print_table(first_matches)
+    if len(matches) > limit:
         hint(
             f"more than {limit} messages match; use -c {10 * limit} to show more, or narrow the "
             "time range with -b and -e"
@@ -316,21 +316,21 @@ def query_trace(
     """
     from dledger_py.admin import messages
 
-    found = run_admin(
+    trace = run_admin(
         name_servers,
         lambda admin: messages.trace(
             admin, message_id, topic=topic, begin_ms=begin_ms, end_ms=end_ms
         ),
     )
     if as_json:
-        print_json(_trace_as_json(found))
-    elif found.known:
-        _print_trace(found)
-    if found.unreadable and not as_json:
-        say(f"\n{found.unreadable} trace records could not be read")
-    if found.more:
+        print_json(_trace_as_json(trace))
+    elif trace.known:
+        _print_trace(trace)
+    if trace.unreadable and not as_json:
+        say(f"\n{trace.unreadable} trace records could not be read")
+    if trace.more:
         hint("older traces of this message were not read; narrow the time range with -b and -e")
-    if not found.known:
+    if not trace.known:
         _exit_not_found(
             f"no trace of message {message_id} was found; check that the producer has message "
             "tracing enabled and that this is the unique id (traces arrive after a few seconds)"
@@ -349,16 +349,16 @@ def _exit_not_found(reason: str) -> None:
     raise click.exceptions.Exit(FAILED)
 
 
-def _print(found: "tuple[Message, ...]", as_json: bool, not_found_text: str) -> None:
+def _print(messages: "tuple[Message, ...]", as_json: bool, not_found_text: str) -> None:
     if as_json:
-        print_json([message_as_json(message) for message in found])
-    elif found:
-        _print_table(found)
-    if not found:
+        print_json([message_as_json(message) for message in messages])
+    elif messages:
+        _print_table(messages)
+    if not messages:
         _exit_not_found(not_found_text)
 
 
-def _print_table(found: "list[Message] | tuple[Message, ...]") -> None:
+def _print_table(messages: "list[Message] | tuple[Message, ...]") -> None:
     print_table(
         columns("Broker Name", ">QID", ">Offset", "Stored", "Tag", "Keys", "Id", "Body"),
         [
@@ -368,7 +368,7 @@ def _print_table(found: "list[Message] | tuple[Message, ...]") -> None:
                 *(message.tag, " ".join(message.keys), message.message_id),
                 body_text(message, BODY_SHOWN_CHARACTERS),
             )
-            for message in found
+            for message in messages
         ],
     )
 
@@ -385,14 +385,14 @@ def _print_details(message: "Message") -> None:
         ("Stored", format_timestamp(_ms(message.stored_at))),
         ("Reconsume Times", message.reconsume_times),
         *((f"Property {name}", value) for name, value in sorted(message.properties.items())),
-        ("Body", body_text(message, PRINTED_MAX)),
+        ("Body", body_text(message, BODY_CHARACTERS_MAX)),
     ]
     print_table(columns("Field", "Value"), rows)
     length = len(body_text(message, None))
-    if length > PRINTED_MAX:
+    if length > BODY_CHARACTERS_MAX:
         hint(
-            f"only {PRINTED_MAX} of the body's {length} characters are shown; use --json to see "
-            "the complete body"
+            f"only {BODY_CHARACTERS_MAX} of the body's {length} characters are shown; use "
+            "--json to see the complete body"
         )
 
 
@@ -435,7 +435,7 @@ def body_bytes(message: "Message") -> bytes:
 
 
 def _track_as_json(track: "Track") -> dict[str, str]:
-    return {"group": track.group, "status": track.standing.name, "detail": track.detail}
+    return {"group": track.group, "status": track.status.name, "detail": track.detail}
 
 
 SENT = (
@@ -456,7 +456,7 @@ SENT = (
 
 CONSUMED = (
     Field("group", "", "group"),
-    Field("timestamp", "", "begun_ms"),
+    Field("timestamp", "", "started_ms"),
     Field("clientHost", "", "client_host"),
     Field("retryTimes", "", "retry_times"),
     Field("ended", "", "ended"),
@@ -480,18 +480,18 @@ RECALLED = (
 )
 
 
-def _print_trace(found: "Trace") -> None:
-    if found.sent:
+def _print_trace(trace: "Trace") -> None:
+    if trace.sent:
         say("Sent", style="bold")
-        print_records(found.sent, SENT, as_json=False)
-    for ended in found.transactions:
-        cause = " after a check-back" if ended.after_check else ""
-        text = printable(f"transaction ended by {ended.group}{cause}: {ended.state}")
-        say(f"{format_timestamp(ended.at_ms)}  {text}")
-    for recalled in found.recalled:
+        print_records(trace.sent, SENT, as_json=False)
+    for transaction in trace.transactions:
+        cause = " after a check-back" if transaction.after_check else ""
+        text = printable(f"transaction ended by {transaction.group}{cause}: {transaction.state}")
+        say(f"{format_timestamp(transaction.at_ms)}  {text}")
+    for recalled in trace.recalled:
         text = printable(f"recalled by {recalled.group}: {_status(recalled.success)}")
         say(f"{format_timestamp(recalled.at_ms)}  {text}")
-    if found.consumed:
+    if trace.consumed:
         say("\nConsumed", style="bold")
         print_table(
             columns("Group", "Time", "Client", ">Try", ">Cost", "Status"),
@@ -499,7 +499,7 @@ def _print_trace(found: "Trace") -> None:
                 (
                     *(
                         delivery.group,
-                        format_timestamp(delivery.begun_ms),
+                        format_timestamp(delivery.started_ms),
                         delivery.client_host,
                         delivery.retry_times + 1,
                     ),
@@ -512,7 +512,7 @@ def _print_trace(found: "Trace") -> None:
                         else ("", "result unknown")
                     ),
                 )
-                for delivery in found.consumed
+                for delivery in trace.consumed
             ],
         )
 
@@ -526,14 +526,14 @@ def _delivery_status(success: bool, outcome: str) -> str:
     return status if outcome in ("", status) else f"{status} ({outcome})"
 
 
-def _trace_as_json(found: "Trace") -> dict[str, Any]:
+def _trace_as_json(trace: "Trace") -> dict[str, Any]:
     return {
-        "messageId": found.message_id,
-        "sent": [as_document(record, SENT) for record in found.sent],
-        "consumed": [as_document(record, CONSUMED) for record in found.consumed],
-        "transactions": [as_document(record, TRANSACTION) for record in found.transactions],
-        "recalled": [as_document(record, RECALLED) for record in found.recalled],
-        "unreadable": found.unreadable,
+        "messageId": trace.message_id,
+        "sent": [as_document(record, SENT) for record in trace.sent],
+        "consumed": [as_document(record, CONSUMED) for record in trace.consumed],
+        "transactions": [as_document(record, TRANSACTION) for record in trace.transactions],
+        "recalled": [as_document(record, RECALLED) for record in trace.recalled],
+        "unreadable": trace.unreadable,
     }
 
 

@@ -33,13 +33,13 @@ def program() -> str:
 
     The result may be a path, because the user's virtual environment may not be activated.
     """
-    called = Path(sys.argv[0])
-    if called.name != "dledger":
+    invoked_path = Path(sys.argv[0])
+    if invoked_path.name != "dledger":
         return "dledger"
-    found = shutil.which("dledger")
-    if found is not None and Path(found).resolve() == called.resolve():
+    path_match = shutil.which("dledger")
+    if path_match is not None and Path(path_match).resolve() == invoked_path.resolve():
         return "dledger"
-    return short_path(called)
+    return short_path(invoked_path)
 
 
 def short_path(path: Path) -> str:
@@ -83,9 +83,9 @@ def print_records(records: Iterable[object], fields: Sequence[Field], *, as_json
     if as_json:
         print_json([as_document(record, fields) for record in records])
         return
-    shown = [field for field in fields if field.column]
-    rows = [[field.cell(record) for field in shown] for record in records]
-    print_table(columns(*(field.column for field in shown)), rows)
+    table_fields = [field for field in fields if field.column]
+    rows = [[field.cell(record) for field in table_fields] for record in records]
+    print_table(columns(*(field.column for field in table_fields)), rows)
 
 
 def print_json(document: Any) -> None:
@@ -97,13 +97,13 @@ def printable(text: str) -> str:
     return "".join(character if character.isprintable() else "\ufffd" for character in text)
 
 
-def print_table(shape: Sequence[Column], rows: Sequence[Sequence[object]]) -> None:
+def print_table(table_columns: Sequence[Column], rows: Sequence[Sequence[object]]) -> None:
     """Print a table, in colour on a terminal and otherwise in mqadmin's plain format."""
     cells = [["" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     if sys.stdout.isatty():
-        _print_rich(shape, cells)
+        _print_rich(table_columns, cells)
     else:
-        _print_plain(shape, cells)
+        _print_plain(table_columns, cells)
 
 
 def hint(text: str) -> None:
@@ -124,18 +124,18 @@ def say(text: str = "", *, style: str | None = None) -> None:
         print(text, flush=True)
 
 
-def _print_plain(shape: Sequence[Column], cells: list[list[str]]) -> None:
-    header = [f"#{column.name}" for column in shape]
+def _print_plain(table_columns: Sequence[Column], cells: list[list[str]]) -> None:
+    header = [f"#{column.name}" for column in table_columns]
     widths = [max(map(len, column_cells)) for column_cells in zip(header, *cells, strict=True)]
     for row in (header, *cells):
         padded = [
             cell.rjust(width) if column.right else cell.ljust(width)
-            for cell, width, column in zip(row, widths, shape, strict=True)
+            for cell, width, column in zip(row, widths, table_columns, strict=True)
         ]
         print("  ".join(padded).rstrip())
 
 
-def _print_rich(shape: Sequence[Column], cells: list[list[str]]) -> None:
+def _print_rich(table_columns: Sequence[Column], cells: list[list[str]]) -> None:
     """Print aligned columns in colour.
 
     If the table is wider than the terminal, the header and each row continue on another line.
@@ -145,7 +145,7 @@ def _print_rich(shape: Sequence[Column], cells: list[list[str]]) -> None:
     from rich.text import Text
 
     console = Console(highlight=False)
-    rows = [[column.name for column in shape], *cells]
+    rows = [[column.name for column in table_columns], *cells]
     widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
     lines = _lines_of(widths, console.width)
     for number, row in enumerate(rows):
@@ -155,7 +155,7 @@ def _print_rich(shape: Sequence[Column], cells: list[list[str]]) -> None:
                 text = row[column]
                 padding = " " * (widths[column] - cell_len(text))
                 style = STYLES.get(text, "") if number else "bold"
-                right = shape[column].right
+                right = table_columns[column].right
                 line.append(padding if right else "").append(text, style=style)
                 line.append("" if right else padding).append(GAP)
             line.rstrip()

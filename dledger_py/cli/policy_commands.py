@@ -11,7 +11,7 @@ from dledger_py.cli.access_group import (
     AccessTarget,
     access,
     json_option,
-    print_compared,
+    print_with_missing_groups,
     report_change,
     with_target,
 )
@@ -96,13 +96,13 @@ def revoke(target: AccessTarget, user: str, resources: Sequence[str], default: b
     from dledger_py.access.policies import parse_resource
 
     resources = [parse_resource(text) for text in resources]
-    found = _current_entries(target, user, resources, default=default)
-    for resource in sorted(set(resources) - {entry.resource for entry in found}):
+    entries = _current_entries(target, user, resources, default=default)
+    for resource in sorted(set(resources) - {entry.resource for entry in entries}):
         hint(f"{user} has no {'Default' if default else 'Custom'} entry for {resource}")
-    if not found:
+    if not entries:
         fail("nothing was revoked; run `dledger access policies` to list the entries")
     groups = target.run(target.admin.revoke, user, resources, default=default)
-    for entry in found:
+    for entry in entries:
         report_change(f"removed: {_describe_entry(entry)}", groups)
 
 
@@ -112,9 +112,13 @@ def revoke(target: AccessTarget, user: str, resources: Sequence[str], default: b
 @json_option
 def policies(target: AccessTarget, user: str | None, as_json: bool) -> None:
     """List the policy entries of USER, or of all users."""
-    if user is not None and all(known.name != user for known in target.run(target.admin.users)):
+    if user is not None and all(
+        existing.name != user for existing in target.run(target.admin.users)
+    ):
         fail(f"user {user!r} does not exist")
-    print_compared(target.run(target.admin.policies, user), ENTRY_FIELDS, as_json=as_json)
+    print_with_missing_groups(
+        target.run(target.admin.policies, user), ENTRY_FIELDS, as_json=as_json
+    )
 
 
 @access.command("import")
@@ -136,23 +140,21 @@ def import_accounts(target: AccessTarget, file: Path, dry_run: bool, replace: bo
     from dledger_py.client.errors import ClientError
 
     try:
-        found = plain_acl.read(file)
+        acl = plain_acl.read(file)
     except plain_acl.InvalidAclFile as error:
         raise click.UsageError(f"{file}: {error}") from None
-    rows = [
-        (account.name, "Super" if account.super_user else "Normal") for account in found.accounts
-    ]
-    entries = sorted(entry for account in found.accounts for entry in account.entries)
+    rows = [(account.name, "Super" if account.super_user else "Normal") for account in acl.accounts]
+    entries = sorted(entry for account in acl.accounts for entry in account.entries)
     print_table(columns("User", "Type"), rows)
     say()
     print_records(entries, ENTRY_FIELDS, as_json=False)
     say()
-    for note in found.notes:
+    for note in acl.notes:
         hint(note)
     if not dry_run:
-        _check_replaceable(target, {account.name for account in found.accounts}, replace=replace)
+        _check_replaceable(target, {account.name for account in acl.accounts}, replace=replace)
         try:
-            target.run(plain_acl.apply, target.admin, found.accounts)
+            target.run(plain_acl.apply, target.admin, acl.accounts)
         except ClientError as error:
             fail(
                 f"{error}; the import may be incomplete, so run it again with --replace", UNCERTAIN
@@ -164,9 +166,9 @@ def import_accounts(target: AccessTarget, file: Path, dry_run: bool, replace: bo
 def _check_replaceable(target: AccessTarget, names: set[str], *, replace: bool) -> None:
     existing = names & {user.name for user in target.run(target.admin.users)}
     if existing and not replace:
-        listed = ", ".join(sorted(existing))
+        user_list = ", ".join(sorted(existing))
         fail(
-            f"nothing was changed because these users already exist: {listed}; use --replace to "
+            f"nothing was changed because these users already exist: {user_list}; use --replace to "
             "overwrite them"
         )
     if target.admin.user in existing:
@@ -195,11 +197,11 @@ def _set_entries(
         user, resources, actions, _words(source_ips), allows=allows, default=default
     )
     parse_acl(*as_acls(entries))
-    before = _current_entries(target, user, resources, default=default)
+    previous_entries = _current_entries(target, user, resources, default=default)
     groups = target.run(target.admin.set_entries, entries)
     for entry in entries:
         report_change(_describe_entry(entry), groups)
-    for entry in before:
+    for entry in previous_entries:
         if entry not in entries:
             hint(
                 "a resource can have only one entry, so this entry was replaced: "
@@ -210,8 +212,8 @@ def _set_entries(
 def _current_entries(
     target: AccessTarget, user: str, resources: Sequence[str], *, default: bool
 ) -> "list[PolicyEntry]":
-    found = target.run(target.admin.policies, user)
-    return [entry for entry in found if entry.default == default and entry.resource in resources]
+    entries = target.run(target.admin.policies, user)
+    return [entry for entry in entries if entry.default == default and entry.resource in resources]
 
 
 def _words(options: Sequence[str]) -> list[str]:

@@ -51,17 +51,17 @@ class SectionedGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by section, followed by any remaining commands under `Others`."""
-        listed = {name for names in self.sections.values() for name in names}
-        others = tuple(name for name in sorted(self.commands) if name not in listed)
+        names_in_sections = {name for names in self.sections.values() for name in names}
+        others = tuple(name for name in sorted(self.commands) if name not in names_in_sections)
         width = formatter.width - 6 - max(map(len, self.commands), default=0)
         for title, names in {**self.sections, "Others": others}.items():
-            shown = [self.commands[name] for name in names if name in self.commands]
+            commands = [self.commands[name] for name in names if name in self.commands]
             rows = [
                 (name, self.commands[name].get_short_help_str(width))
                 for name in names
                 if name in self.commands and not self.commands[name].hidden
             ]
-            if shown and rows:
+            if commands and rows:
                 with formatter.section(title):
                     formatter.write_dl(rows)
 

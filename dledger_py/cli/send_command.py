@@ -90,41 +90,41 @@ def send(
     if lines and body is not None:
         raise click.UsageError("BODY cannot be used with --lines, which reads standard input")
     property_values = dict(_parse_property(text) for text in properties)
-    deferred = None if delay is None else timedelta(seconds=delay)
+    delivery_delay = None if delay is None else timedelta(seconds=delay)
 
     async def run(client: "Client") -> "Receipt | int":
-        store = partial(
+        send_body = partial(
             client.send,
             topic,
             tag=tag,
             keys=keys,
             group=group,
             properties=property_values,
-            delay=deferred,
+            delay=delivery_delay,
         )
         if lines:
-            return await _send_lines(store, 1 if group else IN_FLIGHT_MAX)
+            return await _send_lines(send_body, 1 if group else IN_FLIGHT_MAX)
         if body is None or body == "-":
-            return await store(sys.stdin.buffer.read())
+            return await send_body(sys.stdin.buffer.read())
         # Send exactly the bytes of the argument.
-        return await store(body.encode(errors="surrogateescape"))
+        return await send_body(body.encode(errors="surrogateescape"))
 
-    stored = run_sender(name_servers, run)
-    if isinstance(stored, int):
-        print_json({"topic": topic, "sent": stored}) if as_json else say(f"sent {stored} messages")
+    result = run_sender(name_servers, run)
+    if isinstance(result, int):
+        print_json({"topic": topic, "sent": result}) if as_json else say(f"sent {result} messages")
     elif as_json:
         print_json(
             {
                 "topic": topic,
-                "brokerName": stored.broker,
-                "queueId": stored.queue_id,
-                "offset": stored.queue_offset,
-                "messageId": stored.message_id,
+                "brokerName": result.broker,
+                "queueId": result.queue_id,
+                "offset": result.queue_offset,
+                "messageId": result.message_id,
             }
         )
     else:
-        location = f"queue {stored.queue_id} of {stored.broker}, offset {stored.queue_offset}"
-        say(f"stored in {location}; id {stored.message_id}")
+        location = f"queue {result.queue_id} of {result.broker}, offset {result.queue_offset}"
+        say(f"stored in {location}; id {result.message_id}")
 
 
 def run_sender(name_servers: str, send: "Callable[[Client], Awaitable[T]]") -> T:
@@ -163,7 +163,7 @@ async def input_lines() -> AsyncIterator[bytes]:
             return
 
 
-async def _send_lines(store: "Callable[[bytes], Awaitable[Receipt]]", in_flight: int) -> int:
+async def _send_lines(send_body: "Callable[[bytes], Awaitable[Receipt]]", in_flight: int) -> int:
     """Send each non-empty line, and return the number of acknowledged messages.
 
     **Raises** the first failure, after all sends in flight have finished.
@@ -180,16 +180,16 @@ async def _send_lines(store: "Callable[[bytes], Awaitable[Receipt]]", in_flight:
     async def send_line(content: bytes) -> None:
         nonlocal sent
         try:
-            await store(content)
+            await send_body(content)
             sent += 1
         except (ClientError, ValueError) as error:
             failures.append(error)
-            reading.cancel()
+            read_scope.cancel()
         finally:
             slots.release()
 
     async with trio.open_nursery() as nursery:
-        with trio.CancelScope() as reading:  # A failure cancels the wait for the next line.
+        with trio.CancelScope() as read_scope:  # A failure cancels the wait for the next line.
             try:
                 async for line in input_lines():
                     if content := line.rstrip(b"\r\n"):

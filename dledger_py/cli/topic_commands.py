@@ -40,13 +40,16 @@ def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
     The list includes system topics and the retry and dead-letter topics of consumer groups.
     """
     if by_cluster:
-        found = run_admin(name_servers, lambda admin: admin.topic_groups())
+        topic_groups = run_admin(name_servers, lambda admin: admin.topic_groups())
         if as_json:
             print_json(
-                [{"cluster": c, "topic": t, "groups": list(groups)} for c, t, groups in found]
+                [
+                    {"cluster": c, "topic": t, "groups": list(groups)}
+                    for c, t, groups in topic_groups
+                ]
             )
             return
-        rows = [(c, t, group) for c, t, groups in found for group in groups or ("",)]
+        rows = [(c, t, group) for c, t, groups in topic_groups for group in groups or ("",)]
         print_table(columns("Cluster Name", "Topic", "Consumer Group"), rows)
         return
     topics = run_admin(name_servers, lambda admin: admin.topic_list())
@@ -235,13 +238,13 @@ def warn_about_unread(unread: "tuple[UnreadQueues, ...]") -> None:
     for queues in unread:
         location = f"of {queues.topic} on {queues.broker_name}"
         if queues.messages:
-            needed = max(queues.messages) + 1
+            required_queues = max(queues.messages) + 1
             hint(
                 f"{queues.waiting} messages are waiting in {_format_queues(queues.messages)} "
                 f"{location}, which no consumer reads because readQueueNums is "
-                f"{queues.read_queues}. To deliver them, run updateTopic -r {needed}"
+                f"{queues.read_queues}. To deliver them, run updateTopic -r {required_queues}"
             )
-        if queues.are_written:
+        if queues.has_unread_write_queues:
             last = queues.write_queues - 1
             hint(
                 f"producers are sending to {_format_queues(range(queues.read_queues, last + 1))} "

@@ -20,7 +20,7 @@ from dledger_py.cli.access_group import (
     AccessTarget,
     access,
     json_option,
-    print_compared,
+    print_with_missing_groups,
     report_change,
     with_target,
 )
@@ -82,7 +82,7 @@ def init(
         raise click.UsageError(
             "--key-file is required; pass the file that access.key_file names on the servers"
         )
-    _existing(target, name, replace=replace)
+    _check_existing_user(target, name, replace=replace)
     with _new_secret(name, _read_secret() if secret_stdin else None, save) as secret:
         groups = target.run(target.admin.create_user, name, secret, super_user=True)
     hint(f"{name} is a Super user (in {', '.join(groups)})")
@@ -111,9 +111,9 @@ def add_user(
     replace: bool,
 ) -> None:
     """Create a user and print its generated secret once."""
-    before = _existing(target, name, replace=replace)
-    super_user |= {user.super_user for user in before} == {True}
-    enabled = all(user.enabled for user in before)
+    existing_users = _check_existing_user(target, name, replace=replace)
+    super_user |= {user.super_user for user in existing_users} == {True}
+    enabled = all(user.enabled for user in existing_users)
     with _new_secret(name, _read_secret() if secret_stdin else None, save) as secret:
         groups = target.run(
             target.admin.create_user, name, secret, super_user=super_user, enabled=enabled
@@ -174,22 +174,22 @@ def delete_user(target: AccessTarget, name: str) -> None:
 @json_option
 def users(target: AccessTarget, as_json: bool) -> None:
     """List the users."""
-    print_compared(target.run(target.admin.users), USER_FIELDS, as_json=as_json)
+    print_with_missing_groups(target.run(target.admin.users), USER_FIELDS, as_json=as_json)
 
 
-def _existing(target: AccessTarget, name: str, *, replace: bool) -> "list[User]":
+def _check_existing_user(target: AccessTarget, name: str, *, replace: bool) -> "list[User]":
     """Return the existing records of the user. Fail if there are any, unless *replace* is true."""
     from dledger_py.access.users import check_name
 
     check_name(name)
-    found = [user for user in target.run(target.admin.users) if user.name == name]
-    if found and not replace:
+    matches = [user for user in target.run(target.admin.users) if user.name == name]
+    if matches and not replace:
         fail(f"user {name} already exists; --replace sets a new secret in all broker groups")
-    return found
+    return matches
 
 
 @contextmanager
-def _new_secret(name: str, given: str | None, save: Path | None) -> Iterator[str]:
+def _new_secret(name: str, supplied_secret: str | None, save: Path | None) -> Iterator[str]:
     """Provide a new secret to a `with` block that stores it in the cluster.
 
     The credentials file is written first, so that the cluster stays unchanged if the path is
@@ -198,10 +198,10 @@ def _new_secret(name: str, given: str | None, save: Path | None) -> Iterator[str
     from dledger_py.client.credentials import Credentials
     from dledger_py.client.errors import Refused
 
-    credentials = Credentials(name, given or secrets.token_hex(SECRET_BYTES))
+    credentials = Credentials(name, supplied_secret or secrets.token_hex(SECRET_BYTES))
     if save is not None:
         credentials.save(save)
-    should_print = given is None
+    should_print = supplied_secret is None
     try:
         yield credentials.secret_key
     except Refused:

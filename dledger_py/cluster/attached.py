@@ -16,10 +16,10 @@ from dledger_py.cluster.errors import ClusterError, NotRunning
 from dledger_py.cluster.processes import check_system
 from dledger_py.cluster.state import ClusterState, ServerState, running_state
 
-DOWN_WAIT_S = 30.0
+SHUTDOWN_TIMEOUT_S = 30.0
 """How long the cluster's parent process may take to shut down its servers."""
 
-KILLED_WAIT_S = 10.0
+KILL_TIMEOUT_S = 10.0
 
 
 @frozen(kw_only=True)
@@ -70,7 +70,7 @@ class AttachedCluster:
         process = self.state.broker(node).process
         if process is None or not process.signal(signal.SIGKILL):
             raise NotRunning(f"{node} is not running")
-        if not process.wait_ended(KILLED_WAIT_S):
+        if not process.wait_ended(KILL_TIMEOUT_S):
             raise ClusterError(f"{node} (pid {process.pid}) was killed but has not exited")
         return process.pid
 
@@ -78,7 +78,7 @@ class AttachedCluster:
         """Return the node that uses this address in one of its broker groups, or None."""
         return next((s.name for s in self.state.brokers if address in s.groups.values()), None)
 
-    def down(self, *, wait_s: float = DOWN_WAIT_S) -> bool:
+    def down(self, *, wait_s: float = SHUTDOWN_TIMEOUT_S) -> bool:
         """Shut down all servers, and return False if none was running.
 
         **Raises** ClusterError if the cluster's parent process does not exit in time.

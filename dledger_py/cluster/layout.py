@@ -21,7 +21,7 @@ from attrs import evolve, field, frozen
 
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.ports import VIP_BELOW, PortReservations
-from dledger_py.cluster.state import KnownPorts
+from dledger_py.cluster.state import PreviousPorts
 
 NAMESRV_PORT = 9876
 BROKER_BASE_PORT = 10911
@@ -91,7 +91,7 @@ class MemberPorts:
         return f"{self.host}:{self.grpc_port}"
 
 
-Dialled = Callable[[str, str, str], str]
+AddressMapper = Callable[[str, str, str], str]
 """A function that returns the address at which one member reaches another.
 
 Its arguments are the source node, the target node and the target's listening address.
@@ -115,7 +115,7 @@ class Layout:
     broker_names: tuple[str, ...]
     """The names of the broker groups. Each node runs one member of every group."""
     flush: str
-    dialled: Dialled = directly
+    dialled: AddressMapper = directly
     joined: tuple[str, ...] = ()
     """The members that were added after the broker groups were created."""
     metrics: Mapping[str, str] = field(factory=dict)
@@ -131,8 +131,8 @@ class Layout:
         for member in self.members:
             if member.node == node:
                 return member
-        known = ", ".join(member.node for member in self.members)
-        raise ClusterError(f"the cluster has no member {node!r} (it has {known})")
+        node_list = ", ".join(member.node for member in self.members)
+        raise ClusterError(f"the cluster has no member {node!r} (it has {node_list})")
 
     def config_path(self, name: str) -> Path:
         return self.directory / f"{name}.toml"
@@ -277,38 +277,39 @@ def reserve_fixed(
 def reserve_free(
     reservations: PortReservations,
     nodes: tuple[str, ...],
-    known: Mapping[str, KnownPorts],
+    previous_ports: Mapping[str, PreviousPorts],
     *,
     groups: int = 1,
 ) -> tuple[int, tuple[MemberPorts, ...]]:
     """Reserve ports that the kernel chooses, reusing each server's previous ports if they are free.
 
-    *known* contains the previous ports, keyed by server name. Message ids contain addresses, so
-    reusing the ports keeps old ids valid.
+    *previous_ports* is keyed by server name. Message ids contain addresses, so reusing the ports
+    keeps old ids valid.
     """
-    previous = known.get(NAMESRV)
+    previous = previous_ports.get(NAMESRV)
     if previous is not None and reservations.take_if_free(previous.ports):
         (namesrv_port,) = previous.ports
     else:
         namesrv_port = reservations.take_any()
     members = [
-        reserve_free_member(reservations, node, known.get(node), groups=groups) for node in nodes
+        reserve_free_member(reservations, node, previous_ports.get(node), groups=groups)
+        for node in nodes
     ]
     return namesrv_port, tuple(members)
 
 
 def reserve_free_member(
-    reservations: PortReservations, node: str, before: KnownPorts | None, *, groups: int = 1
+    reservations: PortReservations, node: str, previous: PreviousPorts | None, *, groups: int = 1
 ) -> MemberPorts:
     """Reserve the ports of one member, reusing its previous ports if they are free."""
     if (
-        before is not None
-        and len(before.ports) == groups
+        previous is not None
+        and len(previous.ports) == groups
         and reservations.take_if_free(
-            [*before.ports, *(port - VIP_BELOW for port in before.ports), before.peer_port]
+            [*previous.ports, *(port - VIP_BELOW for port in previous.ports), previous.peer_port]
         )
     ):
-        ports, peer_port = before.ports, before.peer_port
+        ports, peer_port = previous.ports, previous.peer_port
     else:
         ports = tuple(reservations.take_any_with_vip() for _ in range(groups))
         peer_port = reservations.take_any()
@@ -327,13 +328,13 @@ def fixed_grpc_ports(members: tuple[MemberPorts, ...]) -> dict[str, int]:
 
 
 def reserve_grpc(
-    reservations: PortReservations, member: MemberPorts, wanted: int = 0
+    reservations: PortReservations, member: MemberPorts, preferred_port: int = 0
 ) -> MemberPorts:
-    """Return the member with a reserved gRPC port, which is *wanted* if that port is free.
+    """Return the member with a reserved gRPC port, which is *preferred_port* if that port is free.
 
     The fallback is needed because many programs use port 8081.
     """
-    return evolve(member, grpc_port=reservations.take_preferably(wanted))
+    return evolve(member, grpc_port=reservations.take_preferably(preferred_port))
 
 
 def reserve_metrics(
@@ -344,21 +345,25 @@ def reserve_metrics(
     With the default broker ports, the name server prefers 5558, and the brokers prefer 5557, 5567
     and so on.
     """
-    wanted = {NAMESRV: NAMESRV_METRICS_PORT}
-    wanted |= {member.node: METRICS_BASE_PORT + n * PORT_STEP for n, member in enumerate(members)}
+    preferred_ports = {NAMESRV: NAMESRV_METRICS_PORT}
+    preferred_ports |= {
+        member.node: METRICS_BASE_PORT + n * PORT_STEP for n, member in enumerate(members)
+    }
     uses_defaults = members[0].port == BROKER_BASE_PORT
     return {
         name: f"{reservations.host}:{reservations.take_preferably(port if uses_defaults else 0)}"
-        for name, port in wanted.items()
+        for name, port in preferred_ports.items()
     }
 
 
 def listen_at_stable_addresses(
-    reservations: PortReservations, broker_names: tuple[str, ...], wanted: Mapping[str, int]
+    reservations: PortReservations,
+    broker_names: tuple[str, ...],
+    preferred_ports: Mapping[str, int],
 ) -> dict[str, str]:
     """Listen on a stable address for each broker group, using the preferred port if it is free."""
     return {
-        name: f"{reservations.host}:{reservations.listen_with_vip(wanted.get(name, 0))}"
+        name: f"{reservations.host}:{reservations.listen_with_vip(preferred_ports.get(name, 0))}"
         for name in broker_names
     }
 

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dledger_py.client.errors import ClientError, TlsFailed
 from dledger_py.cluster.security import SecurityFiles
 
-ASK_TIMEOUT_S = 1.0
+REQUEST_TIMEOUT_S = 1.0
 """The request timeout, which matters only for a paused name server.
 
 A running name server on this machine responds within a millisecond.
@@ -22,7 +22,7 @@ async def addresses_by_group(
     **Raises** TlsFailed if the TLS handshake fails, or InvalidSetting if the security files are
     invalid.
     """
-    admin = (security or SecurityFiles()).admin(namesrv_address, ASK_TIMEOUT_S)
+    admin = (security or SecurityFiles()).admin(namesrv_address, REQUEST_TIMEOUT_S)
     try:
         groups = (await admin.cluster_info()).broker_addr_table
     except TlsFailed:

@@ -37,7 +37,7 @@ from dledger_py.cluster.layout import (
     BROKER_BASE_PORT,
     NAMESRV,
     NAMESRV_PORT,
-    Dialled,
+    AddressMapper,
     Layout,
     MemberPorts,
     directly,
@@ -164,7 +164,7 @@ class LocalCluster:
         kw_only=True,
     )
     """The server modules that are run with `python -m`. Tests substitute their own modules."""
-    dialled: Dialled = field(default=directly, kw_only=True)
+    dialled: AddressMapper = field(default=directly, kw_only=True)
     """A function that returns the address at which one member connects to another.
 
     Its arguments are the source node, the target node and the target's listening address. Use it to
@@ -193,7 +193,7 @@ class LocalCluster:
             self._layout = layout
             layout.write_files()
             self._servers = self._create_servers(layout)
-            async with self._watching():
+            async with self._supervise():
                 await self._start_all()
                 yield self
 
@@ -288,13 +288,13 @@ class LocalCluster:
     ) -> Mapping[str, str]:
         with trio.move_on_after(timeout_s):
             while True:
-                found = {
+                leaders = {
                     group: node
                     for group, node in (await self.leaders()).items()
                     if group in groups and node not in (None, other_than)
                 }
-                if len(found) == len(groups):
-                    return {group: node for group, node in found.items() if node is not None}
+                if len(leaders) == len(groups):
+                    return {group: node for group, node in leaders.items() if node is not None}
                 await trio.sleep(LEADER_POLL_S)
         raise self._no_leader(timeout_s, other_than)
 
@@ -366,7 +366,7 @@ class LocalCluster:
     # -- start and stop ----------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def _watching(self) -> AsyncIterator[None]:
+    async def _supervise(self) -> AsyncIterator[None]:
         """Run the tasks that monitor the servers.
 
         Exceptions from the block are not wrapped in an exception group.
@@ -392,17 +392,17 @@ class LocalCluster:
             except ClusterError as error:
                 failures.append(error)
 
-        async with trio.open_nursery() as starting:
+        async with trio.open_nursery() as nursery:
             for name in self._servers:
-                starting.start_soon(start, name)
+                nursery.start_soon(start, name)
         if failures:
             raise failures[0]  # The servers usually all fail for the same reason.
 
     async def _stop_all(self) -> None:
         """Stop all brokers in parallel, then the name server, so that brokers can unregister."""
-        async with trio.open_nursery() as stopping:
+        async with trio.open_nursery() as nursery:
             for member in self.layout.members:
-                stopping.start_soon(self.stop, member.node)
+                nursery.start_soon(self.stop, member.node)
         await self.stop(NAMESRV)
 
     def _create_servers(self, layout: Layout) -> dict[str, ServerProcess]:
@@ -416,13 +416,13 @@ class LocalCluster:
                 module=module,
                 arguments=["--config", str(layout.config_path(name)), *extra_arguments],
                 log_path=layout.log_path(name),
-                on_exit=self._exited,
+                on_exit=self._handle_exit,
                 listeners=() if name == NAMESRV else self._reservations.listeners,
             )
             for name, (module, extra_arguments) in plans.items()
         }
 
-    def _exited(self, server: ServerProcess, expected: bool) -> None:
+    def _handle_exit(self, server: ServerProcess, expected: bool) -> None:
         self._write_state()
         if not expected:
             self.on_exit(server.name, server.exit_code)
@@ -446,11 +446,13 @@ class LocalCluster:
                     grpc_ports = fixed_grpc_ports(members)
                     stable_ports = fixed_stable_ports(broker_names, members[0])
                 case FreePorts():
-                    known = known_ports(self.directory)
+                    previous_ports = known_ports(self.directory)
                     namesrv_port, members = reserve_free(
-                        reservations, nodes, known, groups=self.groups
+                        reservations, nodes, previous_ports, groups=self.groups
                     )
-                    grpc_ports = {name: previous.grpc_port for name, previous in known.items()}
+                    grpc_ports = {
+                        name: previous.grpc_port for name, previous in previous_ports.items()
+                    }
                     stable_ports = known_stable_ports(self.directory)
             members = tuple(
                 reserve_grpc(reservations, member, grpc_ports.get(member.node, 0))
@@ -514,11 +516,11 @@ class LocalCluster:
             previous = read_state(self.directory)
         except NotRunning:
             return
-        known = [server.name for server in previous.brokers]
-        if known != [member.node for member in layout.members]:
+        previous_nodes = [server.name for server in previous.brokers]
+        if previous_nodes != [member.node for member in layout.members]:
             raise ClusterError(
-                f"the data in {self.directory} belongs to {len(known)} brokers "
-                f"({', '.join(known)}), not {len(layout.members)}",
+                f"the data in {self.directory} belongs to {len(previous_nodes)} brokers "
+                f"({', '.join(previous_nodes)}), not {len(layout.members)}",
                 hint="start the same number of brokers, or choose another directory.",
             )
         if previous.broker_names != layout.broker_names:
@@ -541,19 +543,19 @@ class LocalCluster:
     # -- helpers -----------------------------------------------------------------------------------
 
     def _namesrv_settings(self) -> Mapping[str, str]:
-        given = self.namesrv_settings
-        return shared_settings(self.settings) if given is None else given
+        explicit_settings = self.namesrv_settings
+        return shared_settings(self.settings) if explicit_settings is None else explicit_settings
 
     def _security(self) -> SecurityFiles:
         return SecurityFiles.of(self.settings, self._namesrv_settings())
 
     def _group(self, name: str | None) -> str:
-        known = self.layout.broker_names
-        if name is not None and name not in known:
+        group_names = self.layout.broker_names
+        if name is not None and name not in group_names:
             raise ClusterError(
-                f"the cluster has no broker group {name!r} (it has {', '.join(known)})"
+                f"the cluster has no broker group {name!r} (it has {', '.join(group_names)})"
             )
-        return known[0] if name is None else name
+        return group_names[0] if name is None else name
 
     def _server(self, name: str) -> ServerProcess:
         if name != NAMESRV:
@@ -575,12 +577,12 @@ class LocalCluster:
         namesrv = self._state_of(NAMESRV, layout.namesrv_address, None, {})
         brokers = [
             self._state_of(
-                m.node,
-                m.address,
-                m.peer_address,
-                dict(zip(layout.broker_names, m.addresses, strict=True)),
+                member.node,
+                member.address,
+                member.peer_address,
+                dict(zip(layout.broker_names, member.addresses, strict=True)),
             )
-            for m in layout.members
+            for member in layout.members
         ]
         write_state(
             self.directory,
@@ -609,10 +611,10 @@ class LocalCluster:
 
     def _no_leader(self, timeout_s: float, other_than: str | None) -> NoLeader:
         problem = "no leader" if other_than is None else f"no leader other than {other_than}"
-        states = ", ".join(f"{m.node} {m.state}" for m in self.members.values())
+        states = ", ".join(f"{member.node} {member.state}" for member in self.members.values())
         tails = "\n".join(
-            f"last lines of {self._servers[m.node].log_path}:\n{self._servers[m.node].tail()}"
-            for m in self.members.values()
+            f"last lines of {self._servers[node].log_path}:\n{self._servers[node].tail()}"
+            for node in self.members
         )
         return NoLeader(f"{problem} within {timeout_s:g} s ({states})", hint=tails)
 

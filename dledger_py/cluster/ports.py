@@ -59,16 +59,16 @@ class PortReservations:
                 hint=OTHER_PORTS_HINT,
             )
         try:
-            self._sockets[port] = self._bound(port)
+            self._sockets[port] = self._bind(port)
         except OSError as error:
             raise _port_error(self.host, port, what, error) from error
         return port
 
     def take_any(self) -> int:
         """Reserve a port the kernel chooses."""
-        bound = self._bound(0, exclusive=True)
-        port = int(bound.getsockname()[1])
-        self._sockets[port] = bound
+        sock = self._bind(0, exclusive=True)
+        port = int(sock.getsockname()[1])
+        self._sockets[port] = sock
         return port
 
     def take_preferably(self, port: int) -> int:
@@ -83,7 +83,7 @@ class PortReservations:
         for _ in range(ATTEMPTS_MAX):
             port = self.take_any()
             try:
-                self._sockets[port - VIP_BELOW] = self._bound(port - VIP_BELOW, exclusive=True)
+                self._sockets[port - VIP_BELOW] = self._bind(port - VIP_BELOW, exclusive=True)
             except OSError:
                 self.release(port)
                 continue
@@ -95,26 +95,26 @@ class PortReservations:
 
     def take_if_free(self, ports: Iterable[int]) -> bool:
         """Reserve either all of these ports or none, and return whether they were reserved."""
-        taken: list[int] = []
+        reserved_ports: list[int] = []
         for port in ports:
             try:
-                self._sockets[port] = self._bound(port)
+                self._sockets[port] = self._bind(port)
             except OSError:
-                for reserved in taken:
+                for reserved in reserved_ports:
                     self.release(reserved)
                 return False
-            taken.append(port)
+            reserved_ports.append(port)
         return True
 
-    def listen_with_vip(self, wanted: int) -> int:
+    def listen_with_vip(self, preferred_port: int) -> int:
         """Listen on a port and on its VIP channel port, and return the main port.
 
-        Use *wanted* if both ports are free, and otherwise let the kernel choose. The sockets are
-        added to `listeners`.
+        Use *preferred_port* if both ports are free, and otherwise let the kernel choose. The
+        sockets are added to `listeners`.
         """
-        pair = (wanted, wanted - VIP_BELOW)
-        usable = VIP_BELOW < wanted <= PORT_MAX and self._sockets.keys().isdisjoint(pair)
-        port = wanted if usable and self.take_if_free(pair) else self.take_any_with_vip()
+        pair = (preferred_port, preferred_port - VIP_BELOW)
+        usable = VIP_BELOW < preferred_port <= PORT_MAX and self._sockets.keys().isdisjoint(pair)
+        port = preferred_port if usable and self.take_if_free(pair) else self.take_any_with_vip()
         for number in (port, port - VIP_BELOW):
             self._sockets[number].listen(BACKLOG)
             self.listeners.append(self._sockets[number])
@@ -127,16 +127,16 @@ class PortReservations:
         while self._sockets:
             self._sockets.popitem()[1].close()
 
-    def _bound(self, port: int, *, exclusive: bool = False) -> socket.socket:
-        bound = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+    def _bind(self, port: int, *, exclusive: bool = False) -> socket.socket:
+        sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         try:
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, not exclusive)
-            bound.bind((self.host, port))
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, not exclusive)
+            sock.bind((self.host, port))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         except OSError:
-            bound.close()
+            sock.close()
             raise
-        return bound
+        return sock
 
 
 def _port_error(host: str, port: int, purpose: str, error: OSError) -> PortTaken:

@@ -72,8 +72,8 @@ class ClusterState:
         for server in self.brokers:
             if server.name == node:
                 return server
-        known = ", ".join(server.name for server in self.brokers)
-        raise ClusterError(f"the cluster has no member {node!r} (it has {known})")
+        node_list = ", ".join(server.name for server in self.brokers)
+        raise ClusterError(f"the cluster has no member {node!r} (it has {node_list})")
 
 
 def write_state(directory: Path, state: ClusterState) -> None:
@@ -154,7 +154,7 @@ def _is_copy(directory: Path, state: ClusterState) -> bool:
 
 
 @frozen(kw_only=True)
-class KnownPorts:
+class PreviousPorts:
     """The ports on which a server listened in an earlier run."""
 
     ports: tuple[int, ...]
@@ -164,11 +164,11 @@ class KnownPorts:
     grpc_port: int = 0
 
 
-def known_ports(directory: Path) -> dict[str, KnownPorts]:
+def known_ports(directory: Path) -> dict[str, PreviousPorts]:
     """Return the ports from the previous run, keyed by server name."""
     state = _earlier_state(directory)
     return {
-        server.name: KnownPorts(
+        server.name: PreviousPorts(
             ports=tuple(map(_port, server.groups.values())) or (_port(server.address),),
             peer_port=_port(server.peer_address),
             grpc_port=_port(server.grpc_address),

@@ -17,7 +17,7 @@ from starlette.routing import Route
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.console import assets
-from dledger_py.console.checks import HEADERS, Rejected, is_own_host, read_form
+from dledger_py.console.checks import HEADERS, Rejected, is_trusted_host, read_form
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages import (
     cluster,
@@ -105,7 +105,7 @@ class _Dispatcher:
     limiter: trio.CapacityLimiter
 
     async def dispatch(self, page: Page, request: Request) -> Response:
-        if not is_own_host(request.headers.get("host", ""), self.host_names):
+        if not is_trusted_host(request.headers.get("host", ""), self.host_names):
             advice = "Unknown host name. Use an IP address, or start the console with --host-name."
             return PlainTextResponse(advice, 421, HEADERS)
         # The name includes the port, because browsers share cookies between ports.
@@ -149,7 +149,7 @@ class _Dispatcher:
         try:
             ctx.cluster_status = await ctx.viewer.cluster_status()
         except AccessDenied:
-            if ctx.viewer.user is None or not await ctx.viewer.is_admitted():
+            if ctx.viewer.user is None or not await ctx.viewer.is_authenticated():
                 self.sessions.end(ctx.cookie)
                 ctx.viewer = self.sessions.anonymous
                 raise

@@ -38,7 +38,7 @@ def format_body(message: Message, view: str) -> Body:
             "The body is shown as stored, because it is damaged or its compression is not zlib."
         )
     if view in ("auto", "json"):
-        indented = _indented(start)
+        indented = _indent_json(start)
         if indented is not None:
             return Body("json", visible(indented), ())
         if view == "json":
@@ -79,7 +79,7 @@ def _is_text(start: bytes) -> bool:
         return False
 
 
-def _indented(body: bytes) -> str | None:
+def _indent_json(body: bytes) -> str | None:
     """Return the body as indented JSON, or None if it cannot be formatted.
 
     Numbers, escapes and duplicate keys are preserved exactly.

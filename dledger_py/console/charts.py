@@ -7,10 +7,12 @@ from typing import Final
 from attrs import frozen
 
 from dledger_py.admin import Event
-from dledger_py.console.history import SAMPLE_S, Series
+from dledger_py.console.history import SAMPLE_INTERVAL_S, Series
 
 SPAN_S_MIN: Final = 30
-GAP_S: Final = 4 * SAMPLE_S  # A longer interval without samples leaves a gap in the line.
+GAP_THRESHOLD_S: Final = (
+    4 * SAMPLE_INTERVAL_S
+)  # A longer interval without samples leaves a gap in the line.
 
 
 @frozen(kw_only=True)
@@ -30,12 +32,12 @@ def plot(series: Series) -> Plot:
     times_s = series.times_s or [0.0]
     span_s = max(SPAN_S_MIN, times_s[-1] - times_s[0])
     runs: list[list[tuple[float, float]]] = []
-    before_s = -inf
+    previous_s = -inf
     for at_s, value in zip(series.times_s, series.values, strict=True):
-        if at_s - before_s > GAP_S:
+        if at_s - previous_s > GAP_THRESHOLD_S:
             runs.append([])
         runs[-1].append((100 - 100 * (times_s[-1] - at_s) / span_s, 100 - 100 * value / top))
-        before_s = at_s
+        previous_s = at_s
     lines = ["M" + " ".join(f"{x:.1f},{y:.1f}" for x, y in run) + "h0" for run in runs]
     areas = (f"{line}V100H{run[0][0]:.1f}Z" for line, run in zip(lines, runs, strict=True))
     return Plot(line="".join(lines), area="".join(areas), top=top, span_s=span_s)
@@ -62,8 +64,8 @@ def periods(
     A member's events are lost when it fails. A period without an end event therefore extends to the
     present only if its member is currently the *leader* or is *down*.
     """
-    found = [("leader", *span) for span in _terms(events, leader, end_ms)]
-    found += [("down", *span) for span in _outages(events, down, end_ms)]
+    spans = [("leader", *span) for span in _terms(events, leader, end_ms)]
+    spans += [("down", *span) for span in _outages(events, down, end_ms)]
     scale = 100 / max(1, end_ms - begin_ms)
     return [
         Period(
@@ -75,7 +77,7 @@ def periods(
             left=round(min(99.6, max(0, first.at_ms - begin_ms) * scale), 2),
             width=round(max(0.4, (until_ms - max(first.at_ms, begin_ms)) * scale), 2),
         )
-        for kind, first, until_ms in found
+        for kind, first, until_ms in spans
         if until_ms >= begin_ms
     ]
 
@@ -101,14 +103,14 @@ def _outages(
     events: Sequence[Event], down: Sequence[str], end_ms: float
 ) -> Iterator[tuple[Event, float]]:
     """Yield each report that a member went down, and the time at which the member returned."""
-    absent: dict[str, Event] = {}
+    open_outages: dict[str, Event] = {}
     for event in events:
         if event.key == "member.went_down":
-            absent.setdefault(event.subject, event)
-        elif event.subject in absent and event.key in ("member.came_back", "leader.elected"):
-            yield absent.pop(event.subject), event.at_ms
+            open_outages.setdefault(event.subject, event)
+        elif event.subject in open_outages and event.key in ("member.came_back", "leader.elected"):
+            yield open_outages.pop(event.subject), event.at_ms
     for node, event in {report.subject: report for report in events}.items():
         if node in down and event.key == "leader.lost":  # No new leader has reported the outage.
-            absent.setdefault(node, event)
-    for node, event in absent.items():
+            open_outages.setdefault(node, event)
+    for node, event in open_outages.items():
         yield event, end_ms if node in down else event.at_ms

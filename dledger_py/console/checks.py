@@ -36,7 +36,7 @@ class Rejected(Exception):
         self.status = status
 
 
-def is_own_host(header: str, names: Container[str]) -> bool:
+def is_trusted_host(header: str, names: Container[str]) -> bool:
     """Check whether the Host header is trusted, as a defence against DNS rebinding."""
     match = _HOST.fullmatch(header.lower())
     if match is None:

@@ -29,7 +29,7 @@ class BrokerGroupStatus:
         return next((m for m in self.members if name and name in (m.node, m.address)), None)
 
     @property
-    def is_measured(self) -> bool:
+    def has_statistics(self) -> bool:
         """Whether any member has reported its statistics."""
         return any(member.failure is None for member in self.members)
 
@@ -44,8 +44,8 @@ class BrokerGroupStatus:
 
     @property
     def severity(self) -> Severity:
-        found = (finding.severity for finding in self.health.findings)
-        return max(found, key=list(Severity).index, default=Severity.NOTE)
+        severities = (finding.severity for finding in self.health.findings)
+        return max(severities, key=list(Severity).index, default=Severity.NOTE)
 
     @property
     def stored_per_s(self) -> float:
@@ -89,7 +89,7 @@ class ClusterStatus:
         return [
             group.name
             for group in self.groups
-            if not group.is_measured and not group.health.reached_node
+            if not group.has_statistics and not group.health.reached_node
         ]
 
     def group(self, name: str) -> BrokerGroupStatus:

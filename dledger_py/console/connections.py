@@ -18,8 +18,10 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
 from dledger_py.remoting.wire.schema import Request
 
-SILENT_S_MAX: Final = 60.0  # Probing stops after this time, as the member may have been removed.
-PROBE_PAUSE_S: Final = 1.0
+PROBE_DURATION_S_MAX: Final = (
+    60.0  # Probing stops after this time, as the member may have been removed.
+)
+PROBE_INTERVAL_S: Final = 1.0
 
 
 @define(eq=False)
@@ -28,7 +30,7 @@ class ConsoleConnections:
 
     _pool: Pool
     _nursery: trio.Nursery
-    _silent: set[str] = field(factory=set, init=False)
+    _unresponsive: set[str] = field(factory=set, init=False)
 
     async def ask(
         self, address: str, request: Request[HeaderT], body: bytes, timeout_s: float
@@ -37,13 +39,13 @@ class ConsoleConnections:
 
         **Raises** ClientError if the request fails or the server is marked as unresponsive.
         """
-        if address not in self._silent:
+        if address not in self._unresponsive:
             reply = await self._call(address, request, body, timeout_s)
             if reply is not None:
                 return reply
         # Another request may have marked the server in the meantime.
-        if address not in self._silent:
-            self._silent.add(address)
+        if address not in self._unresponsive:
+            self._unresponsive.add(address)
             self._nursery.start_soon(self._probe, address)
         raise Unreachable(address, "it is not responding")
 
@@ -52,16 +54,16 @@ class ConsoleConnections:
 
         If no group would remain, return the groups unchanged.
         """
-        listed, kept = tuple(groups), []
-        for group in listed:
+        all_groups, responsive_groups = tuple(groups), []
+        for group in all_groups:
             members = {
                 id_: address
                 for id_, address in group.broker_addrs.items()
-                if address not in self._silent
+                if address not in self._unresponsive
             }
             if members:
-                kept.append(evolve(group, broker_addrs=members))
-        return tuple(kept) or listed
+                responsive_groups.append(evolve(group, broker_addrs=members))
+        return tuple(responsive_groups) or all_groups
 
     async def _call(
         self, address: str, request: Request[HeaderT], body: bytes, timeout_s: float
@@ -76,10 +78,10 @@ class ConsoleConnections:
         return None
 
     async def _probe(self, address: str) -> None:
-        with trio.move_on_after(SILENT_S_MAX):
+        with trio.move_on_after(PROBE_DURATION_S_MAX):
             while await self._is_unresponsive(address):  # noqa: ASYNC110 (there is no event to wait for)
-                await trio.sleep(PROBE_PAUSE_S)
-        self._silent.remove(address)
+                await trio.sleep(PROBE_INTERVAL_S)
+        self._unresponsive.remove(address)
 
     async def _is_unresponsive(self, address: str) -> bool:
         """Probe a server, and return True if it still does not respond.

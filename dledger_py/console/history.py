@@ -8,8 +8,8 @@ from attrs import define, field
 
 from dledger_py.admin import GroupProgress, QueueLag
 
-KEPT_S: Final = 900
-SAMPLE_S: Final = 5
+RETENTION_S: Final = 900
+SAMPLE_INTERVAL_S: Final = 5
 # Each sample of a consumer group requires two requests to every broker group.
 GROUPS_MAX: Final = 8
 QUEUES_MAX: Final = 50  # The number of a consumer group's queues that fit on one page.
@@ -27,9 +27,9 @@ class Series:
         self.values = array("d")
 
     def add(self, at_s: float, value: float) -> None:
-        if len(self.times_s) > 1 and self.times_s[-1] - self.times_s[-2] < SAMPLE_S - 1:
+        if len(self.times_s) > 1 and self.times_s[-1] - self.times_s[-2] < SAMPLE_INTERVAL_S - 1:
             del self.times_s[-1], self.values[-1]
-        expired = bisect_left(self.times_s, at_s - KEPT_S)
+        expired = bisect_left(self.times_s, at_s - RETENTION_S)
         del self.times_s[:expired], self.values[:expired]
         self.times_s.append(at_s)
         self.values.append(value)
@@ -50,11 +50,13 @@ class LagHistory:
 
     def add(self, at_s: float, progress: GroupProgress) -> None:
         self.total.add(at_s, max(0, progress.lag))
-        kept = {}
+        series_by_queue = {}
         for queue in largest_first(progress)[:QUEUES_MAX]:
-            series = kept[queue.topic, queue.broker_name, queue.queue_id] = self.of(queue)
+            series = series_by_queue[queue.topic, queue.broker_name, queue.queue_id] = self.of(
+                queue
+            )
             series.add(at_s, max(0, queue.lag))
-        self._queues = kept
+        self._queues = series_by_queue
 
     def of(self, queue: QueueLag) -> Series:
         return self._queues.get((queue.topic, queue.broker_name, queue.queue_id)) or Series()

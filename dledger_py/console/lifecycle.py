@@ -56,14 +56,14 @@ async def follow(admin: Admin, message: Message) -> Lifecycle:
     search = _Search(admin, message)
     with trio.move_on_after(TIMEOUT_S) as deadline:
         await search.run()
-    found = search.found
+    lifecycle = search.found
     if deadline.cancelled_caught:
-        found.gaps.add(f"The search was stopped after {TIMEOUT_S:.0f} s.")
-    found.steps.sort(key=lambda step: step.at_ms)
-    if len(found.steps) > STEPS_MAX:
-        del found.steps[1 : 1 - STEPS_MAX]
-        found.gaps.add(f"Only {STEPS_MAX} steps are shown.")
-    return found
+        lifecycle.gaps.add(f"The search was stopped after {TIMEOUT_S:.0f} s.")
+    lifecycle.steps.sort(key=lambda step: step.at_ms)
+    if len(lifecycle.steps) > STEPS_MAX:
+        del lifecycle.steps[1 : 1 - STEPS_MAX]
+        lifecycle.gaps.add(f"Only {STEPS_MAX} steps are shown.")
+    return lifecycle
 
 
 @define(eq=False)
@@ -73,16 +73,16 @@ class _Search:
     found: Lifecycle = field(factory=Lifecycle)
 
     async def run(self) -> None:
-        message, found = self.message, self.found
+        message, lifecycle = self.message, self.found
         is_copy = message.queue.topic != message.topic
         original = (*await self._copies(message.topic), message)[0] if is_copy else message
         self._add_copy(original, "Stored", "good")
         with self._recording_gaps():
-            found.tracks = (await messages.tracks(self.admin, original))[: GROUPS_MAX + 1]
-        if len(found.tracks) > GROUPS_MAX:
-            found.tracks = found.tracks[:GROUPS_MAX]
-            found.gaps.add(f"Only the first {GROUPS_MAX} consumer groups were searched.")
-        groups = {track.group for track in found.tracks}
+            lifecycle.tracks = (await messages.tracks(self.admin, original))[: GROUPS_MAX + 1]
+        if len(lifecycle.tracks) > GROUPS_MAX:
+            lifecycle.tracks = lifecycle.tracks[:GROUPS_MAX]
+            lifecycle.gaps.add(f"Only the first {GROUPS_MAX} consumer groups were searched.")
+        groups = {track.group for track in lifecycle.tracks}
         if message.queue.topic.startswith(DEAD_LETTER_PREFIX):
             groups.add(message.queue.topic.removeprefix(DEAD_LETTER_PREFIX))
         with self._recording_gaps():
@@ -90,13 +90,15 @@ class _Search:
         await map_concurrently(groups, self._add_failures)
 
     async def _add_failures(self, group: str) -> None:
-        retry_topic, popped = RETRY_PREFIX + group, self.message.topic
+        retry_topic, original_topic = RETRY_PREFIX + group, self.message.topic
         # The second name is ambiguous, because it is also the pull retry topic of a consumer group
         # that is named `<group>_<topic>`.
-        shared = f"{retry_topic}_{popped}"
-        for topic in (retry_topic, shared, f"{retry_topic}+{popped}"):
+        ambiguous_topic = f"{retry_topic}_{original_topic}"
+        for topic in (retry_topic, ambiguous_topic, f"{retry_topic}+{original_topic}"):
             for copy in await self._copies(topic):
-                if copy.reconsume_times and (topic != shared or FIRST_POP_TIME in copy.properties):
+                if copy.reconsume_times and (
+                    topic != ambiguous_topic or FIRST_POP_TIME in copy.properties
+                ):
                     self._add_copy(copy, f"Retry {copy.reconsume_times}", "warn", group)
         for copy in await self._copies(DEAD_LETTER_PREFIX + group):
             self._add_copy(copy, "Dead letter", "bad", group)
@@ -108,7 +110,7 @@ class _Search:
             outcome = "Handled in" if delivery.success else "Failed after"
             self.found.steps.append(
                 Step(
-                    at_ms=delivery.begun_ms
+                    at_ms=delivery.started_ms
                     + 0.5,  # Sort this after a copy with the same timestamp.
                     title="Delivered",
                     tone="good" if delivery.success else "warn",

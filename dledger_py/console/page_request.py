@@ -68,7 +68,7 @@ class PageRequest:
         value = self.fields.get(name, "").strip() or default
         if value is None:
             raise Rejected(f"The field “{name}” is missing.")
-        if len(value) > FIELD_CHARACTERS_MAX or any(letter < " " for letter in value):
+        if len(value) > FIELD_CHARACTERS_MAX or any(character < " " for character in value):
             raise Rejected(
                 f"The field “{name}” must be one line of at most {FIELD_CHARACTERS_MAX:,} "
                 "characters."
@@ -115,33 +115,33 @@ class PageRequest:
             ctx=self,
             cluster_status=self.cluster_status,
             token=self.sessions.token_of(self.cookie),
-            notice="" if self.is_refresh else self.sessions.take_notice(self.cookie),
+            notice="" if self.is_refresh else self.sessions.pop_notice(self.cookie),
             now_ms=time.time() * 1000,
             **values,
         )
         return HTMLResponse(html.encode(errors="replace"), status)
 
-    def go_to(self, address: str, notice: str = "") -> Response:
+    def redirect(self, address: str, notice: str = "") -> Response:
         if notice:
-            self.sessions.leave_notice(self.cookie, notice)
+            self.sessions.set_notice(self.cookie, notice)
         return RedirectResponse(address, 303)
 
     @contextmanager
-    def changing(self, action: str, **facts: object) -> Iterator[dict[str, object]]:
+    def changing(self, action: str, **log_fields: object) -> Iterator[dict[str, object]]:
         """Log the change that the block makes, whatever its outcome.
 
         The block may add fields to the dictionary that it receives.
         """
-        facts |= {"action": action, "user": self.viewer.user, "source": self.source}
+        log_fields |= {"action": action, "user": self.viewer.user, "source": self.source}
         try:
-            yield facts
+            yield log_fields
         except (Refused, ValueError) as error:
-            log.warning("console.change_refused", reason=str(error), **facts)
+            log.warning("console.change_refused", reason=str(error), **log_fields)
             raise
         except BaseException as error:
-            log.warning("console.change_unconfirmed", reason=str(error), **facts)
+            log.warning("console.change_unconfirmed", reason=str(error), **log_fields)
             raise
-        log.info("console.changed", **facts)
+        log.info("console.changed", **log_fields)
 
 
 def _number(name: str, text: str) -> int:

@@ -37,10 +37,10 @@ class LoginSessions:
     def viewer_of(self, cookie: str) -> Viewer:
         now_s = trio.current_time()
         for session_cookie, (viewer, since_s) in list(self._signed_in.items()):
-            if now_s - viewer.seen_s > IDLE_S_MAX or now_s - since_s > AGE_S_MAX:
+            if now_s - viewer.last_request_s > IDLE_S_MAX or now_s - since_s > AGE_S_MAX:
                 self.end(session_cookie)
         viewer = self._signed_in[cookie][0] if cookie in self._signed_in else self.anonymous
-        viewer.seen_s = now_s
+        viewer.last_request_s = now_s
         return viewer
 
     def begin(self, viewer: Viewer) -> str:
@@ -52,8 +52,8 @@ class LoginSessions:
             self.end(user_cookies[0])
         elif len(self._signed_in) >= SESSIONS_MAX:
             self.end(next(iter(self._signed_in)))
-        cookie, viewer.seen_s = new_cookie(), trio.current_time()
-        self._signed_in[cookie] = viewer, viewer.seen_s
+        cookie, viewer.last_request_s = new_cookie(), trio.current_time()
+        self._signed_in[cookie] = viewer, viewer.last_request_s
         return cookie
 
     def end(self, cookie: str) -> None:
@@ -65,11 +65,11 @@ class LoginSessions:
         """Return the token that this browser's forms must contain."""
         return hmac.new(self._key, cookie.encode(), "sha256").hexdigest()
 
-    def leave_notice(self, cookie: str, text: str) -> None:
+    def set_notice(self, cookie: str, text: str) -> None:
         """Store a message to show on this browser's next page."""
         self._notices[cookie] = text
         if len(self._notices) > NOTICES_MAX:
             del self._notices[next(iter(self._notices))]
 
-    def take_notice(self, cookie: str) -> str:
+    def pop_notice(self, cookie: str) -> str:
         return self._notices.pop(cookie, "")

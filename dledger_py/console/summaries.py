@@ -81,8 +81,8 @@ class GroupSummary:
 
     @property
     def topics(self) -> list[str]:
-        found = {queue.topic for queue in self.progress.queues}
-        return sorted(topic for topic in found if not topic.startswith("%RETRY%"))
+        names = {queue.topic for queue in self.progress.queues}
+        return sorted(topic for topic in names if not topic.startswith("%RETRY%"))
 
 
 async def topic_names(admin: Admin) -> dict[str, list[str]]:

@@ -25,7 +25,7 @@ from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.client.transport.pool import Pool
 from dledger_py.console.cluster_status import ClusterStatus
 from dledger_py.console.connections import ConsoleConnections, Reader
-from dledger_py.console.history import KEPT_S, SAMPLE_S, History
+from dledger_py.console.history import RETENTION_S, SAMPLE_INTERVAL_S, History
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 
 T = TypeVar("T")
@@ -67,10 +67,10 @@ class Viewer:
         self.short_timeout_reader = evolve(self.reader, timeout_s=STATUS_TIMEOUT_S)
         self.admin = Admin(name_servers, CHANGE_TIMEOUT_S, **self._security)
         self.history = History()
-        self.seen_s = -inf
+        self.last_request_s = -inf
         """The time of the user's last page request."""
         self._responses: dict[str, tuple[float, Hashable, object]] = {}
-        self._known: tuple[NameServerState, ...] = ()
+        self._last_name_servers: tuple[NameServerState, ...] = ()
         self._sampling = trio.CancelScope()
         nursery.start_soon(self._sample)
 
@@ -80,7 +80,7 @@ class Viewer:
     def open_client(self) -> AbstractAsyncContextManager[Client]:
         return connect(self.admin.name_servers, timeout_s=CHANGE_TIMEOUT_S, **self._security)
 
-    async def is_admitted(self) -> bool:
+    async def is_authenticated(self) -> bool:
         """Check whether a name server and a broker accept the user's keys.
 
         **Raises** ClientError if that cannot be determined.
@@ -122,7 +122,7 @@ class Viewer:
     async def _query_status(self) -> ClusterStatus:
         name_servers = await self.short_timeout_reader.name_server_states()
         if any(server.info for server in name_servers):
-            self._known = name_servers
+            self._last_name_servers = name_servers
             responsive_first = sorted(name_servers, key=lambda server: server.info is None)
             self.admin = evolve(
                 self.admin, name_servers=[server.address for server in responsive_first]
@@ -132,9 +132,13 @@ class Viewer:
                 if isinstance(state.error, AccessDenied):
                     raise state.error
         members = (
-            await self.short_timeout_reader.members_known_to(self._known) if self._known else ()
+            await self.short_timeout_reader.members_known_to(self._last_name_servers)
+            if self._last_name_servers
+            else ()
         )
-        stable = await self.short_timeout_reader.stable_address_states(self._known, members)
+        stable = await self.short_timeout_reader.stable_address_states(
+            self._last_name_servers, members
+        )
         cluster_status = ClusterStatus.of(
             evaluate_health(name_servers, members, stable=stable), members
         )
@@ -151,8 +155,8 @@ class Viewer:
     async def _sample(self) -> None:
         with self._sampling:
             while True:
-                await trio.sleep(SAMPLE_S)
-                if trio.current_time() - self.seen_s < KEPT_S:
+                await trio.sleep(SAMPLE_INTERVAL_S)
+                if trio.current_time() - self.last_request_s < RETENTION_S:
                     await self._sample_once()
         await self._pool.close()
 
@@ -161,7 +165,7 @@ class Viewer:
             "cluster_status" in self._responses
         ):  # If there is no cached status, the last request was denied.
             with suppress(ClientError):
-                await self.recent("cluster_status", SAMPLE_S / 2, self._query_status)
+                await self.recent("cluster_status", SAMPLE_INTERVAL_S / 2, self._query_status)
         for group, lags in list(self.history.lags.items()):
             try:
                 progress = await self.reader.consumer_progress(group)

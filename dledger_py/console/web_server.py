@@ -24,7 +24,7 @@ from dledger_py.runtime.system import TCP_USER_TIMEOUT
 
 log = structlog.get_logger()
 
-UNREAD_MS_MAX: Final = 10_000
+SEND_TIMEOUT_MS: Final = 10_000
 """How long data may remain unread before the kernel drops a browser's connection.
 
 This is needed because Hypercorn's writes cannot be cancelled.
@@ -54,26 +54,26 @@ async def serve_app(
 ) -> None:
     """Serve until cancelled, and leave *listener* open. *https* returns the current TLS context."""
     if TCP_USER_TIMEOUT is not None:
-        listener.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, UNREAD_MS_MAX)
+        listener.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, SEND_TIMEOUT_MS)
     budget = connection_budget()
-    with trio.socket.from_stdlib_socket(listener.dup()) as accepting:
+    with trio.socket.from_stdlib_socket(listener.dup()) as trio_listener:
         async with trio.open_nursery() as nursery:
             while True:
                 try:
-                    accepted, peer = await accepting.accept()
+                    client_socket, peer = await trio_listener.accept()
                 except OSError:
                     await trio.sleep(ACCEPT_PAUSE_S)
                     continue
-                slot = budget.acquire("console", join_address(*peer[:2]), accepted.close)
+                slot = budget.acquire("console", join_address(*peer[:2]), client_socket.close)
                 if slot is None:
-                    accepted.close()
+                    client_socket.close()
                 else:
-                    nursery.start_soon(_serve, app, accepted, slot, https() if https else None)
+                    nursery.start_soon(_serve, app, client_socket, slot, https() if https else None)
 
 
 async def _serve(
     app: Starlette,
-    accepted: trio.socket.SocketType,
+    client_socket: trio.socket.SocketType,
     slot: ConnectionSlot,
     https: ssl.SSLContext | None,
 ) -> None:
@@ -82,7 +82,7 @@ async def _serve(
         await app(scope, receive, send)
 
     try:
-        stream: Any = trio.SocketStream(accepted)
+        stream: Any = trio.SocketStream(client_socket)
         if https is not None:
             stream = trio.SSLStream(stream, https, server_side=True, https_compatible=True)
         await _Connection(ASGIWrapper(handle), _Settings(), WorkerContext(None), {}, stream).run()
@@ -91,5 +91,5 @@ async def _serve(
         if slot.used:
             log.exception("console.connection_failed", peer=slot.peer)
     finally:
-        accepted.close()
+        client_socket.close()
         connection_budget().release(slot)

@@ -14,7 +14,7 @@ from dledger_py.console.cluster_status import BrokerGroupStatus, ClusterStatus
 from dledger_py.console.page_request import PageRequest
 
 EVENTS_CACHE_S: Final = 5.0
-SHOWN_FOR_A_DAY: Final = ("tls.certificate_expiring", "retention.deleted_unread")
+DAY_LONG_WARNING_KEYS: Final = ("tls.certificate_expiring", "retention.deleted_unread")
 SPANS_S: Final = {"all": None, "day": 86400, "hour": 3600, "5 minutes": 300}
 
 
@@ -33,17 +33,19 @@ async def overview(ctx: PageRequest) -> Response:
 async def consensus(ctx: PageRequest) -> Response:
     cluster_status = await ctx.viewer.cluster_status()
     span = ctx.choice("span", list(SPANS_S))
-    only = ctx.text("broker", "")
+    selected_group = ctx.text("broker", "")
     events = await _events(ctx, cluster_status)
     return ctx.show(
         "consensus",
         sections=[
             _section(group, events, SPANS_S[span])
-            for group in ([cluster_status.group(only)] if only else cluster_status.groups)
+            for group in (
+                [cluster_status.group(selected_group)] if selected_group else cluster_status.groups
+            )
         ],
         spans=SPANS_S,
         span=span,
-        only=only,
+        only=selected_group,
         caught_up=LAG_ENTRIES_MAX,
     )
 
@@ -58,7 +60,7 @@ def active_warnings(events: Sequence[Event], cluster_status: ClusterStatus) -> l
     for event in events:
         is_current = leaders.get(event.broker_name) == (event.node, event.term)
         if (event.key.startswith("consumer.") and is_current) or (
-            event.key in SHOWN_FOR_A_DAY and event.at_ms > yesterday_ms
+            event.key in DAY_LONG_WARNING_KEYS and event.at_ms > yesterday_ms
         ):
             area = event.key.partition(".")[0]
             last[event.broker_name, event.node, area, event.subject] = event

@@ -35,11 +35,11 @@ async def unknown(ctx: PageRequest) -> Response:
 
 def explain(ctx: PageRequest, error: Exception) -> Response:
     if isinstance(error, AccessDenied) and ctx.viewer.user is None:
-        wanted = ctx.here() if ctx.request.method == "GET" else None
-        return ctx.go_to(link("/sign-in", next=wanted))
+        next_url = ctx.here() if ctx.request.method == "GET" else None
+        return ctx.redirect(link("/sign-in", next=next_url))
     status, text = describe(ctx, error)
     title = _TITLES.get(status, "Invalid request")
-    return ctx.show("error", status, title=title, text=text, may_pass=status == 503)
+    return ctx.show("error", status, title=title, text=text, is_temporary=status == 503)
 
 
 def describe(ctx: PageRequest, error: Exception) -> tuple[int, str]:

@@ -15,7 +15,7 @@ from dledger_py.console.cluster_status import BrokerGroupStatus
 from dledger_py.console.formats import counted, link, reason
 from dledger_py.console.page_request import PageRequest
 
-REGISTRATION_S: Final = 3.0
+REGISTRATION_TIMEOUT_S: Final = 3.0
 
 
 async def preview_transfer(ctx: PageRequest) -> Response:
@@ -96,10 +96,15 @@ async def add(ctx: PageRequest) -> Response:
 async def preview_removal(ctx: PageRequest) -> Response:
     group = await _group(ctx)
     member = group.state_of(ctx.text("node"))
-    staying = [state for state in group.states if _is_voter(state) and state.node != member.node]
-    running, majority = sum(state.failure is None for state in staying), len(staying) // 2 + 1
+    remaining_voters = [
+        state for state in group.states if _is_voter(state) and state.node != member.node
+    ]
+    running, majority = (
+        sum(state.failure is None for state in remaining_voters),
+        len(remaining_voters) // 2 + 1,
+    )
     obstacle, warning = _leader_problem(group), ""
-    if not staying:
+    if not remaining_voters:
         obstacle = f"{member.node} is the only voter, so it cannot be removed."
     elif running < majority:
         obstacle = (
@@ -111,7 +116,7 @@ async def preview_removal(ctx: PageRequest) -> Response:
     effects = [
         f"{member.node} stops receiving entries. You can then stop it and delete its data "
         "directory.",
-        _describe_quorum(len(staying)),
+        _describe_quorum(len(remaining_voters)),
     ]
     if member.node == group.health.leader:
         effects.insert(
@@ -145,13 +150,13 @@ async def _group(ctx: PageRequest) -> BrokerGroupStatus:
 
 async def _redirect_when_ready(ctx: PageRequest, notice: str) -> Response:
     """Wait briefly for a new leader to register, so that the next page shows no outage."""
-    with trio.move_on_after(REGISTRATION_S), suppress(ClientError):
+    with trio.move_on_after(REGISTRATION_TIMEOUT_S), suppress(ClientError):
         while True:
             await trio.sleep(0.1)
             ctx.viewer.clear_cache()
             if (await _group(ctx)).severity is not Severity.UNAVAILABLE:
                 break
-    return ctx.go_to(link("/consensus", broker=ctx.text("broker")), notice)
+    return ctx.redirect(link("/consensus", broker=ctx.text("broker")), notice)
 
 
 def _new_member_problem(group: BrokerGroupStatus, node: str, address: str) -> str:

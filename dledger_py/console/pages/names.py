@@ -25,7 +25,9 @@ async def show_list(
     except AccessDenied:
         return ctx.show("by_name")
     query = ctx.text("q", "").lower()
-    kinds = {kind: [n for n in listed if query in n.lower()] for kind, listed in names.items()}
+    kinds = {
+        kind: [n for n in kind_names if query in n.lower()] for kind, kind_names in names.items()
+    }
     kind = ctx.choice("kind", list(kinds))
     page = ctx.slice(kinds[kind])
     rows = await rows_of(reader, page.rows)

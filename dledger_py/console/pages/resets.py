@@ -38,7 +38,7 @@ async def reset(ctx: PageRequest) -> Response:
     group, topic, at_ms = ctx.text("group"), ctx.text("topic"), _target_ms(ctx)
     with ctx.changing("reset_offsets", group=group, topic=topic, at_ms=at_ms):
         try:
-            moved = await groups.reset(ctx.viewer.admin, group, topic, at_ms=at_ms)
+            new_offsets = await groups.reset(ctx.viewer.admin, group, topic, at_ms=at_ms)
         except ClientError as error:
             if not isinstance(error, AccessDenied):
                 error.add_note(
@@ -46,14 +46,14 @@ async def reset(ctx: PageRequest) -> Response:
                     "their offsets."
                 )
             raise
-    notice = f"The offsets were reset in {counted(len(moved), 'queue')} of {topic}."
-    return ctx.go_to(link("/group", name=group), notice)
+    notice = f"The offsets were reset in {counted(len(new_offsets), 'queue')} of {topic}."
+    return ctx.redirect(link("/group", name=group), notice)
 
 
 def _target_ms(ctx: PageRequest) -> int:
     target = ctx.choice("to", ("time", "oldest", "end"))
     if target != "time":
-        return 0 if target == "oldest" else groups.THE_END_MS
+        return 0 if target == "oldest" else groups.END_OF_QUEUE_MS
     try:
         time = datetime.fromisoformat(ctx.text("time", ""))
     except ValueError:

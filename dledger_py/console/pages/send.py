@@ -16,7 +16,7 @@ from dledger_py.console.pages.errors import describe
 
 BODY_BYTES_MAX: Final = 64 * 1024
 # Dead letters are resent one at a time, and the whole batch must fit in one request timeout.
-RESENT_MAX: Final = 500
+RESEND_BATCH_MAX: Final = 500
 
 
 async def form(ctx: PageRequest) -> Response:
@@ -28,25 +28,27 @@ async def send(ctx: PageRequest) -> Response:
     try:
         topic, tag, keys = ctx.text("topic"), ctx.text("tag", ""), ctx.text("keys", "")
         body, properties = _body(ctx), _properties(ctx)
-        with ctx.changing("send_message", topic=topic, size_bytes=len(body)) as facts:
+        with ctx.changing("send_message", topic=topic, size_bytes=len(body)) as log_fields:
             async with ctx.viewer.open_client() as client:
                 receipt = await client.send(
                     topic, body, tag=tag or None, keys=keys.split(), properties=properties
                 )
-            facts["message_id"] = receipt.message_id
+            log_fields["message_id"] = receipt.message_id
     except (Rejected, ClientError, ValueError) as error:
         status, problem = describe(ctx, error)
         return ctx.show("send", status, problem=problem)
     notice = f"The message was stored with the id {receipt.message_id}."
     queue = Queue(receipt.topic, receipt.broker, receipt.queue_id)
     try:
-        stored = await queue_browser.message_at(ctx.viewer.reader, queue, receipt.queue_offset)
+        stored_message = await queue_browser.message_at(
+            ctx.viewer.reader, queue, receipt.queue_offset
+        )
     except ClientError:
-        stored = None
+        stored_message = None
     # The message cannot be shown if it is delayed or if this user may not read it.
-    if stored is None or stored.message_id != receipt.message_id:
-        return ctx.go_to(link("/topic/send", topic=topic), notice)
-    return ctx.go_to(queue_link("/message", queue, offset=receipt.queue_offset), notice)
+    if stored_message is None or stored_message.message_id != receipt.message_id:
+        return ctx.redirect(link("/topic/send", topic=topic), notice)
+    return ctx.redirect(queue_link("/message", queue, offset=receipt.queue_offset), notice)
 
 
 async def preview_resending(ctx: PageRequest) -> Response:
@@ -76,8 +78,8 @@ async def resend(ctx: PageRequest) -> Response:
         async with ctx.viewer.open_client() as client:
             for offset in offsets:
                 try:
-                    letter = await queue_browser.message_at(ctx.viewer.reader, queue, offset)
-                    await resend_dead_letter(client, letter, group, None)
+                    dead_letter = await queue_browser.message_at(ctx.viewer.reader, queue, offset)
+                    await resend_dead_letter(client, dead_letter, group, None)
                 except (ClientError, ValueError) as error:
                     failure = error if isinstance(error, ClientError) else Refused(str(error))
                     failure.add_note(
@@ -86,7 +88,7 @@ async def resend(ctx: PageRequest) -> Response:
                     raise failure from error.__cause__
                 sent.append(offset)
     notice = f"Resent {counted(len(sent), 'dead letter')}."
-    return ctx.go_to(link("/group", name=group), notice)
+    return ctx.redirect(link("/group", name=group), notice)
 
 
 def _body(ctx: PageRequest) -> bytes:
@@ -114,6 +116,6 @@ def _selected_dead_letters(ctx: PageRequest) -> tuple[Queue, str, Sequence[int]]
     if not queue.topic.startswith(DEAD_LETTER_PREFIX):
         raise Rejected(f"The topic “{queue.topic}” is not a dead-letter topic.")
     offsets = sorted(set(ctx.numbers("offset"))) or range(first, first + ctx.number("count", 0))
-    if not 0 < len(offsets) <= RESENT_MAX:
-        raise Rejected(f"Select between 1 and {RESENT_MAX} dead letters.")
+    if not 0 < len(offsets) <= RESEND_BATCH_MAX:
+        raise Rejected(f"Select between 1 and {RESEND_BATCH_MAX} dead letters.")
     return queue, queue.topic.removeprefix(DEAD_LETTER_PREFIX), offsets

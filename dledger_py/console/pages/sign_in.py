@@ -13,7 +13,7 @@ from dledger_py.console.sessions import new_cookie
 
 log = structlog.get_logger()
 
-_OWN_PAGE: Final = re.compile(r"(/[a-z]+)+(\?[!-~]*)?")
+_LOCAL_URL: Final = re.compile(r"(/[a-z]+)+(\?[!-~]*)?")
 
 
 async def form(ctx: PageRequest) -> Response:
@@ -23,14 +23,14 @@ async def form(ctx: PageRequest) -> Response:
 async def sign_in(ctx: PageRequest) -> Response:
     user = ctx.text("user")
     # Without access control, any user name would be accepted and would appear in the log.
-    if await ctx.sessions.anonymous.is_admitted():
-        return ctx.go_to(
+    if await ctx.sessions.anonymous.is_authenticated():
+        return ctx.redirect(
             "/", "This cluster does not enforce access control, so you do not need to sign in."
         )
     viewer = ctx.sessions.new_viewer(Credentials(user, ctx.fields.get("secret", "")))
     with ExitStack() as on_failure:
         on_failure.callback(viewer.close)
-        if not await viewer.is_admitted():
+        if not await viewer.is_authenticated():
             log.warning("console.sign_in_refused", user=user[:128], source=ctx.source)
             return ctx.show("sign_in", 403, problem="The cluster does not accept these keys.")
         on_failure.pop_all()
@@ -38,11 +38,11 @@ async def sign_in(ctx: PageRequest) -> Response:
     ctx.cookie = ctx.sessions.begin(viewer)
     log.info("console.signed_in", user=user, source=ctx.source)
     next_url = ctx.fields.get("next", "")
-    return ctx.go_to(next_url if _OWN_PAGE.fullmatch(next_url) else "/")
+    return ctx.redirect(next_url if _LOCAL_URL.fullmatch(next_url) else "/")
 
 
 async def sign_out(ctx: PageRequest) -> Response:
     log.info("console.signed_out", user=ctx.viewer.user, source=ctx.source)
     ctx.sessions.end(ctx.cookie)
     ctx.cookie = new_cookie()
-    return ctx.go_to("/sign-in", "You are signed out.")
+    return ctx.redirect("/sign-in", "You are signed out.")

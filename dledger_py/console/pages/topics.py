@@ -8,7 +8,7 @@ from dledger_py.admin import UnknownName, queue_browser
 from dledger_py.console import summaries
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.names import show_list
-from dledger_py.console.pages.send import RESENT_MAX
+from dledger_py.console.pages.send import RESEND_BATCH_MAX
 
 NEWEST_MESSAGES: Final = 8
 QUEUE_MESSAGES: Final = 20
@@ -26,7 +26,9 @@ async def topic(ctx: PageRequest) -> Response:
         "topic",
         topic=summary,
         queues=ctx.slice(summary.queues),
-        fullest=max((state.max_offset - state.min_offset for state in summary.queues), default=0),
+        largest_queue_size=max(
+            (state.max_offset - state.min_offset for state in summary.queues), default=0
+        ),
         groups=groups,
         group_rows=await summaries.group_rows(reader, groups.rows, name),
         newest=await queue_browser.newest(reader, name, summary.queues, NEWEST_MESSAGES),
@@ -49,5 +51,5 @@ async def queue(ctx: PageRequest) -> Response:
         listed=await queue_browser.read(reader, requested, first, QUEUE_MESSAGES),
         older=ctx.here(offset=older) if first > state.min_offset else None,
         newer=ctx.here(offset=newer) if newer < state.max_offset else None,
-        resent_max=RESENT_MAX,
+        resent_max=RESEND_BATCH_MAX,
     )
