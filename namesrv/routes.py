@@ -619,7 +619,7 @@ def _name_conflict_message(
     else:
         detail = (
             "which was created separately from this broker's group (to make them one group, "
-            "give all members the same list of members, and give this one an empty data "
+            "give all members the same list of members, and give this broker an empty data "
             "directory)"
         )
     return (

@@ -320,7 +320,7 @@ class Admin(MemberAdmin):
         online = {client.client_id for result in connections for client in result.connection_set}
         if not queues and not online:
             suffix = "" if topic is None else f" in topic {topic!r}"
-            raise UnknownName(f"no broker knows consumer group {group!r}{suffix}")
+            raise UnknownName(f"consumer group {group!r} has no offsets or consumers{suffix}")
         return GroupProgress(
             group=group,
             queues=tuple(

@@ -79,9 +79,8 @@ async def resend_dead_letter(
     if to is not None:  # The copy is a new message in the target topic, so drop its pop metadata.
         properties.pop(props.FIRST_POP_TIME, None)
     if len(props.encode(dead_letter.properties).encode()) > props.PROPERTIES_SIZE_MAX // 2:
-        # This property identifies the message as a copy, so that the broker trims oversized
-        # properties instead of rejecting the message. A dead letter with large properties may have
-        # lost it.
+        # This property marks the message as resent, so that the broker does not reject it for
+        # having large properties. It may have been dropped from the dead letter to save space.
         properties.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
     return await client.send(
         to or RETRY_PREFIX + group,

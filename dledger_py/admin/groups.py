@@ -92,7 +92,7 @@ async def settings(
 
     results = tuple(result for result in await map_concurrently(brokers, ask) if result is not None)
     if not results:
-        raise UnknownName(f"no broker knows consumer group {group!r}")
+        raise UnknownName(f"consumer group {group!r} does not exist")
     return results
 
 

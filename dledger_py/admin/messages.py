@@ -304,9 +304,7 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
         passes_filter = subscription is None or _matches_tags(subscription, message)
         return Track(
             group=group,
-            status=ConsumeStatus.CONSUMED
-            if passes_filter
-            else ConsumeStatus.CONSUMED_BUT_FILTERED,
+            status=ConsumeStatus.CONSUMED if passes_filter else ConsumeStatus.CONSUMED_BUT_FILTERED,
             detail=f"offset {progress.consumer_offset} in its queue",
         )
     if online is None:
@@ -319,9 +317,7 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
         status = ConsumeStatus.NOT_CONSUME_YET
     offset = progress.consumer_offset if progress is not None else 0
     backlog = message.queue_offset - offset
-    return Track(
-        group=group, status=status, detail=f"{backlog} messages before it in its queue"
-    )
+    return Track(group=group, status=status, detail=f"{backlog} messages before it in its queue")
 
 
 async def _connected_consumers(

@@ -207,7 +207,9 @@ def trace_of(message_id: str, bodies: Iterable[bytes]) -> Trace:
     return Trace(
         message_id=message_id,
         sent=_sorted_by_time(record for record in records if isinstance(record, Sent)),
-        consumed=tuple(sorted(consumed, key=lambda delivery: (delivery.group, delivery.started_ms))),
+        consumed=tuple(
+            sorted(consumed, key=lambda delivery: (delivery.group, delivery.started_ms))
+        ),
         transactions=_sorted_by_time(
             record for record in records if isinstance(record, TransactionEnded)
         ),

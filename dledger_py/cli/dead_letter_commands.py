@@ -139,7 +139,7 @@ def _warn_if_unknown(name_servers: str, group: str) -> None:
     from dledger_py.admin import groups
 
     if not run_admin(name_servers, lambda admin: groups.is_known(admin, group)):
-        click.echo(f"dledger: no broker knows consumer group {group!r}", err=True)
+        click.echo(f"dledger: consumer group {group!r} does not exist", err=True)
 
 
 def _as_json(message: "Message") -> dict[str, object]:

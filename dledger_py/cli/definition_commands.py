@@ -140,13 +140,13 @@ def _show(plan: "Plan", heading: str) -> None:
     if shrunk_topics:
         hint(
             f"{READ_QUEUES} is reduced, so consumers will not receive the messages in the "
-            f"remaining queues of: {_format_names([*shrunk_topics])}"
+            f"queues beyond the new count in these topics: {_format_names([*shrunk_topics])}"
         )
     if unread_topics:
         hint(
             f"{WRITE_QUEUES} is higher than {READ_QUEUES}, so consumers will not receive some "
-            f"messages of: {_format_names([*unread_topics])}. Set both to the same value; the "
-            "default is 16"
+            f"messages in these topics: {_format_names([*unread_topics])}. Set both to the same "
+            "value; the default is 16"
         )
     if plan.left_out:
         hint(f"skipped because the brokers manage them: {_format_names(plan.left_out)}")

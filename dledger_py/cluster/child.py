@@ -40,7 +40,7 @@ def die_with_parent(parent: int) -> None:
 
 
 def _give_up(reason: str) -> NoReturn:
-    sys.exit(f"the server was not started, because no process would stop it: {reason}")
+    sys.exit(f"the server was not started, because it could outlive its parent: {reason}")
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ VIP_BELOW = 2
 
 PORT_MAX = 65_535
 
-OTHER_PORTS_HINT = "choose other ports (--ports free; or --namesrv-port and --base-port)."
+OTHER_PORTS_HINT = "choose other ports with --ports free, or with --namesrv-port and --base-port."
 
 ATTEMPTS_MAX = 50
 """The maximum number of attempts to find a free port whose VIP port is also free."""

@@ -37,7 +37,7 @@ async def preview_transfer(ctx: PageRequest) -> Response:
         effects=[
             f"{leader} sends {member.node} any missing entries and becomes a follower.",
             f"{member.node} is elected for term {(group.health.term or 0) + 1}.",
-            "Sends pause during the election. No acknowledged message is lost.",
+            "Sending is paused during the election. No acknowledged message is lost.",
             "If the group has a preferred leader, leadership returns to that member later.",
         ],
         obstacle=obstacle,
@@ -121,8 +121,8 @@ async def preview_removal(ctx: PageRequest) -> Response:
     if member.node == group.health.leader:
         effects.insert(
             0,
-            f"{member.node} transfers leadership to another member. Sends pause during the "
-            "election.",
+            f"{member.node} transfers leadership to another member. Sending is paused during "
+            "the election.",
         )
     return ctx.show(
         "confirm",

@@ -83,7 +83,8 @@ async def resend(ctx: PageRequest) -> Response:
                 except (ClientError, ValueError) as error:
                     failure = error if isinstance(error, ClientError) else Refused(str(error))
                     failure.add_note(
-                        f"Stopped at offset {offset}, after {len(sent)} had been sent."
+                        f"Stopped at offset {offset}, after resending "
+                        f"{counted(len(sent), 'dead letter')}."
                     )
                     raise failure from error.__cause__
                 sent.append(offset)
