@@ -17,10 +17,10 @@ from dledger_py.runtime.progress import BYTES, SILENT, ProgressReporter, StepSta
 if TYPE_CHECKING:
     from rich.live import Live
 
-BAR_AFTER_S: Final = 0.3
-BAR_EVERY_S: Final = 0.1
+BAR_DELAY_S: Final = 0.3
+BAR_INTERVAL_S: Final = 0.1
 BAR_COLUMNS: Final = 20
-LINE_EVERY_S: Final = 10.0
+LINE_INTERVAL_S: Final = 10.0
 
 
 @contextmanager
@@ -29,10 +29,10 @@ def progress_reporter(*, as_json: bool = False) -> Iterator[ProgressReporter]:
     if as_json:
         yield SILENT
     elif sys.stderr.isatty() and os.environ.get("TERM") not in ("dumb", "unknown"):
-        with closing(_Bar(time.monotonic, after_s=BAR_AFTER_S, every_s=BAR_EVERY_S)) as bar:
+        with closing(_Bar(time.monotonic, after_s=BAR_DELAY_S, every_s=BAR_INTERVAL_S)) as bar:
             yield bar
     else:
-        lines = _Lines(time.monotonic, after_s=LINE_EVERY_S, every_s=LINE_EVERY_S)
+        lines = _Lines(time.monotonic, after_s=LINE_INTERVAL_S, every_s=LINE_INTERVAL_S)
         yield lines
         lines.finish()
 
