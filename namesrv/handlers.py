@@ -71,16 +71,19 @@ Clock = Callable[[], int]
 """A monotonic clock, in ms."""
 
 UNIT_FLAG = 1
-"""The `topicSysFlag` bit for a topic that belongs to a unit, which is one of several sites."""
+"""The `topicSysFlag` bit for a topic that belongs to a unit (RocketMQ's term for a site)."""
 
 UNIT_SUBSCRIBED_FLAG = 2
 """The `topicSysFlag` bit for a topic that the consumers in a unit subscribe to."""
 
 SERVICE_WAIT_MS = 45_000
-"""How long `need_wait_for_service` rejects route requests after startup: 1.5 register periods."""
+"""How long route requests are rejected after startup if `need_wait_for_service` is set.
+
+This is 1.5 times the interval at which brokers register.
+"""
 
 _IS_TOOL = "is_tool"
-"""The attribute that marks a connection as a tool's.
+"""The connection attribute that marks the client as an admin tool.
 
 It is set when the client lists all brokers or topics, which producers never do.
 """
@@ -158,10 +161,10 @@ class RegistrationHandler:
     ) -> Response[QueryDataVersionReply]:
         reported = decode_body(DataVersion, context.frame.body)
         member = {"cluster": request.cluster_name, "address": request.broker_addr}
-        known = self.table.data_version(**member)
+        stored_version = self.table.data_version(**member)
         self.table.refresh(**member, now_ms=self.clock())
-        body = b"" if known is None else encode_body(known)
-        return Response(QueryDataVersionReply(changed=known != reported), body=body)
+        body = b"" if stored_version is None else encode_body(stored_version)
+        return Response(QueryDataVersionReply(changed=stored_version != reported), body=body)
 
     @handles(BrokerHeartbeat)
     def heartbeat(self, request: BrokerHeartbeat, context: RequestContext) -> Response[None]:
@@ -273,24 +276,26 @@ class RouteQueryHandler:
 
     @handles(GetUnitTopics)
     def unit_topics(self, request: GetUnitTopics, context: RequestContext) -> Response[None]:
-        return self._marked_topics(lambda flags: bool(flags & UNIT_FLAG))
+        return self._topics_with_flags(lambda flags: bool(flags & UNIT_FLAG))
 
     @handles(GetUnitSubscribedTopics)
     def unit_subscribed_topics(
         self, request: GetUnitSubscribedTopics, context: RequestContext
     ) -> Response[None]:
-        return self._marked_topics(lambda flags: bool(flags & UNIT_SUBSCRIBED_FLAG))
+        return self._topics_with_flags(lambda flags: bool(flags & UNIT_SUBSCRIBED_FLAG))
 
     @handles(GetForeignUnitSubscribedTopics)
     def foreign_unit_subscribed_topics(
         self, request: GetForeignUnitSubscribedTopics, context: RequestContext
     ) -> Response[None]:
         both = UNIT_FLAG | UNIT_SUBSCRIBED_FLAG
-        return self._marked_topics(lambda flags: flags & both == UNIT_SUBSCRIBED_FLAG)
+        return self._topics_with_flags(lambda flags: flags & both == UNIT_SUBSCRIBED_FLAG)
 
-    def _marked_topics(self, matches: Callable[[int], bool]) -> Response[None]:
+    def _topics_with_flags(self, matches: Callable[[int], bool]) -> Response[None]:
         self._check_topic_list()
-        return Response(body=encode_body(TopicList(topic_list=self.table.marked_topics(matches))))
+        return Response(
+            body=encode_body(TopicList(topic_list=self.table.topics_with_flags(matches)))
+        )
 
     @handles(GetBrokerMembers)
     def members(self, request: GetBrokerMembers, context: RequestContext) -> Response[None]:
@@ -305,8 +310,8 @@ class RouteQueryHandler:
     def _reachable(
         self, groups: Iterable[BrokerData], context: RequestContext
     ) -> tuple[BrokerData, ...]:
-        reached = context.connection.local[0]
-        return tuple(for_client(group, self.loopback_brokers_as, reached) for group in groups)
+        local_ip = context.connection.local[0]
+        return tuple(for_client(group, self.loopback_brokers_as, local_ip) for group in groups)
 
     def _check_topic_list(self) -> None:
         if not self.table.policy.enable_topic_list:
@@ -409,7 +414,10 @@ def log_removed(removed: tuple[RemovedMember, ...], *, reason: str) -> None:
 
 
 def _may_be_apache_producer(context: RequestContext) -> bool:
-    """Return False for tools and for this project's clients, which find the leader themselves."""
+    """Check whether the client could be one of Apache's producers.
+
+    Return False for admin tools, and for this project's clients, which find the leader themselves.
+    """
     is_ours = context.language == LanguageCode.PYTHON.name
     return not is_ours and _IS_TOOL not in context.connection.attributes
 

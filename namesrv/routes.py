@@ -8,16 +8,19 @@ Invariants:
 - A member can take over an id from a live member only if its `DataVersion.state_version` is at
   least as high. Brokers register with their term as the state version, so a deposed leader cannot
   reclaim id 0.
-- A refused registration changes nothing, except that a member that turns out to belong to another
-  group is removed. (RocketMQ adds the cluster and an empty group before it refuses.)
-- A broker name belongs to the group that has a live member with that name. This applies only to
-  members that identify their group (`RegistrationOrigin`), which RocketMQ's brokers do not.
-- A topic exists as long as a registered group has it. It is not removed when it is missing from a
-  later registration.
+- A rejected registration changes nothing, with one exception: a registered member is removed if it
+  turns out to belong to another group. (RocketMQ adds the cluster and an empty group even if it
+  rejects the registration.)
+- While a broker group has a live member, no other group can register with the same broker name.
+  This applies only to members that identify their group (`RegistrationOrigin`), which RocketMQ's
+  brokers do not.
+- A topic exists as long as a registered group has it. By default, a topic is not removed when it is
+  missing from a later registration.
 - A partial registration results in the same routes as a full one would (`can_update`).
 - A member is removed when the connection over which it registered is closed.
-- Clients see a group as one broker at its stable address only if all its members have registered a
-  stable address, because only such members share their clients with each other.
+- Routes show a group as a single broker at its stable address only if all its members have
+  registered a stable address. The reason is that only such members share their client registrations
+  with each other.
 
 See also: `remoting.commands` for the wire format, `kv` for configuration entries, and `handlers`
 for requests.
@@ -47,23 +50,29 @@ from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRout
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, DataVersion, TopicConfig
 
 DEFAULT_EXPIRY_MS = 120_000
-"""How long a member may be silent before it is removed. As in RocketMQ, it registers every 30 s."""
+"""How long a member stays registered without contact. Members register every 30 s, as in RocketMQ.
+"""
 
-MAX_EXPIRY_MS = 3_600_000
-"""The longest expiry that a registration may request, so that a mistake cannot keep a dead member.
+EXPIRY_MS_MAX = 3_600_000
+"""The longest expiry time that a broker may request.
+
+The limit prevents a misconfigured broker from staying registered indefinitely after it has died.
 """
 
 GROUPS_MAX = 4096
 """The maximum number of broker groups per name server. Real installations have a few dozen."""
 
 TOPICS_MAX = 200_000
-"""The maximum number of topics per name server. RocketMQ's remains usable up to about 50,000."""
+"""The maximum number of topics per name server.
+
+For comparison, RocketMQ's name server remains usable up to about 50,000 topics.
+"""
 
 LEADERLESS_SCANS: Final = 2
-"""How many consecutive calls of `expire` must find no leader before a group has no master.
+"""The number of consecutive expiry scans without a leader after which routes show no master.
 
-Until then, a stable address is still shown as the master's address, because clients cache a route
-for 30 s and an election is much shorter. After that, it is shown as a slave's address.
+Until then, routes still show the stable address as the master's address, because clients cache a
+route for 30 s and an election is much shorter. Afterwards, they show it as a slave's address.
 """
 
 SYNC_MEMBER_GROUP_PREFIX = "rmq_sys_SYNC_BROKER_MEMBER_"
@@ -116,9 +125,10 @@ _MemberKey = tuple[str, str]  # (cluster, address)
 
 
 LOST_GROUPS_MAX: Final = 1_000
-"""The maximum number of lost groups, which are kept to show operators that a whole group is down.
+"""The maximum number of lost groups that are remembered. The oldest are removed first.
 
-The oldest are removed first.
+A group is lost if all its members have disappeared without unregistering. Lost groups are
+remembered so that operators can see that they are down.
 """
 
 
@@ -143,11 +153,11 @@ class RouteTable:
     def register(
         self, registration: Registration, *, connection: ConnectionId, now_ms: int
     ) -> Registered:
-        """Add or update a member, unless a newer registration already has its id.
+        """Add or update a member, unless its id is held by a member with a newer data version.
 
         **Raises** RegistrationRefused if the broker name belongs to another group or a table is
-        full. It is also raised if an unregistered id sends exactly one topic, because that is an
-        update that has overtaken the member's first full registration.
+        full. It is also raised if a member whose id is not registered sends exactly one topic. Such
+        a request is an incremental update that arrived before the member's first full registration.
         """
         key = (registration.cluster, registration.address)
         if registration.origin is not None:
@@ -172,13 +182,13 @@ class RouteTable:
         if registration.broker_id == MASTER_ID:
             group.leaderless_scans = 0
         if self._provides_topics(group, registration):
-            known = self._members.get(key)
+            previous = self._members.get(key)
             unchanged = (
                 holder == registration.address
-                and known is not None
-                and known.version == registration.version
+                and previous is not None
+                and previous.version == registration.version
             )
-            self._store_topics(group, registration, keep_known=unchanged)
+            self._store_topics(group, registration, keep_existing=unchanged)
         self._members[key] = _Member(
             broker_name=registration.broker_name,
             last_contact_ms=now_ms,
@@ -195,8 +205,8 @@ class RouteTable:
     def can_update(self, registration: Registration, *, connection: ConnectionId) -> bool:
         """Check whether a partial registration may be passed to `register`.
 
-        It may if the member's previous registration used the same connection and id, and the table
-        still reflects that registration.
+        This is allowed if the member's previous registration used the same connection and id, and
+        the table still reflects that registration.
         """
         member = self._members.get((registration.cluster, registration.address))
         group = self._groups.get(registration.broker_name)
@@ -216,7 +226,7 @@ class RouteTable:
             id_ = group.id_of(address)
             if id_ is not None:
                 del group.addresses[id_]
-            self._tidy_group(group)
+            self._clean_up_group(group)
         if member is None:
             return None
         return RemovedMember(
@@ -228,7 +238,7 @@ class RouteTable:
         return self._remove(lambda member: member.connection == connection)
 
     def expire(self, *, now_ms: int) -> tuple[RemovedMember, ...]:
-        """Remove the members that have been silent for longer than their expiry time."""
+        """Remove the members that have made no contact within their expiry time."""
         for group in self._groups.values():
             group.leaderless_scans += MASTER_ID not in group.addresses
         return self._remove(lambda member: now_ms - member.last_contact_ms > member.expiry_ms)
@@ -254,7 +264,7 @@ class RouteTable:
         if not queues:
             return None
         brokers = [
-            self._routed(self._groups[name]) for name in sorted(queues) if name in self._groups
+            self._route_entry(self._groups[name]) for name in sorted(queues) if name in self._groups
         ]
         if not brokers:
             return None
@@ -267,7 +277,7 @@ class RouteTable:
         )
 
     def can_have_write_only_name(self, broker_name: str) -> bool:
-        """Check that the write-only name is unused and the group's followers can forward sends."""
+        """Check that the group's write-only alias is unused and its followers can forward sends."""
         group = self._groups[broker_name]
         members = (
             self._members.get((group.cluster, address)) for address in group.addresses.values()
@@ -276,7 +286,8 @@ class RouteTable:
             broker_name + SUFFIX not in self._groups
             and self._stable_address(group) is None
             and group.leaderless_scans < LEADERLESS_SCANS
-            and all(member and member.origin for member in members)  # RocketMQ's slaves cannot.
+            # RocketMQ's slaves cannot forward sends.
+            and all(member and member.origin for member in members)
         )
 
     def broker_groups(self) -> tuple[BrokerData, ...]:
@@ -289,7 +300,7 @@ class RouteTable:
         Groups with a stable address also list the addresses of their members.
         """
         return tuple(
-            evolve(self._routed(group), member_addrs=group.broker_data().broker_addrs)
+            evolve(self._route_entry(group), member_addrs=group.broker_data().broker_addrs)
             if self._stable_address(group)
             else group.broker_data()
             for _, group in sorted(self._groups.items())
@@ -320,7 +331,7 @@ class RouteTable:
             topic for topic, queues in self._topics.items() if not names.isdisjoint(queues)
         )
 
-    def marked_topics(self, matches: Callable[[int], bool]) -> tuple[str, ...]:
+    def topics_with_flags(self, matches: Callable[[int], bool]) -> tuple[str, ...]:
         """Return the topics whose `topicSysFlag` satisfies `matches`.
 
         The flag is taken from the first broker group that registered the topic.
@@ -363,7 +374,7 @@ class RouteTable:
         return self._set_perms(broker_name, lambda perm: perm & ~PERM_WRITE)
 
     def add_write_perm(self, broker_name: str) -> int:
-        """Make every topic of a broker group readable and writable, and return their number."""
+        """Make every topic of a broker group readable and writable, and return the topic count."""
         return self._set_perms(broker_name, lambda perm: PERM_READ | PERM_WRITE)
 
     def delete_topic(self, topic: str, *, cluster: str | None = None) -> None:
@@ -377,10 +388,12 @@ class RouteTable:
 
     def register_topic(self, topic: str, queues: Iterable[QueueData]) -> None:
         """Add queues to a topic, ignoring the queues of unknown broker groups."""
-        known = {queue.broker_name: queue for queue in queues if queue.broker_name in self._groups}
-        if known:
+        queues_by_group = {
+            queue.broker_name: queue for queue in queues if queue.broker_name in self._groups
+        }
+        if queues_by_group:
             self._check_topics_max([topic])
-            self._topics.setdefault(topic, {}).update(known)
+            self._topics.setdefault(topic, {}).update(queues_by_group)
 
     # -- registration, step by step --------------------------------------------------------------
 
@@ -402,20 +415,20 @@ class RouteTable:
             return
         for address, other in others.items():
             if origin.is_other_group(other):
-                known = self._members.get((registration.cluster, own_address))
-                if known is not None and known.connection == connection:
+                previous = self._members.get((registration.cluster, own_address))
+                if previous is not None and previous.connection == connection:
                     # The broker had registered before it learned its data directory ids.
                     self.unregister(
                         cluster=registration.cluster, broker_name=name, address=own_address
                     )
-                raise RegistrationRefused(_name_taken(name, address, origin, other))
+                raise RegistrationRefused(_name_conflict_message(name, address, origin, other))
         if not origin.directory_ids:
             self._check_replaces_no_member(registration, others)
 
     def _check_replaces_no_member(
         self, registration: Registration, others: Mapping[str, RegistrationOrigin]
     ) -> None:
-        """Reject a broker that does not know its group yet, if it would replace a member."""
+        """Reject a broker whose group is still unknown if it would replace an existing member."""
         group = self._groups.get(registration.broker_name)
         holder = group.addresses.get(registration.broker_id) if group else None
         for address, other in others.items():
@@ -441,8 +454,8 @@ class RouteTable:
         return incumbent is not None and incumbent.version.state_version > claimed
 
     def _check_admission(self, registration: Registration, group: _Group | None) -> None:
-        known = group is not None and registration.broker_id in group.addresses
-        if not known and len(registration.topics) == 1:
+        id_is_registered = group is not None and registration.broker_id in group.addresses
+        if not id_is_registered and len(registration.topics) == 1:
             raise RegistrationRefused("register broker failed")  # The remark is RocketMQ's.
         if group is None and len(self._groups) >= GROUPS_MAX:
             raise RegistrationRefused(
@@ -475,31 +488,37 @@ class RouteTable:
 
     @staticmethod
     def _provides_topics(group: _Group, registration: Registration) -> bool:
-        """Return True for the master, and for the lowest slave id if it supports acting masters."""
+        """Check whether this registration determines the group's topics.
+
+        This is true for the master. It is also true for the slave with the lowest id, if that slave
+        supports acting masters.
+        """
         if registration.broker_id == MASTER_ID:
             return True
         return registration.enable_acting_master is not None and registration.broker_id == min(
             group.addresses
         )
 
-    def _store_topics(self, group: _Group, registration: Registration, *, keep_known: bool) -> None:
+    def _store_topics(
+        self, group: _Group, registration: Registration, *, keep_existing: bool
+    ) -> None:
         name = group.broker_name
-        acting = registration.broker_id != MASTER_ID and group.enable_acting_master
+        is_acting_master = registration.broker_id != MASTER_ID and group.enable_acting_master
         if self.policy.delete_topic_with_broker_registration:
-            kept = {topic.topic_name for topic in registration.topics}
+            registered_topics = {topic.topic_name for topic in registration.topics}
             changed = registration.body.changed_topics
             for topic in [
                 candidate
                 for candidate in (self._topics if changed is None else changed)
-                if candidate not in kept
+                if candidate not in registered_topics
             ]:
                 self._drop_queues(topic, name)
         for config in registration.topics:
             queues = self._topics.setdefault(config.topic_name, {})
-            if keep_known and name in queues:
+            if keep_existing and name in queues:
                 continue
             data = _queue_data(name, config)
-            queues[name] = evolve(data, perm=data.perm & ~PERM_WRITE) if acting else data
+            queues[name] = evolve(data, perm=data.perm & ~PERM_WRITE) if is_acting_master else data
 
     def _result(self, group: _Group, registration: Registration, *, is_new: bool) -> Registered:
         master = group.addresses.get(MASTER_ID)
@@ -529,7 +548,7 @@ class RouteTable:
             del self._lost[next(iter(self._lost))]
         return tuple(entry for entry in removed if entry is not None)
 
-    def _tidy_group(self, group: _Group) -> None:
+    def _clean_up_group(self, group: _Group) -> None:
         if not group.addresses:
             del self._groups[group.broker_name]
             for topic in [t for t, queues in self._topics.items() if group.broker_name in queues]:
@@ -547,7 +566,7 @@ class RouteTable:
 
     # -- helpers ---------------------------------------------------------------------------------
 
-    def _routed(self, group: _Group) -> BrokerData:
+    def _route_entry(self, group: _Group) -> BrokerData:
         """Return the broker group as it appears in routes."""
         stable_address = self._stable_address(group)
         if stable_address is None:
@@ -586,7 +605,7 @@ class RouteTable:
         return servers
 
 
-def _name_taken(
+def _name_conflict_message(
     name: str, address: str, origin: RegistrationOrigin, other: RegistrationOrigin
 ) -> str:
     if origin.cluster != other.cluster:
@@ -600,7 +619,7 @@ def _name_taken(
     else:
         detail = (
             "which was created separately from this broker's group (to make them one group, "
-            "give all members the same list of members, and give this one an empty data "
+            "give all members the same list of members, and give this broker an empty data "
             "directory)"
         )
     return (
@@ -623,4 +642,4 @@ def _queue_data(broker_name: str, config: TopicConfig) -> QueueData:
 def _expiry_ms(requested_ms: int | None) -> int:
     if requested_ms is None or requested_ms <= 0:
         return DEFAULT_EXPIRY_MS
-    return min(requested_ms, MAX_EXPIRY_MS)
+    return min(requested_ms, EXPIRY_MS_MAX)

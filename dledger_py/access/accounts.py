@@ -1,4 +1,7 @@
-"""Accounts: users prepared for request checks, with decrypted secrets and indexed policies."""
+"""The accounts against which requests are checked.
+
+An account is a user with its secret decrypted and its policies indexed.
+"""
 
 import hmac
 from collections.abc import Iterator, Sequence
@@ -46,10 +49,10 @@ class Account:
 
 def is_signed_with(secret: bytes, frame: Frame) -> bool:
     """Check the request's signature, using a constant-time comparison."""
-    given = frame.fields.get(SIGNATURE, "").encode()
+    signature = frame.fields.get(SIGNATURE, "").encode()
     for unsigned in _unsigned_fields(frame):
         expected = compute_signature(secret, frame.fields, frame.body, unsigned)
-        if hmac.compare_digest(expected.encode(), given):
+        if hmac.compare_digest(expected.encode(), signature):
             return True
     return False
 

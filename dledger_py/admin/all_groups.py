@@ -3,8 +3,8 @@
 Invariants:
 - If one broker group fails, the others still apply the change. The error lists the groups that
   succeeded and those that failed.
-- A broker group whose registration a name server has lost is included, so a change never skips it
-  silently.
+- Broker groups that are down are included if a name server remembers them, so that a change does
+  not silently skip them.
 - Requests are safe to repeat. A request that fails because of an election is retried on the next
   member.
 """
@@ -28,7 +28,7 @@ from dledger_py.remoting.wire.schema import Request
 
 ResultT = TypeVar("ResultT")
 
-PATIENCE_TIMEOUTS: Final = 3
+RETRY_TIMEOUT_FACTOR: Final = 3
 """How long to keep retrying a broker group, as a multiple of the request timeout.
 
 This gives the group time to elect a leader.
@@ -44,7 +44,7 @@ class PartlyChanged(Indefinite):
 
 @frozen
 class GroupEndpoint:
-    """A broker group as the target of requests that any of its members can handle."""
+    """Sends requests to a broker group, using whichever member responds."""
 
     requester: Requester
     name: str
@@ -56,8 +56,8 @@ class GroupEndpoint:
 
         **Raises** ClientError if the request fails.
         """
-        deadline = anyio.current_time() + PATIENCE_TIMEOUTS * self.requester.timeout_s
-        uncertain: Indefinite | None = None
+        deadline = anyio.current_time() + RETRY_TIMEOUT_FACTOR * self.requester.timeout_s
+        indefinite_error: Indefinite | None = None
         failures = 0
         while True:
             address = self.addresses[failures % len(self.addresses)]
@@ -65,16 +65,19 @@ class GroupEndpoint:
                 return (await self.requester.ask(address, request, body)).body
             except ClientError as error:
                 if not _is_temporary(error) or anyio.current_time() >= deadline:
-                    if uncertain is not None:
-                        raise uncertain from error
+                    if indefinite_error is not None:
+                        raise indefinite_error from error
                     raise
                 if isinstance(error, Indefinite):
-                    uncertain = error
+                    indefinite_error = error
             failures += 1
             await anyio.sleep(retry.LONGEST_PAUSE_S)
 
     async def ask_unless(self, code: int, request: Request[None], body: bytes = b"") -> bool:
-        """Send a request like `ask`, but return False if it fails with the response code *code*."""
+        """Send a request like `ask`, and return whether it succeeded.
+
+        Return False if the response code is *code*. Other errors are raised.
+        """
         try:
             await self.ask(request, body)
         except ResponseError as error:
@@ -96,16 +99,16 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEnd
     **Raises** UnknownName if no broker is registered, or if *cluster* is None and there are several
     clusters.
     """
-    info = await _registered(requester)
-    known = {**(info.lost_groups or {}), **info.broker_addr_table}
-    clusters = sorted({group.cluster for group in known.values()})
+    info = await _merged_registrations(requester)
+    groups_by_name = {**(info.lost_groups or {}), **info.broker_addr_table}
+    clusters = sorted({group.cluster for group in groups_by_name.values()})
     if cluster is None and len(clusters) > 1:
         raise UnknownName(f"there are several clusters; specify one of {', '.join(clusters)}")
     groups = [
         GroupEndpoint(
             requester, name, tuple(address for _, address in sorted(group.broker_addrs.items()))
         )
-        for name, group in sorted(known.items())
+        for name, group in sorted(groups_by_name.items())
         if cluster in (None, group.cluster)
     ]
     if not groups:
@@ -114,7 +117,7 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEnd
     return groups
 
 
-async def _registered(requester: Requester) -> ClusterInfo:
+async def _merged_registrations(requester: Requester) -> ClusterInfo:
     """Return the merged registrations of all name servers.
 
     A name server that has just started may know only some of the broker groups.

@@ -1,8 +1,8 @@
 """The settings, connected clients and offsets of consumer groups and producer groups.
 
-Each broker group stores a consumer group's settings separately. Settings are therefore read from,
-and changed on, all broker groups unless a cluster is specified. A change keeps the settings that it
-does not mention.
+Each broker group stores a consumer group's settings separately. These functions therefore read and
+change the settings in all broker groups, or in all broker groups of the specified cluster. Settings
+that an update does not mention keep their values.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -55,7 +55,7 @@ The broker itself waits ten seconds for the client's response.
 """
 
 NO_OFFSET = -1
-THE_END_MS = -1
+END_OF_QUEUE_MS = -1
 
 
 @frozen(kw_only=True)
@@ -67,7 +67,7 @@ class GroupSettings:
 
 
 @frozen(kw_only=True)
-class ResetTo:
+class NewOffset:
     """The new offset of a consumer group in one queue."""
 
     broker_name: str
@@ -78,9 +78,9 @@ class ResetTo:
 async def settings(
     admin: Admin, group: str, *, cluster: str | None = None
 ) -> tuple[GroupSettings, ...]:
-    """Return the consumer group's settings in each broker group that knows it.
+    """Return the consumer group's settings in each broker group in which it exists.
 
-    **Raises** UnknownName if no broker group knows it.
+    **Raises** UnknownName if the consumer group does not exist in any broker group.
     """
     brokers = groups_of(await admin.cluster_routes(), cluster)
 
@@ -90,10 +90,10 @@ async def settings(
             return None
         return GroupSettings(broker_name=broker.broker_name, config=config)
 
-    found = tuple(result for result in await map_concurrently(brokers, ask) if result is not None)
-    if not found:
-        raise UnknownName(f"no broker knows consumer group {group!r}")
-    return found
+    results = tuple(result for result in await map_concurrently(brokers, ask) if result is not None)
+    if not results:
+        raise UnknownName(f"consumer group {group!r} does not exist")
+    return results
 
 
 async def update(
@@ -120,11 +120,14 @@ async def create_or_update(
     cluster: str | None = None,
     broker_address: str | None = None,
 ) -> dict[str, bool]:
-    """Create or update a consumer group, and return whether it was created, by broker address.
+    """Create or update a consumer group.
 
     The change is sent to one broker, or to every broker group of a cluster. *changes* contains
     fields of `GroupConfig`. Other fields keep their values, or get RocketMQ's defaults if the
     consumer group is new.
+
+    The result maps each broker address to True if the consumer group was created there, or to False
+    if it was updated.
     """
     addresses = await admin.masters(cluster, broker_address)
 
@@ -153,19 +156,19 @@ async def delete(
     request = DeleteGroup(group_name=group, clean_offset=clean)
     addresses = await admin.masters(cluster, broker_address)
 
-    async def knows(address: str) -> bool:
+    async def has_data(address: str) -> bool:
         if await _settings_at(admin, address, group) is not None:
             return True
         return clean and await _has_leftovers(admin, address, group)
 
-    known = await map_concurrently(addresses, knows)
+    had_data = await map_concurrently(addresses, has_data)
     await admin.tell_masters(request, cluster, broker_address)
     for prefix in ("%RETRY%", "%DLQ%") if clean else ():
         if broker_address is None:
             await admin.delete_topic(prefix + group, cluster=cluster)
         else:
             await admin.tell_masters(DeleteTopic(topic=prefix + group), None, broker_address)
-    return tuple(address for address, existed in zip(addresses, known, strict=True) if existed)
+    return tuple(address for address, existed in zip(addresses, had_data, strict=True) if existed)
 
 
 async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> ConsumerConnections:
@@ -187,30 +190,34 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
             raise
         return decode_response(ConsumerConnections, reply.body, address)
 
-    found = [result for result in await map_concurrently(brokers, ask) if result is not None]
-    if not found:
+    responses = [result for result in await map_concurrently(brokers, ask) if result is not None]
+    if not responses:
         raise UnknownName(f"no consumer of group {group!r} is online")
     clients = {
-        client.client_id: client for connections in found for client in connections.connection_set
+        client.client_id: client
+        for connections in responses
+        for client in connections.connection_set
     }
     return evolve(
-        found[0],
+        responses[0],
         connection_set=tuple(clients.values()),
-        subscription_differences=_differences(found) or None,
+        subscription_differences=_differences(responses) or None,
     )
 
 
-def _differences(found: Iterable[ConsumerConnections]) -> dict[str, dict[str, tuple[str, ...]]]:
+def _differences(responses: Iterable[ConsumerConnections]) -> dict[str, dict[str, tuple[str, ...]]]:
     """Merge the conflicting subscriptions that the brokers report.
 
     The result maps each topic to its expressions, and each expression to client ids.
     """
     merged: dict[str, dict[str, tuple[str, ...]]] = {}
-    for connections in found:
+    for connections in responses:
         for topic, expressions in (connections.subscription_differences or {}).items():
-            known = merged.setdefault(topic, {})
+            ids_by_expression = merged.setdefault(topic, {})
             for expression, ids in expressions.items():
-                known[expression] = tuple(sorted({*known.get(expression, ()), *ids}))
+                ids_by_expression[expression] = tuple(
+                    sorted({*ids_by_expression.get(expression, ()), *ids})
+                )
     return merged
 
 
@@ -255,9 +262,13 @@ async def producers_of(admin: Admin, group: str, topic: str) -> tuple[ClientConn
             raise
         return decode_response(ProducerConnections, reply.body, address)
 
-    found = await map_concurrently(addresses, ask)
+    responses = await map_concurrently(addresses, ask)
     return tuple(
-        {c.client_id: c for connections in found for c in connections.connection_set}.values()
+        {
+            client.client_id: client
+            for connections in responses
+            for client in connections.connection_set
+        }.values()
     )
 
 
@@ -272,11 +283,11 @@ async def reset(
     group: str,
     topic: str,
     *,
-    at_ms: int = THE_END_MS,
+    at_ms: int = END_OF_QUEUE_MS,
     queue_id: int = -1,
     offset: int = NO_OFFSET,
     broker_name: str | None = None,
-) -> tuple[ResetTo, ...]:
+) -> tuple[NewOffset, ...]:
     """Reset a consumer group's offsets, and return the new offsets.
 
     The target is a point in time, the end of each queue, or an offset in one queue. Connected
@@ -305,16 +316,16 @@ async def reset(
         address = leader_of(broker)
         return decode_response(OffsetsByQueue, (await admin.ask(address, request)).body, address)
 
-    found = await map_concurrently(brokers, reset_at)
+    responses = await map_concurrently(brokers, reset_at)
     return tuple(
-        ResetTo(broker_name=queue.broker_name, queue_id=queue.queue_id, offset=new_offset)
-        for offsets in found
+        NewOffset(broker_name=queue.broker_name, queue_id=queue.queue_id, offset=new_offset)
+        for offsets in responses
         for queue, new_offset in sorted(offsets.offset_table.items(), key=lambda item: item[0])
     )
 
 
 async def clone(admin: Admin, source: str, destination: str, topic: str, *, offline: bool) -> None:
-    """Copy the offsets of the consumer group *source* in a topic to *destination*.
+    """Copy a topic's offsets from the consumer group *source* to the group *destination*.
 
     Unless *offline* is true, the topic is skipped if the connected consumers of *source* do not
     subscribe to it.
@@ -325,17 +336,17 @@ async def clone(admin: Admin, source: str, destination: str, topic: str, *, offl
 
 
 async def names(admin: Admin) -> tuple[str, ...]:
-    """Return the names of all consumer groups that have settings on a broker or a retry topic."""
+    """Return the names of all consumer groups that have either stored settings or a retry topic."""
     brokers = groups_of(await admin.cluster_routes(), None)
 
     async def ask(broker: BrokerData) -> GroupTable:
         address = preferred_address(broker)
         return decode_response(GroupTable, (await admin.ask(address, GetAllGroups())).body, address)
 
-    found = set(await admin.consumer_groups())
+    group_names = set(await admin.consumer_groups())
     for table in await map_concurrently(brokers, ask):
-        found.update(table.subscription_group_table)
-    return tuple(sorted(found))
+        group_names.update(table.subscription_group_table)
+    return tuple(sorted(group_names))
 
 
 async def is_known(admin: Admin, group: str) -> bool:

@@ -1,8 +1,8 @@
 """The methods of `Admin` that show and change the members of broker groups.
 
 These methods connect to the addresses of individual members. If a broker group responds only at its
-stable address, they raise an `Unreachable` error that explains this. The `health` method reports it
-as a finding instead.
+stable address, they raise an `Unreachable` error that explains the problem. The `health` method is
+an exception, because it reports the problem as a finding.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -74,7 +74,7 @@ class MemberAdmin(AccessAdmin):
         name_servers = await self.name_server_states()
         members = await self._members(name_servers, cluster)
         for group in by_group(members).values():
-            await self._require_in_reach(group, name_servers)
+            await self._check_members_reachable(group, name_servers)
         return members
 
     async def raft_status(self, *, cluster: str | None = None) -> tuple[RaftState, ...]:
@@ -93,16 +93,17 @@ class MemberAdmin(AccessAdmin):
     async def health(
         self, *, groups: Sequence[str] = (), try_stable_addresses: bool = True
     ) -> Health:
-        """Check that every broker group has a leader, all its voters and a route.
+        """Check that every broker group has a leader, that all voters are ready, and that it is
+        routed.
 
-        *groups* names broker groups that must exist. This is useful because, after a restart, a
-        name server does not know about groups that have no running member. A server that does not
-        respond is reported in the result and does not cause an exception. If *try_stable_addresses*
-        is false, the method does not connect to stable addresses and only checks that all servers
-        agree on them.
+        *groups* names broker groups that must exist. This is useful because a restarted name server
+        does not know about groups that have no running member. A server that does not respond is
+        reported in the result and does not cause an exception. If *try_stable_addresses* is false,
+        the method does not connect to stable addresses and only checks that all servers agree on
+        them.
 
-        **Raises** AccessDenied if the credentials are rejected, or TlsFailed if a TLS error
-        prevents it from reaching any name server.
+        **Raises** AccessDenied if the credentials are rejected, or TlsFailed if no name server can
+        be reached because of a TLS error.
         """
         name_servers = await self.name_server_states()
         members: tuple[MemberState, ...] = ()
@@ -112,17 +113,17 @@ class MemberAdmin(AccessAdmin):
             for state in name_servers:
                 if isinstance(state.error, NOT_ADMITTED):
                     raise state.error
-        tried = members if try_stable_addresses else ()
-        stable = await self.stable_address_states(name_servers, tried)
+        members_to_check = members if try_stable_addresses else ()
+        stable = await self.stable_address_states(name_servers, members_to_check)
         return evaluate_health(name_servers, members, expected=groups, stable=stable)
 
     async def stable_address_states(
         self, name_servers: Sequence[NameServerState], members: Sequence[MemberState]
     ) -> tuple[StableAddressState, ...]:
-        """Connect to the stable addresses of these members' groups, and return the results.
+        """Check the stable address of each broker group in *members*, and return the results.
 
-        A broker group whose members respond but have no leader is skipped. A load balancer has no
-        member to choose in that case, and waiting for it would only delay the report.
+        A broker group is skipped if its members respond but have no leader. In that case, a load
+        balancer has no member to route to, and waiting for a timeout would only delay the report.
 
         **Raises** AccessDenied if the credentials are rejected.
         """
@@ -146,14 +147,18 @@ class MemberAdmin(AccessAdmin):
         info = await self.cluster_routes()
         groups = groups_of(info, None) if broker_name is None else [_only_group(info, broker_name)]
         addresses = [address for group in groups for address in group.members.values()]
-        found = dict(zip(addresses, await map_concurrently(addresses, self._events), strict=True))
+        events_by_address = dict(
+            zip(addresses, await map_concurrently(addresses, self._events), strict=True)
+        )
         for group in groups:
             members = group.member_addrs or {}
-            if members and all(found[address] is None for address in members.values()):
+            if members and all(events_by_address[address] is None for address in members.values()):
                 stable = preferred_address(group)
                 if await self._events(stable) is not None:
                     raise stable_addresses.out_of_reach(group.broker_name, stable, members.values())
-        return merged_events(event for events in found.values() for event in events or ())
+        return merged_events(
+            event for events in events_by_address.values() for event in events or ()
+        )
 
     async def transfer_leader(self, node: str, *, broker_name: str | None = None) -> str:
         """Make the member *node* the leader of its broker group, and return the group's name.
@@ -215,12 +220,12 @@ class MemberAdmin(AccessAdmin):
     ) -> str:
         """Remove and re-add a member that lost its data, and return its broker group's name.
 
-        The member is added with the peer address *address*, or with its previous one. If *force* is
-        true, this also works for a member that still has its data directory. That member loses its
-        vote until it has received the complete log again.
+        *address* is the member's new peer address. By default, the previous address is used. Set
+        *force* to replace a member that still has its data directory. Such a member cannot vote
+        until it has received the complete log again.
 
         **Raises** UnknownName if the group or the peer address is unknown, or ResponseError if the
-        member was not removed or not added again.
+        member could not be removed or re-added.
         """
         async with self._group(broker_name) as group:
             leader = leader_of(group)
@@ -282,36 +287,40 @@ class MemberAdmin(AccessAdmin):
     async def _members(
         self, name_servers: Sequence[NameServerState], cluster: str | None
     ) -> tuple[MemberState, ...]:
-        """Return the members that these name servers know, and the other members of their groups.
+        """Return all members of the registered broker groups, including unregistered members.
 
-        **Raises** the first name server's error if none responded, or UnknownName if *cluster* is
-        not registered.
+        **Raises** the first name server's error if no name server responded, or UnknownName if
+        *cluster* is not registered.
         """
         responses = [server.info for server in name_servers if server.info is not None]
         if not responses:
             raise next(server.error for server in name_servers if server.error is not None)
         info = merged(responses)
-        lost = [
+        lost_groups = [
             lost_group
             for lost_group in (info.lost_groups or {}).values()
             if cluster in (None, lost_group.cluster)
         ]
-        only_lost = bool(lost) and cluster is not None and cluster not in info.cluster_addr_table
+        only_lost = (
+            bool(lost_groups) and cluster is not None and cluster not in info.cluster_addr_table
+        )
         groups = () if only_lost else groups_of(info, cluster)
-        listed = [
+        members_to_query = [
             MemberState(
                 cluster=group.cluster,
                 broker_name=group.broker_name,
-                broker_id=NOT_REGISTERED_ID if group in lost else broker_id,
+                broker_id=NOT_REGISTERED_ID if group in lost_groups else broker_id,
                 address=address,
                 runtime={},
             )
-            for group in (*groups, *lost)
+            for group in (*groups, *lost_groups)
             for broker_id, address in sorted(group.broker_addrs.items())
         ]
-        known = identified(await map_concurrently(listed, self._query_member))
-        others = await map_concurrently(unregistered(known), self._query_member)
-        return tuple(sorted((*known, *others), key=lambda member: member.broker_name))
+        registered_members = identified(
+            await map_concurrently(members_to_query, self._query_member)
+        )
+        others = await map_concurrently(unregistered(registered_members), self._query_member)
+        return tuple(sorted((*registered_members, *others), key=lambda member: member.broker_name))
 
     async def _query_member(self, member: MemberState) -> MemberState:
         """Return the member with its statistics, or with the reason why they are unavailable."""
@@ -345,7 +354,7 @@ class MemberAdmin(AccessAdmin):
                 return evolve(state, failure=failure)
         return evolve(state, runtime=runtime)
 
-    async def _require_in_reach(
+    async def _check_members_reachable(
         self, members: Sequence[MemberState], name_servers: Sequence[NameServerState]
     ) -> None:
         """Raise MembersOutOfReach if this broker group responds only at its stable address."""

@@ -1,7 +1,7 @@
 """Reads messages by their queue offset.
 
-Unlike a pull, this requires only the Get permission on the topic, does not count as a delivery, and
-knows the size of a message before fetching it.
+Unlike a pull, this method of reading requires only the Get permission on the topic and does not
+count as a delivery. It also reveals the size of a message before the message is fetched.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,10 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import MalformedRecord, parse_offset_message_id
 
 LISTED_BYTES_MAX: Final = 256 * 1024
-"""The maximum size of a message that is fetched for a list. Larger ones are only listed."""
+"""The maximum size of a message that is fetched for a list.
+
+Larger messages appear in the list without their contents.
+"""
 
 
 @frozen(kw_only=True)
@@ -35,7 +38,9 @@ class ListedMessage:
     message: Message | None = None
     """The message, or None if it is too large for a list or has been deleted."""
     withheld: bool = False
-    """Whether the user may not read the message, which belongs to a different topic than its queue.
+    """Whether the user is not permitted to read the message.
+
+    This can happen if the message was originally sent to another topic, as with dead letters.
     """
 
 
@@ -54,23 +59,23 @@ async def newest(
     admin: Admin, topic: str, queues: Sequence[QueueState], count: int
 ) -> list[ListedMessage]:
     """Return the last *count* messages in these queues, newest first."""
-    filled = [candidate for candidate in queues if candidate.max_offset > candidate.min_offset]
-    recent = sorted(filled, key=lambda candidate: -candidate.last_update_ms)[:count]
-    timed: list[tuple[float, ListedMessage]] = []
+    non_empty = [candidate for candidate in queues if candidate.max_offset > candidate.min_offset]
+    recent = sorted(non_empty, key=lambda candidate: -candidate.last_update_ms)[:count]
+    entries_with_times: list[tuple[float, ListedMessage]] = []
     for broker in dict.fromkeys(candidate.broker_name for candidate in recent):
         address = await address_of(admin, broker)
         broker_queues = [candidate for candidate in recent if candidate.broker_name == broker]
-        listed: list[ListedMessage] = []
+        entries: list[ListedMessage] = []
         for state in broker_queues:
             first = max(state.min_offset, state.max_offset - count)
             queue = Queue(topic, broker, state.queue_id)
-            listed += await _list_entries(admin, address, queue, first, count)
-        listed.sort(key=lambda entry: -entry.position)
+            entries += await _list_entries(admin, address, queue, first, count)
+        entries.sort(key=lambda entry: -entry.position)
         stored_s = broker_queues[0].last_update_ms / 1000
-        for fetched in await _fetch_messages(admin, address, listed[:count]):
+        for fetched in await _fetch_messages(admin, address, entries[:count]):
             stored_s = fetched.message.stored_at.timestamp() if fetched.message else stored_s
-            timed.append((stored_s, fetched))
-    return [entry for _, entry in sorted(timed, key=lambda pair: -pair[0])[:count]]
+            entries_with_times.append((stored_s, fetched))
+    return [entry for _, entry in sorted(entries_with_times, key=lambda pair: -pair[0])[:count]]
 
 
 async def message_at(admin: Admin, queue: Queue, offset: int) -> Message:
@@ -89,7 +94,7 @@ async def message_at(admin: Admin, queue: Queue, offset: int) -> Message:
 
 
 async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
-    """Return the message with this offset message id, even if the member in the id is down."""
+    """Return the message with this offset message id, even if the member that stored it is down."""
     try:
         host, port, position = parse_offset_message_id(message_id)
     except MalformedRecord:
@@ -97,14 +102,16 @@ async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
     if not 0 <= position <= LOG_POSITION_MAX:
         return None
     groups = (await admin.cluster_routes()).broker_addr_table.values()
-    named = [
+    matching_groups = [
         group
         for group in groups
         if f"{host}:{port}" in (*group.broker_addrs.values(), *group.members.values())
     ]
-    for group in named or groups:
+    for group in matching_groups or groups:
         message = await _view(admin, preferred_address(group), group.broker_name, position)
-        if message is not None and (named or message.offset_message_id == message_id.upper()):
+        if message is not None and (
+            matching_groups or message.offset_message_id == message_id.upper()
+        ):
             return message
     return None
 
@@ -147,7 +154,7 @@ async def _list_entries(
 
 
 async def _fetch_messages(
-    admin: Admin, address: str, listed: Sequence[ListedMessage]
+    admin: Admin, address: str, entries: Sequence[ListedMessage]
 ) -> tuple[ListedMessage, ...]:
     async def fetch(entry: ListedMessage) -> ListedMessage:
         if entry.size_bytes > LISTED_BYTES_MAX:
@@ -158,7 +165,7 @@ async def _fetch_messages(
             return evolve(entry, withheld=True)
         return evolve(entry, message=message)
 
-    return await map_concurrently(listed, fetch)
+    return await map_concurrently(entries, fetch)
 
 
 async def _view(admin: Admin, address: str, broker_name: str, position: int) -> Message | None:

@@ -49,7 +49,7 @@ async def map_concurrently(
 
     **Raises** the error of the first item that failed.
     """
-    listed = list(items)
+    item_list = list(items)
     results: dict[int, ResultT] = {}
     failures: dict[int, ClientError] = {}
     limit = anyio.CapacityLimiter(PARALLEL_REQUESTS_MAX)
@@ -62,11 +62,11 @@ async def map_concurrently(
                 failures[number] = error
 
     async with anyio.create_task_group() as tasks:
-        for number, item in enumerate(listed):
+        for number, item in enumerate(item_list):
             tasks.start_soon(run_item, number, item)
     if failures:
         raise failures[min(failures)]
-    return tuple(results[number] for number in range(len(listed)))
+    return tuple(results[number] for number in range(len(item_list)))
 
 
 def groups_of(info: ClusterInfo, cluster: str | None) -> Sequence[BrokerData]:
@@ -74,8 +74,10 @@ def groups_of(info: ClusterInfo, cluster: str | None) -> Sequence[BrokerData]:
     if cluster is None:
         return [group for _, group in sorted(info.broker_addr_table.items())]
     if cluster not in info.cluster_addr_table:
-        known = ", ".join(sorted(info.cluster_addr_table)) or "none"
-        raise UnknownName(f"cluster {cluster!r} is not registered (registered clusters: {known})")
+        cluster_names = ", ".join(sorted(info.cluster_addr_table)) or "none"
+        raise UnknownName(
+            f"cluster {cluster!r} is not registered (registered clusters: {cluster_names})"
+        )
     names = info.cluster_addr_table[cluster]
     return [info.broker_addr_table[name] for name in sorted(names)]
 
@@ -174,7 +176,8 @@ class Requester:
     ) -> Self:
         """Return an instance that signs requests with the cluster key, as the servers do.
 
-        It does not need a user. *key_file* is the file that the servers' `access.key_file` names.
+        No user account is needed. *key_file* is the file that the servers have as their
+        `access.key_file` setting.
 
         **Raises** InvalidSetting if the key file is invalid.
         """
@@ -191,25 +194,29 @@ class Requester:
     async def cluster_routes(self) -> ClusterInfo:
         """Return the broker groups as clients see them.
 
-        If a group has a stable address, `broker_addrs` contains only that address. Use it for every
-        request that any member can handle.
+        If a group has a stable address, `broker_addrs` contains only that address. Use this method
+        for requests that any member can handle.
         """
         reply = await self.ask_name_server(GetClusterInfo())
         return decode_response(ClusterInfo, reply.body, self.name_servers[0])
 
     @asynccontextmanager
     async def reaching_members(self) -> AsyncIterator[ClusterInfo]:
-        """Provide the result of `cluster_info` to a block that sends requests to members.
+        """Provide the result of `cluster_info` to a `with` block that sends requests to members.
 
-        If a member behind a stable address is unreachable, a hint is added to the error to explain
-        why the member must be reachable.
+        If the block cannot reach a member of a group that has a stable address, the error gets a
+        hint that the operation needs a direct connection.
         """
         info = await self.cluster_routes()
         try:
             yield with_members(info)
         except Unreachable as error:
-            hidden = (group.member_addrs or {} for group in info.broker_addr_table.values())
-            if not error.hint and any(error.address in members.values() for members in hidden):
+            member_addresses = (
+                group.member_addrs or {} for group in info.broker_addr_table.values()
+            )
+            if not error.hint and any(
+                error.address in members.values() for members in member_addresses
+            ):
                 error.hint = MEMBERS_HINT
             raise
 

@@ -1,8 +1,8 @@
 """The `dledger access` commands that manage the cluster key and users.
 
 No option accepts a secret, because command lines are visible in process lists. A generated secret
-is printed once. It is printed even if the outcome is uncertain, because some broker groups may
-already have stored it.
+is printed once, even if the outcome of the request is uncertain, because some broker groups may
+already have stored the secret.
 """
 
 import secrets
@@ -20,7 +20,7 @@ from dledger_py.cli.access_group import (
     AccessTarget,
     access,
     json_option,
-    print_compared,
+    print_with_missing_groups,
     report_change,
     with_target,
 )
@@ -34,7 +34,7 @@ SECRET_BYTES: Final = 20
 """The size of a generated secret, which equals the size of a SHA-1 digest."""
 
 STDIN_BYTES_MAX: Final = 4096
-"""The maximum input size, which exceeds the size of the longest secret in any encoding."""
+"""The maximum size of a secret on standard input. Any valid secret fits, in any encoding."""
 
 _save = click.option(
     "--save", type=FILE, help="Also write the credentials to this new file, with mode 600."
@@ -82,7 +82,7 @@ def init(
         raise click.UsageError(
             "--key-file is required; pass the file that access.key_file names on the servers"
         )
-    _existing(target, name, replace=replace)
+    _check_existing_user(target, name, replace=replace)
     with _new_secret(name, _read_secret() if secret_stdin else None, save) as secret:
         groups = target.run(target.admin.create_user, name, secret, super_user=True)
     hint(f"{name} is a Super user (in {', '.join(groups)})")
@@ -99,8 +99,8 @@ def init(
 @click.option(
     "--replace",
     is_flag=True,
-    help="If NAME already exists, set its secret and add it to any broker groups that do not "
-    "have it.",
+    help="If NAME already exists, replace its secret, and create the user in any broker groups "
+    "where it is missing.",
 )
 def add_user(
     target: AccessTarget,
@@ -111,9 +111,9 @@ def add_user(
     replace: bool,
 ) -> None:
     """Create a user and print its generated secret once."""
-    before = _existing(target, name, replace=replace)
-    super_user |= {user.super_user for user in before} == {True}
-    enabled = all(user.enabled for user in before)
+    existing_users = _check_existing_user(target, name, replace=replace)
+    super_user |= {user.super_user for user in existing_users} == {True}
+    enabled = all(user.enabled for user in existing_users)
     with _new_secret(name, _read_secret() if secret_stdin else None, save) as secret:
         groups = target.run(
             target.admin.create_user, name, secret, super_user=super_user, enabled=enabled
@@ -174,33 +174,34 @@ def delete_user(target: AccessTarget, name: str) -> None:
 @json_option
 def users(target: AccessTarget, as_json: bool) -> None:
     """List the users."""
-    print_compared(target.run(target.admin.users), USER_FIELDS, as_json=as_json)
+    print_with_missing_groups(target.run(target.admin.users), USER_FIELDS, as_json=as_json)
 
 
-def _existing(target: AccessTarget, name: str, *, replace: bool) -> "list[User]":
+def _check_existing_user(target: AccessTarget, name: str, *, replace: bool) -> "list[User]":
     """Return the existing records of the user. Fail if there are any, unless *replace* is true."""
     from dledger_py.access.users import check_name
 
     check_name(name)
-    found = [user for user in target.run(target.admin.users) if user.name == name]
-    if found and not replace:
+    matches = [user for user in target.run(target.admin.users) if user.name == name]
+    if matches and not replace:
         fail(f"user {name} already exists; --replace sets a new secret in all broker groups")
-    return found
+    return matches
 
 
 @contextmanager
-def _new_secret(name: str, given: str | None, save: Path | None) -> Iterator[str]:
-    """Provide the secret that the `with` block sets.
+def _new_secret(name: str, supplied_secret: str | None, save: Path | None) -> Iterator[str]:
+    """Provide a new secret to a `with` block that stores it in the cluster.
 
-    The credentials file is written first, so that an invalid path does not change the cluster.
+    The credentials file is written first, so that the cluster stays unchanged if the path is
+    invalid.
     """
     from dledger_py.client.credentials import Credentials
     from dledger_py.client.errors import Refused
 
-    credentials = Credentials(name, given or secrets.token_hex(SECRET_BYTES))
+    credentials = Credentials(name, supplied_secret or secrets.token_hex(SECRET_BYTES))
     if save is not None:
         credentials.save(save)
-    should_print = given is None
+    should_print = supplied_secret is None
     try:
         yield credentials.secret_key
     except Refused:

@@ -21,7 +21,7 @@ from attrs import evolve, field, frozen
 
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.ports import VIP_BELOW, PortReservations
-from dledger_py.cluster.state import KnownPorts
+from dledger_py.cluster.state import PreviousPorts
 
 NAMESRV_PORT = 9876
 BROKER_BASE_PORT = 10911
@@ -31,12 +31,15 @@ NAMESRV_METRICS_PORT = 5558
 PORT_STEP = 10
 """The distance between the ports of two members.
 
-It leaves room for the VIP port below and the peer port above. The first member uses 10909, 10911
-and 10912, and the second starts at 10919.
+Each member also needs a VIP channel port below its client port and a peer port above it. The first
+member uses 10909, 10911 and 10912, and the second starts at 10919.
 """
 
 GROUP_STEP = 100
-"""The distance between the ports of two broker groups: 10911, 11011, 11111 on the first node."""
+"""The distance between the ports of two broker groups.
+
+For example, the first node uses 10911, 11011 and 11111 for three groups.
+"""
 
 NODES_MAX = 9
 """The maximum number of nodes. Raft groups are small, and nine members tolerate four failures."""
@@ -88,8 +91,11 @@ class MemberPorts:
         return f"{self.host}:{self.grpc_port}"
 
 
-Dialled = Callable[[str, str, str], str]
-"""Maps `(dialler, owner, address)` to the address at which one member reaches another."""
+AddressMapper = Callable[[str, str, str], str]
+"""A function that returns the address at which one member reaches another.
+
+Its arguments are the source node, the target node and the target's listening address.
+"""
 
 
 def directly(dialler: str, owner: str, address: str) -> str:
@@ -109,7 +115,7 @@ class Layout:
     broker_names: tuple[str, ...]
     """The names of the broker groups. Each node runs one member of every group."""
     flush: str
-    dialled: Dialled = directly
+    dialled: AddressMapper = directly
     joined: tuple[str, ...] = ()
     """The members that were added after the broker groups were created."""
     metrics: Mapping[str, str] = field(factory=dict)
@@ -125,8 +131,8 @@ class Layout:
         for member in self.members:
             if member.node == node:
                 return member
-        known = ", ".join(member.node for member in self.members)
-        raise ClusterError(f"the cluster has no member {node!r} (it has {known})")
+        node_list = ", ".join(member.node for member in self.members)
+        raise ClusterError(f"the cluster has no member {node!r} (it has {node_list})")
 
     def config_path(self, name: str) -> Path:
         return self.directory / f"{name}.toml"
@@ -171,7 +177,7 @@ class Layout:
         return {member.node: member.addresses[number] for member in self.members}
 
     def with_joined(self, member: MemberPorts) -> "Layout":
-        """Return this layout with another member, which waits to be added to its broker groups."""
+        """Return this layout with a new member that has not yet joined its broker groups."""
         return evolve(self, members=(*self.members, member), joined=(*self.joined, member.node))
 
     def broker_toml(self, member: MemberPorts) -> str:
@@ -215,7 +221,8 @@ class Layout:
     ) -> dict[str, str]:
         """Return the addresses for one member's configuration.
 
-        These are its listening address and the addresses at which it reaches the other members.
+        The result contains the member's own listening address, and the addresses at which it
+        reaches the other members.
         """
         return {
             peer.node: address_of(peer)
@@ -270,38 +277,39 @@ def reserve_fixed(
 def reserve_free(
     reservations: PortReservations,
     nodes: tuple[str, ...],
-    known: Mapping[str, KnownPorts],
+    previous_ports: Mapping[str, PreviousPorts],
     *,
     groups: int = 1,
 ) -> tuple[int, tuple[MemberPorts, ...]]:
     """Reserve ports that the kernel chooses, reusing each server's previous ports if they are free.
 
-    *known* contains the previous ports, keyed by server name. Message ids contain addresses, so
-    reusing the ports keeps old ids valid.
+    *previous_ports* is keyed by server name. Message ids contain addresses, so reusing the ports
+    keeps old ids valid.
     """
-    previous = known.get(NAMESRV)
+    previous = previous_ports.get(NAMESRV)
     if previous is not None and reservations.take_if_free(previous.ports):
         (namesrv_port,) = previous.ports
     else:
         namesrv_port = reservations.take_any()
     members = [
-        reserve_free_member(reservations, node, known.get(node), groups=groups) for node in nodes
+        reserve_free_member(reservations, node, previous_ports.get(node), groups=groups)
+        for node in nodes
     ]
     return namesrv_port, tuple(members)
 
 
 def reserve_free_member(
-    reservations: PortReservations, node: str, before: KnownPorts | None, *, groups: int = 1
+    reservations: PortReservations, node: str, previous: PreviousPorts | None, *, groups: int = 1
 ) -> MemberPorts:
     """Reserve the ports of one member, reusing its previous ports if they are free."""
     if (
-        before is not None
-        and len(before.ports) == groups
+        previous is not None
+        and len(previous.ports) == groups
         and reservations.take_if_free(
-            [*before.ports, *(port - VIP_BELOW for port in before.ports), before.peer_port]
+            [*previous.ports, *(port - VIP_BELOW for port in previous.ports), previous.peer_port]
         )
     ):
-        ports, peer_port = before.ports, before.peer_port
+        ports, peer_port = previous.ports, previous.peer_port
     else:
         ports = tuple(reservations.take_any_with_vip() for _ in range(groups))
         peer_port = reservations.take_any()
@@ -320,13 +328,13 @@ def fixed_grpc_ports(members: tuple[MemberPorts, ...]) -> dict[str, int]:
 
 
 def reserve_grpc(
-    reservations: PortReservations, member: MemberPorts, wanted: int = 0
+    reservations: PortReservations, member: MemberPorts, preferred_port: int = 0
 ) -> MemberPorts:
-    """Return the member with a reserved gRPC port, which is *wanted* if that port is free.
+    """Return the member with a reserved gRPC port, which is *preferred_port* if that port is free.
 
     The fallback is needed because many programs use port 8081.
     """
-    return evolve(member, grpc_port=reservations.take_preferably(wanted))
+    return evolve(member, grpc_port=reservations.take_preferably(preferred_port))
 
 
 def reserve_metrics(
@@ -337,27 +345,34 @@ def reserve_metrics(
     With the default broker ports, the name server prefers 5558, and the brokers prefer 5557, 5567
     and so on.
     """
-    wanted = {NAMESRV: NAMESRV_METRICS_PORT}
-    wanted |= {member.node: METRICS_BASE_PORT + n * PORT_STEP for n, member in enumerate(members)}
+    preferred_ports = {NAMESRV: NAMESRV_METRICS_PORT}
+    preferred_ports |= {
+        member.node: METRICS_BASE_PORT + n * PORT_STEP for n, member in enumerate(members)
+    }
     uses_defaults = members[0].port == BROKER_BASE_PORT
     return {
         name: f"{reservations.host}:{reservations.take_preferably(port if uses_defaults else 0)}"
-        for name, port in wanted.items()
+        for name, port in preferred_ports.items()
     }
 
 
 def listen_at_stable_addresses(
-    reservations: PortReservations, broker_names: tuple[str, ...], wanted: Mapping[str, int]
+    reservations: PortReservations,
+    broker_names: tuple[str, ...],
+    preferred_ports: Mapping[str, int],
 ) -> dict[str, str]:
-    """Listen on a stable address for each broker group, using the wanted port if it is free."""
+    """Listen on a stable address for each broker group, using the preferred port if it is free."""
     return {
-        name: f"{reservations.host}:{reservations.listen_with_vip(wanted.get(name, 0))}"
+        name: f"{reservations.host}:{reservations.listen_with_vip(preferred_ports.get(name, 0))}"
         for name in broker_names
     }
 
 
 def fixed_stable_ports(broker_names: tuple[str, ...], first: MemberPorts) -> dict[str, int]:
-    """Return each group's stable port, one step below its first member: 10901, 11001 and so on."""
+    """Return the port of each group's stable address, such as 10901 and 11001.
+
+    Each port is `PORT_STEP` below the port of the group's first member.
+    """
     return {name: port - PORT_STEP for name, port in zip(broker_names, first.ports, strict=True)}
 
 

@@ -1,10 +1,10 @@
 """The state file, which lets another process inspect a cluster or stop its servers.
 
 The process that runs the cluster replaces the entire file after every change. Readers trust a
-process id only together with its start time (see `processes`).
+process id only if the start time also matches (see `processes`).
 
-If a directory is a copy, its state file describes the original. The processes and ports in the file
-do not belong to the copy.
+If a cluster's directory is copied, the copied state file still describes the processes and ports of
+the original cluster.
 """
 
 import fcntl
@@ -72,14 +72,14 @@ class ClusterState:
         for server in self.brokers:
             if server.name == node:
                 return server
-        known = ", ".join(server.name for server in self.brokers)
-        raise ClusterError(f"the cluster has no member {node!r} (it has {known})")
+        node_list = ", ".join(server.name for server in self.brokers)
+        raise ClusterError(f"the cluster has no member {node!r} (it has {node_list})")
 
 
 def write_state(directory: Path, state: ClusterState) -> None:
     """Replace the state file atomically.
 
-    The file is not fsynced, because none of its processes survives a power failure.
+    The file is not fsynced, because the processes that it lists would not survive a power failure.
     """
     document = {"version": _VERSION, **asdict(state)}
     new = directory / f"{STATE_FILE}.new"
@@ -154,7 +154,7 @@ def _is_copy(directory: Path, state: ClusterState) -> bool:
 
 
 @frozen(kw_only=True)
-class KnownPorts:
+class PreviousPorts:
     """The ports on which a server listened in an earlier run."""
 
     ports: tuple[int, ...]
@@ -164,11 +164,11 @@ class KnownPorts:
     grpc_port: int = 0
 
 
-def known_ports(directory: Path) -> dict[str, KnownPorts]:
+def known_ports(directory: Path) -> dict[str, PreviousPorts]:
     """Return the ports from the previous run, keyed by server name."""
     state = _earlier_state(directory)
     return {
-        server.name: KnownPorts(
+        server.name: PreviousPorts(
             ports=tuple(map(_port, server.groups.values())) or (_port(server.address),),
             peer_port=_port(server.peer_address),
             grpc_port=_port(server.grpc_address),
@@ -187,7 +187,7 @@ def known_stable_ports(directory: Path) -> dict[str, int]:
 def _earlier_state(directory: Path) -> ClusterState | None:
     """Return the state of the previous run, or None if there was none.
 
-    Also return None if the directory is a copy, because the original needs its ports.
+    Also return None if the directory is a copy, because the ports belong to the original cluster.
     """
     try:
         state = read_state(directory)

@@ -16,7 +16,7 @@ VIEWS: Final = ("auto", "json", "text", "bytes")
 TEXT_BYTES_MAX: Final = 64 * 1024
 DUMP_BYTES_MAX: Final = 4 * 1024
 EXCERPT_BYTES_MAX: Final = 120
-JSON_DEPTH_MAX: Final = 32  # Indentation multiplies the size by the depth.
+JSON_DEPTH_MAX: Final = 32  # The size of the indented output grows with the nesting depth.
 
 
 @frozen
@@ -38,7 +38,7 @@ def format_body(message: Message, view: str) -> Body:
             "The body is shown as stored, because it is damaged or its compression is not zlib."
         )
     if view in ("auto", "json"):
-        indented = _indented(start)
+        indented = _indent_json(start)
         if indented is not None:
             return Body("json", visible(indented), ())
         if view == "json":
@@ -79,7 +79,7 @@ def _is_text(start: bytes) -> bool:
         return False
 
 
-def _indented(body: bytes) -> str | None:
+def _indent_json(body: bytes) -> str | None:
     """Return the body as indented JSON, or None if it cannot be formatted.
 
     Numbers, escapes and duplicate keys are preserved exactly.
