@@ -59,7 +59,7 @@ async def test_a_search_that_a_broker_gives_up_keeps_what_was_found(tmp_path: Pa
         with pytest.raises(ResponseError, match="not all was searched"):
             await messages.search(admin, "Orders", "another")
 
-    assert (1, False, True) == (len(found.messages), found.more, found.given_up)
+    assert (1, False, True) == (len(found.messages), found.more, found.is_incomplete)
 
 
 async def test_a_message_is_found_by_either_id(tmp_path: Path) -> None:
@@ -87,7 +87,7 @@ async def test_a_malformed_message_in_an_answer_is_an_error(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(
-    "offset, standing, detail",
+    "offset, status, detail",
     [
         (6, ConsumeStatus.CONSUMED, "offset 7 in its queue"),
         (7, ConsumeStatus.NOT_CONSUME_YET, "0 messages before it in its queue"),
@@ -95,7 +95,7 @@ async def test_a_malformed_message_in_an_answer_is_an_error(tmp_path: Path) -> N
     ],
 )
 async def test_who_has_consumed_a_message(
-    tmp_path: Path, offset: int, standing: ConsumeStatus, detail: str
+    tmp_path: Path, offset: int, status: ConsumeStatus, detail: str
 ) -> None:
     async with fake_cluster(tmp_path) as fake:
         fake.broker.put("Orders", "k1", b"x", queue_offset=offset)
@@ -103,7 +103,7 @@ async def test_who_has_consumed_a_message(
         (message,) = (await messages.search(admin, "Orders", "k1")).messages
         tracks = await messages.tracks(admin, message)
 
-    assert (Track(group="billing", standing=standing, detail=detail),) == tracks
+    assert (Track(group="billing", status=status, detail=detail),) == tracks
 
 
 async def test_a_trace_is_put_together_from_its_messages(tmp_path: Path) -> None:
@@ -120,6 +120,6 @@ async def test_a_trace_is_put_together_from_its_messages(tmp_path: Path) -> None
 
     assert ["pg"] == [each.group for each in trace.sent]
     assert [("cg", 2, True, 4)] == [
-        (each.group, each.begun_ms, each.success, each.cost_ms) for each in trace.consumed
+        (each.group, each.started_ms, each.success, each.cost_ms) for each in trace.consumed
     ]
     assert not nothing.known

@@ -138,7 +138,7 @@ def test_a_consumption_is_joined_by_its_request() -> None:
         ],
     )
     blank = {
-        "begun_ms": 0,
+        "started_ms": 0,
         "client_host": "",
         "retry_times": 0,
         "ended": True,
@@ -152,15 +152,15 @@ def test_a_consumption_is_joined_by_its_request() -> None:
         Consumed(
             **(
                 blank
-                | {"group": "audit", "begun_ms": 3000}
+                | {"group": "audit", "started_ms": 3000}
                 | {"ended": False, "success": False, "outcome": ""}
             )
         ),
-        Consumed(**(blank | {"group": "cg", "begun_ms": 1000, "cost_ms": 4})),
+        Consumed(**(blank | {"group": "cg", "started_ms": 1000, "cost_ms": 4})),
         Consumed(
             **(
                 blank
-                | {"group": "cg", "begun_ms": 2000, "cost_ms": 9, "retry_times": 1}
+                | {"group": "cg", "started_ms": 2000, "cost_ms": 9, "retry_times": 1}
                 | {"success": False, "outcome": "time out"}
             )
         ),

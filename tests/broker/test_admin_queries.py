@@ -94,7 +94,7 @@ async def test_consumer_groups_can_be_created_reset_and_deleted(tmp_path: Path) 
         (message, *_) = [
             stored async for stored in stored_between(at.client, "orders", 0, 2**63 - 1)
         ]
-        tracks = {track.group: track.standing for track in await messages.tracks(admin, message)}
+        tracks = {track.group: track.status for track in await messages.tracks(admin, message)}
         with pytest.raises(UnknownName, match="online"):
             await groups.consumers(admin, "shop")
         with pytest.raises(UnknownName, match="online"):

@@ -392,7 +392,7 @@ def test_the_name_of_a_group_is_no_address(dledger: Any, arguments: list[str]) -
     [
         (["topicStatus", "-t", "Nobody"], "no route for topic 'Nobody'"),
         (["clusterList", "-c", "Other"], "cluster 'Other' is not registered (registered clusters"),
-        (["consumerProgress", "-g", "who"], "no broker knows consumer group 'who'"),
+        (["consumerProgress", "-g", "who"], "consumer group 'who' has no offsets or consumers"),
     ],
 )
 def test_an_unknown_name_is_code_1(

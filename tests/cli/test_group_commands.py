@@ -159,7 +159,7 @@ def test_members_that_subscribe_differently_are_named(
 
 
 FAILURES = {
-    "getConsumerConfig -g nobody": (1, "no broker knows consumer group 'nobody'"),
+    "getConsumerConfig -g nobody": (1, "consumer group 'nobody' does not exist"),
     "consumerConnection -g nobody": (1, "no consumer of group 'nobody' is online"),
     "consumerStatus -g nobody": (1, "no consumer of group 'nobody' is online"),
     "consumerStatus -g billing -i c-9": (1, "no client 'c-9' of group 'billing' is online"),

@@ -39,7 +39,7 @@ def test_old_and_new_values_are_shown_and_other_settings_stay(run_import, dledge
             "topic Invoices changed readQueueNums 8 -> 2, reserve.time (not set) -> -1",
             "group billing changed consumeEnable true -> false",
         ] == [" ".join(line.split()) for line in ended.out.splitlines()[1:]]
-        assert "in the remaining queues of: Invoices" in ended.err
+        assert "in the queues beyond the new count in these topics: Invoices" in ended.err
         assert "brokers manage them: TBW102" in ended.err
     assert "all definitions already exist" in again.out
     expected = json.loads(before)
@@ -62,7 +62,7 @@ def test_a_part_of_a_retry_policy_can_be_changed(run_import, dledger):
 def test_queues_that_are_written_and_never_read_get_a_warning(run_import):
     ended = run_import(topics={"Refunds": {"readQueueNums": 4}})
 
-    assert "will not receive some messages of: Refunds" in ended.err
+    assert "will not receive some messages in these topics: Refunds" in ended.err
 
 
 @pytest.mark.parametrize("topics", [{"Refunds": None}, {"comments": 8}])

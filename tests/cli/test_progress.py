@@ -32,7 +32,7 @@ def test_commands_on_logs_show_each_step(dledger, tmp_path, monkeypatch, command
     member = made(tmp_path / "member", last=6, commit=6)
     dledger("log", "backup", str(member), str(tmp_path / "backup"))
     short = run("short")
-    for name in ("BAR_AFTER_S", "BAR_EVERY_S", "LINE_EVERY_S"):
+    for name in ("BAR_DELAY_S", "BAR_INTERVAL_S", "LINE_INTERVAL_S"):
         monkeypatch.setattr(progress, name, 0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: terminal)
     monkeypatch.setenv("TERM", "xterm")

@@ -87,7 +87,7 @@ async def test_a_dead_letter_is_followed_and_reaches_its_group_again():
 
         page = await visitor.submit(f"/group/resend?{letters}&first=0&count=2")
 
-        assert "Stopped at offset 1, after 1 had been sent" in page.text
+        assert "Stopped at offset 1, after resending 1 dead letter" in page.text
         await visitor.wait_for("/topic?name=%25RETRY%25billing", "unpaid")
 
 
