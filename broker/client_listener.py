@@ -2,8 +2,8 @@
 
 Several client libraries do not notice that a connection has closed while they are waiting for a
 response on it. They wait for their timeout instead, which is 3 s for a send and 30 s for a pull. A
-member that is shutting down therefore tries to close each connection when it has no outstanding
-request:
+member that is shutting down therefore tries to close each connection while no request is
+outstanding. It does so in three steps:
 
 1. It rejects pulls and pops, which makes consumers pause for their retry delay. Clients that
    support GO_AWAY receive that code for every request, and immediately retry on a new connection.
@@ -12,9 +12,9 @@ request:
    in flight.
 3. It closes the remaining connections as soon as they have no outstanding request.
 
-Without a stable address, clients cannot reconnect elsewhere, so the first two steps do not wait.
-With a stable address, a member also drains its connections in this way when it is cut off from its
-group.
+Without a stable address, clients cannot reconnect elsewhere, so the member does not pause during
+the first two steps. With a stable address, a member also drains its connections in this way when it
+is cut off from its broker group.
 """
 
 from collections.abc import Callable
@@ -43,10 +43,10 @@ IDLE_CHECK_S: Final = (
 )
 
 ISOLATED_S: Final = (2, 6, 15, 30)
-"""The numbers of seconds without contact with its group after which a member drains its clients.
+"""The times at which an isolated member drains its clients, in seconds since it lost contact.
 
-It drains several times, because some load balancers are slow to notice. It eventually stops,
-because it may be the only member left.
+The member drains several times, because some load balancers are slow to notice that its probes
+fail. It eventually stops draining, because it may be the only member left.
 """
 
 GO_AWAY_VERSION: Final = 477
@@ -67,11 +67,11 @@ _LONG_POLL_CODES: Final = frozenset(
 
 @define(eq=False)
 class ClientListener:
-    """Listens for clients once this member has applied the entries that its group had committed.
+    """Listens for clients once this member has caught up with its broker group.
 
-    If it listened earlier, it could tell consumers that their topics do not exist. If no majority
-    is reachable, it starts listening anyway after `join_wait_ms`, so that the replayed messages can
-    be read.
+    A member that listened earlier could wrongly tell consumers that their topics do not exist. If
+    no majority is reachable, the member starts listening anyway after `join_wait_ms`, so that
+    consumers can read the messages in its log.
     """
 
     broker: BrokerContext

@@ -77,14 +77,15 @@ def filter_of(expression_type: str | None, expression: str | None) -> MessageFil
 
 
 def is_by_tag(expression_type: str | None) -> bool:
-    """Check whether this is a tag filter, which clients apply again to the messages they get."""
+    """Check whether this is a tag filter. Clients also apply tag filters themselves."""
     return expression_type in (None, "", TAG_EXPRESSION)
 
 
 def _codes_of(expression_type: str | None, expression: str | None) -> frozenset[int] | None:
     """Return the hashes of the tags in an expression, or None if it matches all messages.
 
-    The broker computes the hashes itself, because Go's differ from Java's for non-ASCII tags.
+    The broker computes the hashes itself, because the Go and Java clients hash non-ASCII tags
+    differently.
     """
     if not is_by_tag(expression_type):
         raise ExpressionUnreadable(

@@ -95,7 +95,8 @@ class BrokerContext:
         self.now_ms = now_ms  # The group time, used for timestamps in entries.
         self.monotonic_ms = monotonic_ms  # For deadlines within this process.
         self.run_in_thread = environment.host.run_in_thread  # For calls that may block.
-        self.store_host = store_host  # The routed address, encoded as in stored messages.
+        # The address in this member's routes, encoded as in stored messages.
+        self.store_host = store_host
         self.stopping = False  # Whether a graceful shutdown has started.
 
         # The replicated log and the state derived from it.
@@ -259,9 +260,10 @@ def open_context(
     on_deduplication_loaded: Callable[[], None],
     peer_acceptor: PeerAcceptor | None,
 ) -> BrokerContext:
-    """Create the context of a real member. `perform` executes the effects of applied entries.
+    """Create the context of a production member.
 
-    This function blocks once on DNS, before any other task is running.
+    `perform` executes the effects of applied entries. This function blocks on one DNS lookup, so
+    call it before starting other tasks.
 
     **Raises** FailStop if the advertised host cannot be resolved.
     """

@@ -4,7 +4,7 @@ Each class has one response code, and its message is sent as the remark of the r
 errors are definite: the request changed nothing. The code determines what unmodified clients do
 next (docs/development/protocol/frame.md). Every producer retries after SYSTEM_ERROR (1),
 SERVICE_NOT_AVAILABLE (14), NO_PERMISSION (16) and TOPIC_NOT_EXIST (17). After MESSAGE_ILLEGAL (13)
-and REQUEST_CODE_NOT_SUPPORTED (3), it reports the error to its caller immediately.
+and REQUEST_CODE_NOT_SUPPORTED (3), producers report the error to the application immediately.
 """
 
 from collections.abc import Mapping
@@ -26,8 +26,8 @@ class NoLeader(Refused):
 class OutcomeUnknown(Refused):
     """Leadership was lost while the entry was being replicated, so it may have been stored.
 
-    This error is indefinite, but the protocol has no code for that. Every client retries after
-    SYSTEM_ERROR, and the remark explains that the outcome is unknown.
+    The protocol has no response code for an unknown outcome. This error uses SYSTEM_ERROR, after
+    which every client retries, and explains the situation in its remark.
     """
 
     code = ResponseCode.SYSTEM_ERROR
@@ -104,7 +104,7 @@ class QueueNotFound(Refused):
 
 
 class GroupNotFound(Refused):
-    """The subscription group does not exist and cannot be created automatically."""
+    """The consumer group does not exist and cannot be created automatically."""
 
     code = ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
 
@@ -132,7 +132,7 @@ class InvalidParameter(Refused):
 
 
 class IllegalOperation(Refused):
-    """The operation does not apply to this message, or it is too late for it."""
+    """The operation does not apply to this message, or the request arrived too late."""
 
     code = ResponseCode.ILLEGAL_OPERATION
 
@@ -143,7 +143,7 @@ class NotSupported(Refused):
     code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
 
     def __init__(self, what: str, instead: str = "") -> None:
-        """`instead` says what the caller can do instead, or why no action is needed."""
+        """Create the error. `instead` suggests an alternative, or explains why none is needed."""
         super().__init__(f"not supported by this broker: {what}{instead and '; '}{instead}")
 
 
@@ -222,7 +222,7 @@ class ConnectionClosing(Refused):
 
 
 CLIENT_UNKNOWN = "__clientUnknown"
-"""The response field with which one member reports to another that it does not know a client."""
+"""The response field that tells another member that this member does not know the client."""
 
 
 class ClientUnknown(Refused):

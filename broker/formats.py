@@ -1,4 +1,6 @@
-"""The file format of consume queues, which use 20-byte units as in RocketMQ's `ConsumeQueue.java`.
+"""The file format of consume queues.
+
+As in RocketMQ's `ConsumeQueue.java`, each entry has 20 bytes and is called a *unit*.
 
 Invariants: positions and offsets are never negative, but are stored as signed integers, as in Java.
 The layout never changes. The files have no checksum, because they are derived from the log and can
@@ -29,7 +31,10 @@ FILE_BYTES = UNITS_PER_FILE * UNIT.size
 
 
 def queue_file_name(offset: int) -> str:
-    """Return the name of the file that contains `offset`: its starting byte, in 20 digits."""
+    """Return the name of the file that contains `offset`.
+
+    The name is the byte position at which the file starts, padded to 20 digits.
+    """
     return f"{offset // UNITS_PER_FILE * FILE_BYTES:020d}"
 
 

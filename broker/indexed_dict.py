@@ -26,7 +26,7 @@ class IndexedDict(dict[KeyT, ValueT]):
     def keys_with(self, position: int, part: Hashable) -> list[KeyT]:
         """Return the keys that have `part` at `position`, in insertion order.
 
-        A key that is not a tuple is treated as a single part.
+        A key that is not a tuple is compared as a whole, regardless of `position`.
         """
         if position not in self._indexes:
             index = self._indexes[position] = {}

@@ -36,8 +36,8 @@ from dledger_py.remoting.wire.message import Record, decode_record, decode_recor
 class RetryWithheld(NotPermitted):
     """Refused: the group's next retry is from a topic that this consumer may not consume.
 
-    The message differs from that of an access denial, so that consumers keep reading their other
-    topics and try again.
+    The error text differs from that of a normal access denial, so that consumers keep reading their
+    other topics and retry this one.
     """
 
     def __init__(self, record: Record, missing: Need) -> None:
@@ -104,7 +104,8 @@ class MessageAccess:
         if need not in self._decisions:
             try:
                 if not self.requester.may(need):
-                    self.broker.guard.require(self.context, need)  # Logs; may be permissive.
+                    # This logs the denial, and does not raise an error in permissive mode.
+                    self.broker.guard.require(self.context, need)
             except AccessDenied:
                 self._decisions[need] = False
             else:
@@ -132,9 +133,10 @@ def require_original_topics(
 def filter_for_pop(
     broker: BrokerContext, context: RequestContext, request: PopMessage, wanted: MessageFilter
 ) -> MessageFilter:
-    """Return a filter that matches only messages that `wanted` matches and the user may consume.
+    """Return a filter that combines `requested_filter` with the user's permissions.
 
-    The filter never skips a group's own retries; `require_popped` rejects those instead.
+    The filter never skips a group's own retries. If the user may not consume a retry,
+    `require_popped` rejects the pop instead.
 
     **Raises** the same errors as `Guard.admit`.
     """
@@ -142,7 +144,8 @@ def filter_for_pop(
     access = MessageAccess.of(broker, context, topic, SUB)
     if access is None or not broker.guard.enforces:
         return wanted
-    if is_trace_topic(topic):  # Filters cannot inspect the body.
+    # A trace names its topics in the message body, which filters cannot inspect.
+    if is_trace_topic(topic):
         broker.guard.require(context, (EVERY_TOPIC, SUB))
         return wanted
     requester, original_topics = access.requester, OriginalTopics(broker)
@@ -153,16 +156,17 @@ def filter_for_pop(
             return matches(wanted, properties)
         return is_own_retry
 
-    # Filters with the same text share their scan progress.
+    # The text must identify the user, because filters with the same text share their scan progress.
     return SqlFilter(f"{wanted} for {requester.account.user.name} at {requester.source}", evaluate)
 
 
 def require_popped(
     broker: BrokerContext, context: RequestContext, stored_in: str, body: bytes
 ) -> None:
-    """Check the messages popped from one topic, since retries bypass the pop's filter.
+    """Check that the user may consume the messages that were popped from one topic.
 
-    If the check fails, the messages are redelivered when their invisible time expires.
+    This check is needed because retries bypass the pop's filter. If it fails, the messages are
+    redelivered when their invisible time expires.
 
     **Raises** RetryWithheld if the user may not consume a message, or the same errors as
     `Guard.admit`.
@@ -174,7 +178,7 @@ def require_popped(
 
 
 def matches(message_filter: MessageFilter, properties: Properties) -> bool:
-    """Apply a filter to a message that was read without it."""
+    """Check whether a message that has already been read matches a filter."""
     if isinstance(message_filter, SqlFilter):
         return message_filter.matches(properties)
     tag = properties.get(props.TAGS)

@@ -60,7 +60,7 @@ log = structlog.get_logger()
 
 REOPENINGS_MAX: Final = 5
 REOPENINGS_S: Final = 600
-"""A process may reopen its ledgers for repair at most `REOPENINGS_MAX` times in this period.
+"""The period within which a process may reopen its ledgers for repair `REOPENINGS_MAX` times.
 
 If more attempts are needed, reopening is evidently not fixing the problem, and the process exits.
 """
@@ -211,9 +211,9 @@ async def serve(config: BrokerConfig) -> None:
         return node
 
     async with trio.open_nursery() as nursery:
-        # Keep the metrics and gRPC ports open during a graceful shutdown. A load balancer drops the
-        # connections of a member that refuses its probes, and it keeps sending gRPC clients here
-        # until the probes have failed.
+        # Keep the metrics and gRPC ports open during a graceful shutdown. A load balancer drops a
+        # member's client connections if the probe port is closed. It also keeps sending gRPC
+        # clients here until the probes have failed.
         until_stopped = await nursery.start(_keep_nursery)
         until_stopped.cancel_scope.shield = True
         try:

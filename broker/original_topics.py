@@ -28,7 +28,7 @@ UNKNOWN: Final = "*"
 TRACE_BYTES_MAX: Final = 1 << 20  # After decompression. Clients send at most 128,000 bytes.
 
 LARGE_PROPERTIES_BYTES: Final = props.PROPERTIES_SIZE_MAX - 1024
-"""The size of properties above which a copy may have had no room to record its original topic."""
+"""The size above which a copy's properties may have been too large to include `RETRY_TOPIC`."""
 
 _WAITING_TOPICS: Final = frozenset(
     {names.SCHEDULE_TOPIC, names.TIMER_TOPIC, names.HALF_TOPIC, names.CHECKS_EXHAUSTED_TOPIC}
@@ -70,8 +70,8 @@ def retried_topic(record: Record) -> str:
 def origin_digest(record: Record) -> int:
     """Return the value for the otherwise unused `prepared_offset` field of a copy of a message.
 
-    If the properties may have no room for `RETRY_TOPIC`, it identifies the original topic.
-    Otherwise it is 0.
+    If the properties may have no room for `RETRY_TOPIC`, the value is a hash of the original
+    topic's name. Otherwise it is 0.
     """
     if len(record.properties.encode()) <= LARGE_PROPERTIES_BYTES:
         return 0
@@ -83,7 +83,10 @@ def origin_digest(record: Record) -> int:
 
 @define(eq=False)
 class OriginalTopics:
-    """Looks up original topics. It caches the existing topic names, so use one per request."""
+    """Looks up original topics.
+
+    An instance caches the names of the existing topics, so create a new one for each request.
+    """
 
     broker: BrokerContext
 
@@ -105,13 +108,17 @@ class OriginalTopics:
         return set(self.of_properties(record.topic, properties))
 
     def of_properties(self, topic: str, properties: Mapping[str, str]) -> Iterator[str]:
-        """Yield the same topics as `of_record`, but without the body, so traces yield `UNKNOWN`."""
+        """Yield the same topics as `of_record`, using only the message's properties.
+
+        A trace yields `UNKNOWN`, because it names its topics in the body.
+        """
         if topic in _WAITING_TOPICS:
             topic = properties.get(props.REAL_TOPIC, UNKNOWN)
             yield topic
         if topic.startswith(_COPY_PREFIXES):
             for origin in self._origins(topic, properties):
-                # A copy of a waiting message or a trace does not record its original topic.
+                # A copy of a delayed message, a half message or a trace does not record its
+                # original topic.
                 yield UNKNOWN if origin in _WAITING_TOPICS or is_trace_topic(origin) else origin
         elif is_trace_topic(topic):
             yield UNKNOWN
@@ -124,7 +131,8 @@ class OriginalTopics:
         _owner, _, popped = topic.partition("+")
         origin = properties.get(props.RETRY_TOPIC)
         if popped and not popped.startswith(_COPY_PREFIXES):
-            # The two differ if the group popped the message from a shared retry topic.
+            # `popped` and `origin` differ if the group popped the message from a shared retry
+            # topic.
             return sorted({popped, origin or popped})
         if (
             _origin_is_unknown(origin)
@@ -148,8 +156,8 @@ class OriginalTopics:
     def _traced_topics(self, line: str) -> list[str]:
         """Return the topics that one trace record may describe.
 
-        Clients write topic names without their namespace. The record of a delivery names only a
-        consumer group, which could consume any topic on any broker group.
+        Clients write topic names without their namespace. A trace record for a delivery names only
+        a consumer group, so it could describe any topic.
         """
         fields = line.split("\x01", _TOPIC_FIELD + 1)
         if fields[0] not in _TRACES_WITH_TOPIC or len(fields) <= _TOPIC_FIELD:
@@ -185,7 +193,7 @@ def _with_and_without_namespace(full_names: Iterable[str]) -> Mapping[str, list[
 
 
 def _trace_text(record: Record) -> str:
-    """Return the body of a trace, or "" if it is too large or its compression is not zlib."""
+    """Return a trace's body, or an empty string if it is too large or cannot be decompressed."""
     body = record.body
     if record.sys_flag & COMPRESSED:
         try:

@@ -1,10 +1,10 @@
 """Copies stored messages to other queues.
 
-A retry, a delivered delayed message and a committed half message are each stored as a new record
+A retry, a delayed message that is due and a committed half message are each stored as a new record
 with the content of an earlier one.
 
 Invariant: every stored message can be copied. If there is not enough room for all properties, some
-of those that brokers add are dropped, but the producer's properties never are.
+of the properties added by brokers are dropped. The producer's properties are always kept.
 """
 
 from collections.abc import Collection, Mapping
@@ -47,9 +47,9 @@ _BOOKKEEPING: Final = (
     props.CONSUME_START_TIME,
     props.POP_CK,
 )
-"""The properties that brokers and client libraries add to a message, most useful first.
+"""The properties that brokers and client libraries add to a message, in order of importance.
 
-The unique id comes first, so an id that was stored once always fits in a copy.
+The unique id comes first, so a copy always keeps it.
 """
 
 
@@ -80,7 +80,7 @@ def fit_properties(properties: Mapping[str, str], required: Collection[str] = ()
 
 
 def fit_stored_properties(properties: Mapping[str, str]) -> bytes:
-    """Encode a stored message's properties like `fit_properties`, which cannot fail for them."""
+    """Encode a stored message's properties with `fit_properties`. They are guaranteed to fit."""
     encoded = fit_properties(properties)
     assert encoded is not None  # The producer's properties fitted in the stored record.
     return encoded
@@ -147,7 +147,7 @@ def copy_for_retry(
 
 
 def encode_for_client(record: Record) -> bytes:
-    """Encode a record with its offsets, for a response that differs from the stored record."""
+    """Encode a record that was modified for a response, keeping its original offsets."""
     return encode_record(
         queue_id=record.queue_id,
         flag=record.flag,

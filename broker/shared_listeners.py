@@ -22,11 +22,12 @@ from dledger_py.runtime.host import Socket
 LEADERLESS_S: Final = 2.0
 """How long the group may be without a leader before every member accepts connections.
 
-Clients can then read, and receive errors for their writes. The time is longer than an election and
-shorter than a client's timeout.
+Clients can then read messages, and their writes fail instead of timing out. This period is longer
+than an election and shorter than a client's timeout.
 """
 
-PAUSE_S: Final = 0.1  # Used while stopping or out of file descriptors.
+# The pause between attempts while the member is stopping or has no free file descriptors.
+PAUSE_S: Final = 0.1
 
 
 def listeners_of(broker: BrokerContext) -> list[Socket]:

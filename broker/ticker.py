@@ -1,7 +1,7 @@
 """Runs the periodic work that does not affect the replicated state.
 
-It expires long polls and silent clients, flushes batched offset commits, samples rates, and checks
-the free disk space.
+The ticker expires long polls and inactive clients, flushes batched offset commits, samples rates,
+and checks the free disk space.
 """
 
 import time
@@ -15,8 +15,10 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 
 TICK_S: Final = 0.025  # The maximum delay for a batched offset commit or an expired long poll.
-METERS_PER_SLICE: Final = 250  # Takes up to 2 ms.
-CLIENTS_CHECK_S: Final = 10  # As in RocketMQ. Clients expire after twelve times this long.
+# The number of meters to sample before yielding to the event loop, which takes up to 2 ms.
+METERS_PER_SLICE: Final = 250
+# How often to check for expired clients, as in RocketMQ. Clients expire after 120 s.
+CLIENTS_CHECK_S: Final = 10
 
 
 @define(eq=False)

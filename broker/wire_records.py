@@ -47,7 +47,7 @@ def _topic_text(topic: TopicConfig) -> Raw:
 
 
 def topic_table_on_wire(topics: Topics, term: int) -> wire_topics.TopicTable:
-    """Convert the topic table. It includes the static topic fields because Java needs them."""
+    """Convert the topic table to its wire form. Java requires the empty static topic fields."""
     version = version_on_wire(topics.data_version, term)
     table: dict[str, Any] = {topic.name: _topic_text(topic) for topic in topics}
     return wire_topics.TopicTable(

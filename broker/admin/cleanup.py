@@ -1,7 +1,7 @@
-"""Handles Apache's `deleteExpiredCommitLog`, `cleanExpiredCQ` and `cleanUnusedTopic`.
+"""Handles Apache's `deleteExpiredCommitLog`, `cleanExpiredCQ` and `cleanUnusedTopic` commands.
 
-The last two have nothing to do, because consume queues are trimmed together with the log and
-deleted together with their topic.
+The last two are no-ops, because consume queues are trimmed together with the log and deleted
+together with their topic.
 """
 
 from typing import Any

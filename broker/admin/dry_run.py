@@ -1,8 +1,7 @@
 """Checks whether changes to topics and consumer groups would be accepted, without making them.
 
-The commands are applied to a scratch copy of the entries that they affect, so they are validated by
-the same rules as in the replicated state. `dledger import` runs this check before it changes
-anything.
+The commands are applied to a scratch copy of the affected topics and groups, so the state machine's
+own rules validate them. `dledger import` runs this check before it changes anything.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,8 +16,10 @@ from dledger_py.broker.state.topics import TOPICS_MAX
 from dledger_py.remoting.router import Refused
 
 
-def dry_run_topics(state: Tables, puts: Sequence[PutTopic], created_before: int) -> None:
-    """Check that the topics could be stored after `created_before` other topics are created.
+def dry_run_topics(state: Tables, puts: Sequence[PutTopic], pending_creations: int) -> None:
+    """Check that the topics could be stored.
+
+    `pending_creations` is the number of other topics that the caller will create first.
 
     **Raises** InvalidParameter if a topic is invalid or the limit on topics would be exceeded.
     """
@@ -29,11 +30,13 @@ def dry_run_topics(state: Tables, puts: Sequence[PutTopic], created_before: int)
         with errors_prefixed_with("topic", put.name):
             _apply(scratch, put)
     created = sum(put.name not in state.topics for put in puts)
-    _check_limit("topics", len(state.topics), created and created + created_before, TOPICS_MAX)
+    _check_limit("topics", len(state.topics), created and created + pending_creations, TOPICS_MAX)
 
 
-def dry_run_groups(state: Tables, puts: Sequence[PutGroup], created_before: int) -> None:
-    """Check that the groups could be stored after `created_before` other groups are created.
+def dry_run_groups(state: Tables, puts: Sequence[PutGroup], pending_creations: int) -> None:
+    """Check that the consumer groups could be stored.
+
+    `pending_creations` is the number of other groups that the caller will create first.
 
     **Raises** InvalidParameter if a group is invalid or the limit on groups would be exceeded.
     """
@@ -42,12 +45,12 @@ def dry_run_groups(state: Tables, puts: Sequence[PutGroup], created_before: int)
         with errors_prefixed_with("group", put.config.name):
             _apply(scratch, put)
     created = sum(put.config.name not in state.groups for put in puts)
-    _check_limit("groups", len(state.groups), created and created + created_before, GROUPS_MAX)
+    _check_limit("groups", len(state.groups), created and created + pending_creations, GROUPS_MAX)
 
 
 @contextmanager
 def errors_prefixed_with(noun: str, name: str) -> Iterator[None]:
-    """Add the name of a list entry to any `Refused` error that the block raises."""
+    """Prefix any `Refused` error raised in the block with the name of the topic or group."""
     try:
         yield
     except Refused as refusal:
@@ -65,6 +68,6 @@ def _apply(scratch: Tables, command: PutTopic | PutGroup) -> None:
 def _check_limit(kind: str, existing: int, created: int, limit: int) -> None:
     if created and existing + created > limit:
         raise InvalidParameter(
-            f"cannot create {created} or more new {kind}: {existing} already exist, and the "
-            f"limit is {limit}"
+            f"creating at least {created} new {kind} would exceed the limit of {limit} "
+            f"({existing} already exist)"
         )

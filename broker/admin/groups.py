@@ -101,8 +101,8 @@ class GroupHandler:
     ) -> Response[None] | DeferredResponse[Any]:
         """Delete a consumer group, if it exists.
 
-        With `cleanOffset`, its offsets and retry topics are also deleted, and running consumers
-        restart from the beginning. Its dead letters are kept.
+        With `cleanOffset`, the group's offsets and retry topics are also deleted, and running
+        consumers restart from the beginning. The group's dead letters are kept.
         """
         broker = self.broker
         if not broker.leadership.leads:
@@ -124,7 +124,8 @@ class GroupHandler:
         response = broker.proposer.propose_and_respond([deletion, *retries], context)
         if resets:
             recreate_group(broker, name)
-        for reset in resets:  # These are declined if groups are not created automatically.
+        # The state machine declines these resets if automatic group creation is disabled.
+        for reset in resets:
             broker.proposer.propose(reset)
         return response
 

@@ -53,8 +53,9 @@ class LookupHandler:
         self.broker.guard.require(context, on_topic(request.topic, LOOK_UP))
         access = MessageAccess.of(self.broker, context, request.topic, LOOK_UP)
         unique = request.by_unique_key or request.index_type == BY_UNIQUE_KEY
-        # Java's tools derive an open-ended time range from the timestamp inside the id. That
-        # timestamp comes from the producer's clock, so the start of the range is ignored.
+        # Java's tools derive an open-ended time range from the timestamp inside the unique id. That
+        # timestamp comes from the producer's clock, which may be wrong, so ignore the start of the
+        # range.
         is_derived = unique and request.end_timestamp == NUMBER_MAX
         query = KeyQuery(
             topic=request.topic,

@@ -55,7 +55,7 @@ class MemberHandler:
     async def prepare_to_lead(
         self, request: PrepareToLead, context: RequestContext
     ) -> Response[None]:
-        """Do the slow preparation for leadership while the old leader is still serving."""
+        """Prepare this member for leadership while the old leader is still serving clients."""
         if self.broker.deduplication_loader is not None:
             await self.broker.deduplication_loader.prepare()
         return Response()

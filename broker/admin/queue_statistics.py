@@ -1,7 +1,7 @@
 """Handles requests for offsets, message ages, consumer lag and consume queue entries.
 
-Any member can respond, using the entries that it has applied. It knows the connected clients
-because they send heartbeats to every member.
+Any member can respond, using the entries that it has applied. Every member also knows the connected
+clients, because clients send heartbeats to all members.
 
 Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java, ConsumerOffsetManager.java.
 """
@@ -125,7 +125,7 @@ class QueueStatisticsHandler:
 
     @handles(QuerySubscription)
     def subscription(self, request: QuerySubscription, context: RequestContext) -> Response[None]:
-        """Return the subscription that a group's connected consumers have for a topic."""
+        """Return a consumer group's current subscription to a topic."""
         body = GroupSubscription(
             group=request.group,
             topic=request.topic,
@@ -147,9 +147,9 @@ class QueueStatisticsHandler:
     def corrections(
         self, request: QueryCorrectionOffsets, context: RequestContext
     ) -> Response[None]:
-        """Return the lowest offset that any consumer group has committed in each queue.
+        """For each queue, return the lowest committed offset across all consumer groups.
 
-        If the compared group's offset is lower than all of those, the result for that queue is
+        If `compare_group` is behind all of these groups in a queue, the result for that queue is
         `INT64_MAX`.
         """
         topic, offsets = request.topic, self.broker.state.offsets
@@ -171,7 +171,7 @@ class QueueStatisticsHandler:
     async def all_consume_stats(
         self, request: GetAllConsumeStats, context: RequestContext
     ) -> Response[None]:
-        """Return every consumer group's progress in each topic in which it has offsets."""
+        """Return the progress of every consumer group, for all topics with committed offsets."""
         broker = self.broker
         stats = []
         lag = in_flight = 0
@@ -293,8 +293,8 @@ class QueueStatisticsHandler:
         """Yield the queues to include in a consumer group's statistics.
 
         These are the readable queues of the requested topics, and any queues beyond `readQueueNums`
-        that have unconsumed messages. If no topic is requested, all topics that the group
-        subscribes to or has offsets in are used.
+        that have unconsumed messages. If no topic is requested, the default is every topic for
+        which the group has a subscription or a committed offset.
 
         Deleted topics are omitted, because the tools fail on a topic without a route. Topics that
         the group has unsubscribed from are also omitted, unless they are in `topic_list`.
@@ -319,10 +319,10 @@ class QueueStatisticsHandler:
                     yield name, queue_id
 
     def _queue_ids(self, topic: str, count: int, group: str | None = None) -> list[int]:
-        """Return the first `count` queue ids, and any higher ones whose queues have messages.
+        """Return the first `count` queue ids, plus the ids of any later queues that have messages.
 
         Such queues remain after the number of queues in a topic is reduced. If `group` is given,
-        only messages that it has not consumed are considered.
+        only messages that the group has not consumed are considered.
         """
         state, queues = self.broker.state, self.broker.queues
         queue_ids = list(range(count))

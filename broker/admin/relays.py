@@ -44,13 +44,15 @@ from dledger_py.remoting.wire.message import (
     parse_offset_message_id,
 )
 
-QUERIED_CONSUMERS_MAX: Final = 256  # Consumers queried for one status table.
-TABLE_BYTES_MAX: Final = 8 * 1024 * 1024  # For all their responses; half the frame size limit.
+# The maximum number of consumers that one status request may query.
+QUERIED_CONSUMERS_MAX: Final = 256
+# The limit on the total size of their responses. It is half the maximum frame size.
+TABLE_BYTES_MAX: Final = 8 * 1024 * 1024
 
 
 @define(eq=False)
 class RelayHandler:
-    """Handles codes 223, 307 and 309 by sending codes 221, 307 and 309 to consumers."""
+    """Relays operators' requests (codes 223, 307 and 309) to consumers (as 221, 307 and 309)."""
 
     broker: BrokerContext
     calls: ClientCalls
@@ -71,7 +73,7 @@ class RelayHandler:
 
     @handles(ConsumeDirectly)
     async def consume(self, request: ConsumeDirectly, context: RequestContext) -> Response[None]:
-        """Make a consumer process a message once, immediately, and return the result."""
+        """Ask a consumer to process one message immediately, and return the result."""
         client_id = request.client_id or ""
         try:
             _host, _port, position = parse_offset_message_id(request.msg_id)

@@ -1,7 +1,7 @@
 """Reports replication progress and term boundaries for Apache's `haStatus` and `getBrokerEpoch`.
 
-RocketMQ's master corresponds to the leader, and its epoch to a Raft term. Positions are byte
-positions in the commit log, as in `brokerStatus`.
+A RocketMQ master corresponds to the Raft leader, and a RocketMQ epoch to a Raft term. Positions are
+byte positions in the commit log, as in `brokerStatus`.
 """
 
 from typing import Final
@@ -38,7 +38,7 @@ class ReplicationStatusHandler:
     async def status(
         self, request: GetReplicationStatus, context: RequestContext
     ) -> Response[None]:
-        """Return the status of all followers on the leader, or this member's status otherwise."""
+        """Return the followers' status if this member is the leader, or else its own status."""
         broker = self.broker
         view, statistics = broker.ledger.view, broker.ledger.statistics()
         if view.role != "leader" or statistics is None:
@@ -107,7 +107,7 @@ class ReplicationStatusHandler:
         )
 
     def _own_status(self, leader: str | None) -> ReplicationStatus:
-        # `leader` is None once the member has not heard from it for an election timeout.
+        # `leader` is None if this member has not heard from a leader for an election timeout.
         broker = self.broker
         heard_ms = broker.now_ms() if leader is not None else 0
         return ReplicationStatus(
@@ -125,5 +125,5 @@ class ReplicationStatusHandler:
         )
 
     def _speed(self) -> int:
-        """Return the log's growth in bytes/s, which is the rate an up-to-date follower receives."""
+        """Return the log's growth in bytes/s. An up-to-date follower receives at this rate."""
         return round(self.broker.rates.logged_bytes.per_second(SPEED_WINDOW_S))

@@ -1,10 +1,10 @@
 """Resets a consumer group's offsets, or copies them from another group.
 
-A reset is replicated together with its target offset. The next pull response reports it to the
-consumer (`consume.pull_handler`), and offset commits are ignored until a consumer has applied it
-(`state.resets`). If `server_side_reset` is off, the broker behaves like RocketMQ before 5.0 and
-stores nothing. It sends the offsets to the connected consumers, which pause, seek to them and
-commit.
+A reset is replicated together with its target offset. The next pull response reports the new offset
+to the consumer (`consume.pull_handler`), and offset commits are ignored until a consumer has moved
+to that offset (`state.resets`). If `server_side_reset` is off, the broker behaves like RocketMQ
+before 5.0 and stores nothing. Instead, it sends the new offsets to the connected consumers, which
+pause, seek and commit.
 
 Only the leader handles these requests. It looks up the offsets in its own consume queues, a few
 queues at a time, so that a topic with thousands of queues does not delay other requests.
@@ -40,9 +40,10 @@ from dledger_py.remoting.wire.codes import VERSION_3_0_7
 QUEUES_PER_SLICE: Final = 32  # Queues searched before yielding to other requests; about 5 ms.
 
 COPIED_MAX: Final = 16_384
-"""The maximum number of copied offsets in one log entry, which is 7 MB with the longest names.
+"""The maximum number of copied offsets in one log entry.
 
-A consumer group can have many times this number of offsets.
+With names of the maximum length, such an entry has 7 MB. A consumer group can have far more
+offsets, in which case the copy needs several entries.
 """
 
 assert QUEUES_MAX < 100_000, "a reset of all queues of a topic must fit in one log entry"
@@ -66,7 +67,10 @@ class _Search:
 
 @define(eq=False)
 class ResetHandler:
-    """Handles codes 222 and 314, and sends code 220 to consumers."""
+    """Handles requests to reset or copy offsets (codes 222 and 314).
+
+    For a client-side reset, it sends code 220 to the consumers.
+    """
 
     broker: BrokerContext
 
@@ -104,7 +108,7 @@ class ResetHandler:
     def clone(
         self, request: CloneOffsets, context: RequestContext
     ) -> Response[None] | DeferredResponse[Any]:
-        """Copy one consumer group's offsets to another, without affecting its pending resets.
+        """Copy one consumer group's offsets to another group. Pending resets are not affected.
 
         **Raises** GroupNotFound if the destination group does not exist.
         """
@@ -117,7 +121,7 @@ class ResetHandler:
 
         def on_committed(refusal: Exception | None) -> None:
             if refusal is not None:
-                # Nothing has been copied yet, whatever the outcome of the commits.
+                # The copy has not started yet, so the client can safely retry.
                 deferred.refuse(NoLeader())
                 return
             copies = tuple(self._copies(request))
@@ -180,8 +184,8 @@ class ResetHandler:
     def _target(self, search: _Search, queue_id: int) -> int:
         """Return the offset in a queue that corresponds to the request's timestamp.
 
-        **Raises** Cold if a store time must first be read from disk, and Refused if the lookup
-        fails.
+        **Raises** RecordNotCached if a store time must first be read from disk, and Refused if the
+        lookup fails.
         """
         topic, timestamp = search.request.topic, search.request.timestamp
         if timestamp < 0:

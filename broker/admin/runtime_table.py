@@ -1,6 +1,7 @@
 """Reports a member's runtime state as strings, under the keys that RocketMQ's tools expect.
 
-"Transferred" appears in two spellings, because the 4.x tools look for the one with a single r.
+Both `getTransferredTps` and `getTransferedTps` are reported, because the 4.x tools look for the
+misspelt key.
 
 Source: docs/development/protocol/admin.md, which lists the keys that each tool reads.
 """

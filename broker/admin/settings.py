@@ -1,8 +1,8 @@
 """Handles requests that show a member's settings or change them at runtime.
 
 Each member has its own settings and saves changes to its own disk. The member that receives a
-change forwards it to all other members, so that it survives a change of leader. The request
-succeeds only if every member applied the change. Changes are idempotent.
+change forwards it to all other members, so that the new settings still apply after a leader change.
+The request succeeds only if every member applied the change. Changes are idempotent.
 
 Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java.
 """

@@ -173,8 +173,8 @@ class TopicHandler:
                 raise NotSupported(f"{change[0]} {change[1]}: {UNSUPPORTED_ATTRIBUTES[change]}")
             if change[0] == "reserve.time" and change[1] not in (None, "-1"):
                 raise NotSupported(
-                    f"reserve.time {change[1]}: a retention time per topic; use the broker "
-                    "settings retention_hours and retention_bytes"
+                    f"reserve.time {change[1]}: per-topic retention; use the broker settings "
+                    "retention_hours and retention_bytes instead"
                 )
         return changes
 

@@ -51,7 +51,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 
 log = structlog.get_logger()
 
-BODY_BYTES_MAX: Final = 1 << 20  # About 10,000 entries.
+BODY_BYTES_MAX: Final = 1 << 20  # This is enough for about 10,000 policy entries.
 
 
 @define(eq=False)
@@ -213,8 +213,8 @@ class UserHandler:
     def _as_stored(self, name: str, encrypted: str) -> str:
         """Return the stored ciphertext if the user's secret is unchanged, or else `encrypted`.
 
-        Encrypting the same secret twice gives different bytes, and the state machine has no key
-        with which to compare them.
+        Encrypting the same secret twice gives different ciphertexts, and the state machine cannot
+        compare the secrets because it does not have the key.
         """
         known, keys = self.broker.state.users.get(name), self.broker.guard.keys
         if known is None or keys is None:

@@ -1,9 +1,9 @@
-"""Responds to admin requests for the whole broker group, whichever member a load balancer picks.
+"""Makes admin responses cover the whole broker group when it is behind a load balancer.
 
-Tools assume that the address with id 0 is the leader. They read a setting immediately after
-changing it, and expect that broker to have counted all messages. Behind a stable address, a
-follower therefore forwards reads to the leader, and every member adds the other members' counts to
-its own.
+Tools assume that the address with broker id 0 belongs to the leader. They expect to read a setting
+back immediately after changing it, and they expect the statistics from that address to include all
+messages. A stable address can reach any member. A follower therefore forwards reads to the leader,
+and every member adds the other members' statistics to its own.
 
 Invariants:
 - A member that does not respond in time is omitted. If there is no leader, a member responds from
@@ -133,7 +133,10 @@ async def _combined(
     context: RequestContext,
     local_response: LocalResponse,
 ) -> Response[Any]:
-    """Query all members, and pass their successful responses to `combine`, the leader's first."""
+    """Query all members, and pass their successful responses to `combine`.
+
+    The leader's response comes first.
+    """
     own = await local_response()
     answers = {broker.config.node: own}
 
@@ -156,7 +159,8 @@ async def _combined(
 def _combine_progress(bodies: Sequence[bytes]) -> bytes:
     """Combine the leader's offsets with the pull offsets and rates of all members."""
     reports = [decode_body(ConsumeStats, body, dialect_bytes_max=len(body)) for body in bodies]
-    # A member that no longer serves the consumers may remember a pull from before a reset.
+    # Prefer members that are serving consumers. Any other member may still have a pull offset from
+    # before an offset reset.
     serving = [report for report in reports if report.consume_tps] or reports
     table = {}
     for queue, progress in reports[0].offset_table.items():

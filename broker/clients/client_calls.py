@@ -1,14 +1,15 @@
-"""Sends requests to clients on behalf of others, such as a reply or an operator's request.
+"""Relays requests to clients, such as reply messages and requests from operators.
 
-The member that a client is connected to sends the request. Consumers send heartbeats to every
-member, but a producer that waits for a reply sends them only to the leader in its route, which may
-be stale. A member that does not know a client therefore queries all other members concurrently, and
-uses the first response from one that knows it. A request from another member is never forwarded
-again.
+A request is sent by the member that the client is connected to. Consumers send heartbeats to every
+member. However, a producer that waits for a reply sends heartbeats only to the leader in its route,
+and that route may be stale. A member that does not know a client therefore forwards the request to
+all other members concurrently, and uses the first response from a member that knows the client. A
+request from another member is never forwarded again.
 
 Invariants:
-- A client that does not respond delays only its caller, by at most `CLIENT_TIMEOUT_S`. Requests in
-  flight are limited in number, in bytes and per client (see `Connection.request`).
+- A client that does not respond delays only its caller, by at most `CLIENT_TIMEOUT_S`. The number
+  and total size of the requests in flight are limited, and so is the number per client (see
+  `Connection.request`).
 - Nothing is stored, and the broker never retries. If two members know the client and one response
   is lost, a caller that retries may reach the client twice.
 
@@ -86,10 +87,9 @@ class ClientCalls:
         raise ClientGone(client.client_id) if answered.is_set() else ClientSilent(client.client_id)
 
     async def forward_to_members(self, context: RequestContext) -> Response[Any] | None:
-        """Forward a request to the other members, and return the response of one that knows the
-        client.
+        """Forward a request to the other members, in case one of them knows the client.
 
-        Return None if no other member knows it.
+        Return that member's response, or None if no member knows the client.
         """
         if FORWARDED_BY in context.frame.fields:
             return None

@@ -3,18 +3,18 @@
 Clients send a heartbeat to every member of the broker group every 30 seconds. Every member
 therefore knows all clients, and nothing has to be transferred to a new leader. (With a stable
 address, the members share the heartbeats; see `sharing`.) A client is removed when it unregisters,
-when its connection closes (Go clients never unregister), or when it has been silent for two
+when its connection closes (Go clients never unregister), or when it has sent no heartbeat for two
 minutes.
 
-A consumer group is described by the latest heartbeat from any of its consumers. Consumers with
-different subscriptions therefore overwrite each other's subscriptions, which loses messages. The
+A consumer group's subscriptions come from the latest heartbeat of any of its consumers. Consumers
+that disagree therefore overwrite each other's subscriptions, and the group misses messages. The
 `subscriptions` module detects such differences.
 
 Two clients can have the same id, for example in containers with the same address and process id.
-Each then believes that it is the only one, and every message is consumed twice. Heartbeats
-distinguish this case from a client that has reconnected, because an abandoned connection carries no
-further heartbeats. If both connections have carried a heartbeat since the later one was opened,
-both clients are alive.
+Both are then assigned the same queues, and their messages are consumed twice. A client that has
+reconnected also appears on two connections, but it sends no further heartbeats on the old one. The
+table therefore reports a duplicate id only if both connections have carried a heartbeat since the
+later one was opened.
 
 Source: docs/development/protocol/consuming.md; ConsumerManager.java, ProducerManager.java.
 """
@@ -46,22 +46,23 @@ SILENCE_MS: Final = 120_000  # As in Java. Clients send four heartbeats in this 
 RETURN_MS: Final = 40_000
 """How long to wait for a client that lost its connection. Its next heartbeat is due within 30 s."""
 CLIENTS_MAX: Final = 100_000
-"""The maximum number of clients per member. It limits the memory that made-up client ids can use.
-"""
+"""The maximum number of clients per member. It bounds memory use if a client invents many ids."""
 KEPT_BYTES_MAX: Final = 64 * 1024 * 1024
 """The memory limit for subscriptions. It is enough for 100,000 groups with one topic each."""
 DISCONNECTED_BYTES_MAX: Final = KEPT_BYTES_MAX // 4
 """The memory limit for the subscriptions of groups whose consumers have all disconnected."""
 
 OVERLAP_MS: Final = 1_000
-"""How long two connections with the same client id must overlap to count as two clients.
+"""The minimum overlap between two connections with one client id that indicates two clients.
 
-Each must carry a heartbeat at least this long after the other was opened. The margin is needed
-because a heartbeat sent just before a connection was abandoned may be read slightly later.
+Each connection must carry a heartbeat at least this long after the other was opened. The margin is
+needed because a heartbeat sent just before a connection was abandoned may be read slightly later.
 """
 
 WATCHED: Final = "client table watches"
-"""The attribute that marks a connection whose closing is reported to the client table."""
+"""The key of a connection attribute. It is set once the connection has a close callback that
+updates the client table.
+"""
 
 _TAG_BYTES: Final = 100  # Memory per tag: a string, its hash, and references to them.
 _SUBSCRIPTION_BYTES: Final = 600  # Memory per subscription, excluding its tags and characters.
@@ -79,7 +80,7 @@ class ConnectedClient:
     behind_proxy: tuple[str, int] | None = None
     """The client's own host and port, if the connection belongs to a proxy."""
     is_remote: bool = False
-    """Whether the client is connected to another member, which has reported it."""
+    """Whether the client is connected to another member rather than to this one."""
     since_ms: int = field(init=False)
     """The time of the first heartbeat on this connection."""
     reported: bool = field(default=False, init=False)
@@ -181,8 +182,9 @@ class ConsumerGroup:
         return next((other.client_id for other in others if other.connection is connection), None)
 
     def make_current(self, client: ConnectedClient) -> int:
-        """Make `client` the current connection for its id, and return the connection count's
-        change.
+        """Make `client` the current connection for its id.
+
+        Return the change in the number of connections.
         """
         client_id = client.client_id
         current = self.clients.get(client_id)
@@ -233,7 +235,10 @@ class ConsumerGroup:
         return removed_count + len(removed_ids), client_left
 
     def unregister(self, client_id: str, connection: Connection | None) -> bool:
-        """Remove a client, whichever connection it unregisters on. Return False if unknown."""
+        """Remove a client, even if it unregisters on a different connection.
+
+        Return False if the client is unknown.
+        """
         others = self._others.get(client_id, ())
         if any(other.connection is connection for other in others):
             self.remove(
@@ -275,7 +280,8 @@ class ConsumerGroup:
         """Choose between the stored subscription and the one in a new heartbeat.
 
         Versions are timestamps from the clients' clocks, so a higher version wins only while some
-        consumer still uses its filter. Otherwise, one fast clock would freeze the group's filter.
+        consumer still uses its filter. Otherwise, a subscription from a client with a fast clock
+        could never be replaced.
         """
         if old is None or old.sub_version < new.sub_version:
             return new
@@ -300,11 +306,13 @@ class ClientTable:
     _consumers: dict[str, ConsumerGroup] = field(factory=dict)
     _producers: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
     _producers_by_id: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
-    """The producers keyed by client id and then group, because replies are addressed by client id.
-    """
+    """The producers, keyed by client id and then by group. Replies are addressed by client id."""
     _consumer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
     _producer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
-    """The groups that each connection has joined, until it closes or the group becomes empty."""
+    """The groups that each connection has joined.
+
+    An entry is removed when the connection closes or the group becomes empty.
+    """
     _disconnected: dict[str, _Disconnected] = field(factory=dict)
     """The groups whose last consumer disconnected, oldest first."""
     _disconnected_bytes: int = 0
@@ -374,7 +382,10 @@ class ClientTable:
     def _record_producers(
         self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int
     ) -> str:
-        """Record a heartbeat's producers. Return the reason if some were skipped, or else ""."""
+        """Record a heartbeat's producers.
+
+        Return the reason why some were skipped, or an empty string if all were recorded.
+        """
         for producer in heartbeat.producer_data_set:
             clients = self._producers.get(producer.group_name, {})
             known = clients.get(client.client_id)
@@ -439,7 +450,7 @@ class ClientTable:
             self._disconnected_bytes -= kept.size_bytes
 
     def expire(self, now_ms: int) -> tuple[ConsumerGroup, ...]:
-        """Remove clients that have been silent too long, and return the groups that they left."""
+        """Remove clients whose heartbeats have timed out, and return the groups that they left."""
         for name, kept in list(self._disconnected.items()):
             if now_ms - kept.beat_ms > SILENCE_MS:
                 self._forget_disconnected(name)
@@ -560,11 +571,12 @@ def _filters(subscriptions: dict[str, SubscriptionData]) -> dict[str, tuple[str,
 
 
 def has_left(group: ConsumerGroup | None, topic: str) -> bool:
-    """Check whether a group's connected consumers subscribe to other topics but not to `topic`.
+    """Check whether a consumer group has unsubscribed from `topic`.
 
-    The result is False if no consumer is connected (`group` is None), and for the group's own retry
-    topics. Messages in a topic that the group has left do not count as lag
-    (AdminBrokerProcessor.java, getTopicsForCollectingConsumeStats).
+    This is the case if its connected consumers subscribe only to other topics. The result is False
+    if no consumer is connected (`group` is None), and for the group's own retry topics. Messages in
+    such a topic do not count as lag (AdminBrokerProcessor.java,
+    getTopicsForCollectingConsumeStats).
     """
     if group is None or not group.subscriptions or topic in group.subscriptions:
         return False

@@ -14,10 +14,11 @@ from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups
 from dledger_py.broker.state.groups import GroupConfig
 
 ENSURED_MAX: Final = 1_000
-"""The maximum number of groups that one log entry creates, which is 250 kB with the longest names.
+"""The maximum number of consumer groups that one log entry creates.
 
-An entry creates either all of its groups or none. A heartbeat may list 100,000 groups
-(`client_table`), which is too many for one entry.
+With names of the maximum length, such an entry has 250 kB. An entry creates either all of its
+groups or none. A heartbeat may list 100,000 groups (`client_table`), which is too many for one
+entry.
 """
 
 

@@ -1,8 +1,8 @@
 """Resets the offsets of running consumers when their group is deleted together with its offsets.
 
-These consumers have offsets in memory and would otherwise continue from them. Their next heartbeat
-would re-create the group anyway, so each queue is reset to the offset at which a new group would
-start.
+Without a reset, these consumers would continue from the offsets that they have in memory. Their
+next heartbeat would re-create the group anyway, so each queue is reset to the offset at which a new
+group would start.
 """
 
 from collections.abc import Iterator
@@ -17,7 +17,10 @@ from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere, MessageMod
 def restart_resets(
     state: ReplicatedState, group: ConsumerGroup, now_ms: int
 ) -> Iterator[ResetOffsets]:
-    """Yield a reset for each topic that the group has consumed. Propose them after the deletion."""
+    """Yield a reset command for each topic that the group has consumed.
+
+    The caller must propose these commands after the group's deletion.
+    """
     if group.message_model is MessageModel.BROADCASTING:
         return
     from_first = group.consume_from_where is ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET

@@ -1,7 +1,8 @@
-"""Proxies for the connections that clients have to other members of the broker group.
+"""Local stand-ins for the connections between clients and other members of the broker group.
 
-The client table treats them like local connections. A transaction check, a reply or an operator's
-request that is sent on one is forwarded to the member that the client is connected to.
+The client table treats them like local connections. A request sent on such a connection is
+forwarded to the member that the client is connected to. Examples are transaction checks, replies
+and requests from operators.
 """
 
 from collections.abc import Callable
@@ -65,7 +66,10 @@ class MemberLink:
 
 
 class RemoteConnection:
-    """A `router.Connection` to a remote client. It is `closed` while its member is unreachable."""
+    """A `router.Connection` to a client of another member.
+
+    It counts as `closed` while that member is unreachable.
+    """
 
     def __init__(self, client: SharedClient) -> None:
         self.id = next(_IDS)

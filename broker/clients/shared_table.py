@@ -1,16 +1,16 @@
 """The table of clients that the members of a broker group share with each other.
 
-The table has one entry for each client id in each producer group or consumer group. An entry comes
-either from this member's own connection to the client or from another member. This module does no
-I/O, and callers pass in the time.
+The table has one entry per client id and group. An entry comes either from this member's own
+connection to the client or from another member. If that other member becomes unreachable, the entry
+is marked *uncertain*. This module does no I/O, and callers pass in the time.
 
 Invariants:
 - If a client has two connections, the entry describes the one with the later heartbeat.
-- A member shares its own entries, and also other members' uncertain entries. A member that has just
-  started therefore also learns the clients of a member that is down.
+- A member shares its own entries and all uncertain entries. A member that has just started
+  therefore also learns about the clients of a member that is down.
 - An uncertain entry remains until the client sends another heartbeat, the client unregisters, or
-  `RETURN_MS` has passed. The closing of its old connection does not remove it, because a load
-  balancer drops the connections of any member that does not respond.
+  `RETURN_MS` has passed. The entry is kept even if the client's old connection closes, because a
+  load balancer drops the connections of any member that does not respond.
 """
 
 from typing import Final, NamedTuple
@@ -26,7 +26,7 @@ TABLE_BYTES_MAX: Final = 256 * 1024 * 1024
 PAGE_BYTES: Final = 512 * 1024
 """The approximate size of one response, so that encoding it does not stall the event loop."""
 
-_ENTRY_BYTES: Final = 1000  # Excluding subscriptions.
+_ENTRY_BYTES: Final = 1000  # The memory used by an entry, excluding its subscriptions.
 
 
 class ClientIdentity(NamedTuple):

@@ -1,13 +1,13 @@
 """Shares the connected clients among the members of a broker group that has a stable address.
 
-Clients of such a group send their heartbeats to only one member, and to another after a failover.
-However, every member must list the same consumers and know their subscriptions, and the leader must
-be able to reach every producer. Each member therefore long-polls every other member and copies
-their clients into its own client table.
+Clients of such a group send their heartbeats to only one member at a time. However, every member
+must list the same consumers and know their subscriptions, and the leader must be able to reach
+every producer. Each member therefore long-polls the other members and copies their clients into its
+own client table.
 
-None of this is replicated state; it is rebuilt from heartbeats within 30 s. A member that runs an
-earlier release shares nothing, and name servers do not use the stable address while such a member
-is registered.
+This data is not part of the replicated state, because it is rebuilt from heartbeats within 30 s. A
+member that runs an earlier release shares nothing, so name servers do not advertise the stable
+address while such a member is registered.
 
 See also: `shared_table` decides between conflicting reports, `remote_connections` sends requests to
 other members' clients, and docs/decisions/stable-address.md explains the design.
@@ -50,9 +50,11 @@ log = structlog.get_logger()
 
 HOLD_S: Final = 1.0  # How long a poll waits for a change.
 POLL_TIMEOUT_S: Final = 2.5  # After this, the member is considered unreachable.
-POLL_PAUSE_S: Final = 0.01  # Lets many heartbeats share one response.
+POLL_PAUSE_S: Final = 0.01  # The pause between polls, so that one response covers many heartbeats.
 REDIAL_S: Final = 0.2
-REFUSED_PAUSE_S: Final = 1.0  # For a member that is starting, stopping or on an earlier release.
+# The pause after a member rejects a poll because it is starting, is stopping or runs an earlier
+# release.
+REFUSED_PAUSE_S: Final = 1.0
 CHECK_INTERVAL_S: Final = 1.0  # How often to check for new members and expired entries.
 
 _CALLS: Final = frozenset(
@@ -78,7 +80,7 @@ class _LocalConnection:
 
 @define(eq=False)
 class ClientSharing(SupervisedTask):
-    """Polls the other members for their clients, and handles their requests (59006 and 59007)."""
+    """Polls the other members for their clients, and serves their requests (59006 and 59007)."""
 
     broker: BrokerContext
     calls: ClientCalls
@@ -111,7 +113,10 @@ class ClientSharing(SupervisedTask):
         self._wake_polls()
 
     def unregistered(self, connection: Connection, identity: ClientIdentity) -> None:
-        """Share that a client has left a group, whichever connection it joined on."""
+        """Notify the other members that a client has left a group.
+
+        The client may have joined the group on a different connection.
+        """
         if self._table.get(identity) is None:
             return
         unregistered = SharedClient(
@@ -257,7 +262,7 @@ class ClientSharing(SupervisedTask):
                     await trio.sleep(POLL_PAUSE_S)
             except (ClientError, MalformedBody) as error:
                 failure = error
-                # From then on, the member rejects polls only when it is stopping.
+                # A member that has already responded rejects polls only if it is shutting down.
                 if has_responded:
                     self.broker.lost_pulls.member_left(planned=isinstance(error, ResponseError))
                 self._mark_unreachable(member)
@@ -292,11 +297,14 @@ class ClientSharing(SupervisedTask):
         )
         changes = broker.client_table.beat(_heartbeat(shared), client, client.beat_ms)
         if self._remote_connections.get(identity) is not connection:
-            self._remove_remote(identity)  # Done last, so the client never leaves its group.
+            # Remove the old connection last, so that the client stays in its group throughout.
+            self._remove_remote(identity)
             self._remote_connections[identity] = connection
         notify_consumers(broker, changes.changed)
         if shared.is_consumer and shared.presence is Presence.CONNECTED:
-            ensure_groups(broker, (shared.group,))  # A follower cannot create the group itself.
+            # Create the group here if necessary, because the member that reported it may be a
+            # follower.
+            ensure_groups(broker, (shared.group,))
 
     def _remove_remote(self, identity: ClientIdentity) -> None:
         connection = self._remote_connections.pop(identity, None)

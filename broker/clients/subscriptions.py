@@ -22,12 +22,15 @@ from dledger_py.remoting.commands.heartbeats import (
 )
 
 REPORTED_AFTER_MS: Final = 60_000
-"""Two heartbeat intervals, which is long enough for one consumer to be replaced by another."""
+"""How long a difference must last to be reported.
+
+Two heartbeat intervals are long enough for one consumer to be replaced by another.
+"""
 
 TOPIC_BYTES: Final = 200  # Memory per topic and expression, excluding their characters.
 
 NOT_SUBSCRIBED: Final = ""
-"""The expression shown for a consumer that does not subscribe to a topic that others do."""
+"""The expression shown for a consumer that lacks a subscription that other consumers have."""
 
 Subscribed = Mapping[str, str]
 """A consumer's normalised expression for each topic."""
@@ -68,7 +71,8 @@ class Subscriptions:
         )
         self._members[client_id] = shared
         self._measure()
-        if shared is subscribed:  # Only a new variant needs to be reported again.
+        # Report again only if no other consumer has this set of subscriptions.
+        if shared is subscribed:
             self._reported = False
         if not self._differ():
             self._differ_since_ms = None
@@ -89,7 +93,10 @@ class Subscriptions:
         return any(subscribed.get(topic) == expression for subscribed in self._members.values())
 
     def due(self, now_ms: int) -> bool:
-        """Return True, once per disagreement, when it has lasted long enough to be reported."""
+        """Check whether a difference has lasted long enough to be reported.
+
+        This returns True only once for each difference.
+        """
         since_ms = self._differ_since_ms
         if self._reported or since_ms is None or now_ms - since_ms < REPORTED_AFTER_MS:
             return False
@@ -132,10 +139,10 @@ class Subscriptions:
 
 
 def subscribed_by(data: ConsumerData) -> Subscribed | None:
-    """Return a consumer's subscriptions, or None if they do not have to match the others'.
+    """Return a consumer's subscriptions, or None if the consumer chooses its own queues.
 
-    That is the case for a consumer that chooses its own queues. Retry topics are omitted, because
-    clients add them automatically.
+    The subscriptions of such a consumer do not have to match the rest of its group. Retry topics
+    are omitted, because clients add them automatically.
     """
     if data.consume_type is ConsumeType.CONSUME_ACTIVELY:
         return None

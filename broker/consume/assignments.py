@@ -1,5 +1,6 @@
-"""Broker-side queue assignment, and the request mode (pull or pop) of each consumer group and
-topic.
+"""Handles broker-side queue assignment and request modes.
+
+The request mode determines whether a consumer group pulls or pops a topic.
 
 Any member can compute an assignment, using its own table of connected clients and the replicated
 request modes. It gets the queues of other broker groups from the name servers. If the member does

@@ -7,11 +7,12 @@ wait again, so the response is always decided by the same code. When a connectio
 are dropped.
 
 Pops use a separate `LongPolls` instance. A pop can wait for any queue of a topic (`ANY_QUEUE`). It
-can also wait on several keys at the same time: it then has one `HeldPull` per key, and the first to
-be resumed releases the others.
+can also wait on several (topic, queue id) keys at the same time, with one `HeldPull` per key. When
+one of these is resumed, the others are removed.
 
-If one event wakes many pulls, only `RESUME_BATCH_MAX` of them run immediately. The rest are left to
-the `run` task, so that the event loop can serve other requests in between.
+If one event wakes many pulls, only `RESUME_BATCH_MAX` of them run immediately. The rest are
+*postponed*: the `run` task resumes them in batches, so that the event loop can serve other requests
+in between.
 
 Deadlines use a monotonic clock.
 
@@ -31,12 +32,13 @@ HELD_MAX: Final = 100_000  # enough for 2,000 clients with 50 queues each
 HOLD_MS_MAX: Final = 100_000  # Clients request 15 to 20 s. Idle connections close at 120 s.
 ANY_QUEUE: Final = -1  # the queue id of a pop that accepts messages from any queue
 RESUME_BATCH_MAX: Final = 64  # A few milliseconds of work, as each pull reads up to 256 KB.
-ENDED_MAX: Final = 1_024  # slack for finished pulls before the deadline heap is compacted
+# The number of extra finished pulls that the deadline heap may contain before it is compacted.
+ENDED_MAX: Final = 1_024
 
 
 @frozen(kw_only=True)
 class LongPollStatistics:
-    """Counts of the pulls that are suspended, and of those woken or timed out since startup."""
+    """The number of suspended pulls, and the numbers woken and timed out since startup."""
 
     held: int
     woken: int
@@ -48,8 +50,8 @@ class HeldPull:
     """A suspended pull. Calling `resume` runs it a second time.
 
     `tag_codes` is the pull's tag filter, or None if any tag matches. A pull with another kind of
-    filter sets `has_match`, which checks the messages that have arrived since its last call.
-    `has_match` may return True when it is unsure.
+    filter sets `has_match`, a callback that checks the messages that have arrived since the
+    previous call. `has_match` may return false positives.
     """
 
     topic: str
@@ -76,7 +78,7 @@ class LongPolls:
     _by_queue: dict[tuple[str, int], dict[HeldPull, None]] = field(factory=dict)
     """The pulls waiting on each queue, in order of arrival. Postponed pulls are not included."""
     _queue_ids: defaultdict[str, set[int]] = field(factory=lambda: defaultdict(set))
-    """For each topic, the queues on which a pull has waited since the topic last changed."""
+    """For each topic, the queues that have had a waiting pull since the topic was last updated."""
     _by_deadline: list[tuple[int, int, HeldPull]] = field(factory=list)
     _by_owner: dict[int, dict[str, set[HeldPull]]] = field(factory=dict)
     """The pulls, keyed by connection id and then by consumer group."""

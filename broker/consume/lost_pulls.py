@@ -1,18 +1,17 @@
 """Restarts the pulls that a Go consumer lost when its previous connection broke.
 
 The Go client does not fail outstanding requests when its connection breaks. After a member dies,
-the client waits 30 s for each suspended pull, even though it reaches another member through the
-stable address within 5 s to commit its offsets. No request can make it pull again, but a rebalance
-can. This member therefore briefly omits the consumer from the consumer list that it sends to that
-consumer. The consumer releases its queues, acquires them again, and starts new pulls. The other
-consumers in the consumer group see no change.
+the client waits 30 s for each suspended pull to time out. However, it reconnects through the stable
+address within 5 s to commit its offsets. The protocol has no request that makes a client pull
+again, but a rebalance has that effect. This member therefore briefly sends the consumer a consumer
+list that omits its own id. The consumer releases its queues, acquires them again, and starts new
+pulls. The other consumers in the consumer group see no change.
 
-The C++ client also loses its pulls, but this workaround must not be applied to it. Release 1.0.1
-never pulls again from a queue that it released while a pull was lost.
+The C++ client also loses its pulls, but this workaround must not be applied to it. If release 1.0.1
+of that client releases a queue with a lost pull, it never pulls from that queue again.
 
-A consumer queries its offset whenever it acquires a queue. An offset commit with no earlier query
-on the same connection therefore shows that the consumer acquired the queue on a previous
-connection.
+A consumer queries its offset whenever it acquires a queue. If it commits an offset without having
+queried it on the same connection, it must have acquired the queue on a previous connection.
 
 See also: docs/decisions/stable-address.md.
 """
@@ -31,7 +30,7 @@ from dledger_py.remoting.commands.heartbeats import ConsumeType
 from dledger_py.remoting.router import Connection, RequestContext
 
 OTHER_CONSUMER: Final = "restarting-lost-pulls"
-"""The placeholder id that makes up the whole consumer list while a consumer is being omitted."""
+"""The placeholder id that is sent as the only entry in the consumer list during a restart."""
 
 LEFT_OUT_S: Final = 0.1  # Long enough for a rebalance. A slower client gets another attempt.
 RETAKE_S: Final = 0.4
@@ -41,9 +40,10 @@ consumer list from any of the topic's broker groups.
 """
 
 PLANNED_S: Final = 10.0
-"""The time within which consumers commit to this member after another member's planned shutdown.
-These consumers have not lost any pulls, and a restart would delay an orderly consumer by another
-three seconds.
+"""How long restarts are suppressed after another member has shut down gracefully.
+
+That member's consumers reconnect and commit their offsets within this time. They have not lost any
+pulls, and a restart would delay an orderly consumer by another three seconds.
 """
 
 _CONSUMERS: Final = "consumers that may have lost pulls"  # the key of a connection attribute

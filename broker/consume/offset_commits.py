@@ -15,7 +15,8 @@ from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
 
-BATCH_DELAY_MS: Final = 50  # A crash loses far less than RocketMQ's flush interval of 5 s.
+# A crash loses at most this many milliseconds of commits, compared with 5 s in RocketMQ.
+BATCH_DELAY_MS: Final = 50
 BATCH_SIZE_MAX: Final = 1_000  # offsets per entry
 
 CommitCallback = Callable[[Exception | None], None]

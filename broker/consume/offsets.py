@@ -1,8 +1,8 @@
 """Handlers for consumer offsets and for the first and last offsets of queues.
 
-Only the leader handles offset commits and the two queries for which a stale response would rewind a
-consumer (codes 14 and 30). Any member handles the other queries, using the state that it has
-applied.
+Only the leader handles offset commits. It also handles queries for a committed offset (code 14) and
+for the end of a queue (code 30), because a stale response would rewind the consumer. Any member
+handles the other queries, using the state that it has applied.
 
 Source: docs/development/protocol/consuming.md; ConsumerManageProcessor.java.
 """
@@ -130,7 +130,7 @@ class OffsetHandler:
     ) -> Response[OffsetReply]:
         """Return the offset of the message that was stored at the given time."""
         known_queue(self.broker.state, request.topic, request.queue_id)
-        # As in RocketMQ, any value other than UPPER means LOWER, even one from a later release.
+        # As in RocketMQ, any value other than UPPER means LOWER, including unknown values.
         boundary = Boundary.UPPER if request.boundary_type.upper() == "UPPER" else Boundary.LOWER
         offset = await self.broker.stored_times.search(
             request.topic, request.queue_id, request.timestamp, boundary
@@ -153,9 +153,9 @@ class OffsetHandler:
         """Respond once all writes that were acknowledged before this request have been applied.
 
         Pending commits are applied first. This includes one-way commits, because a departing
-        consumer commits one-way and its successor queries the offset immediately. Applying the
-        commits confirms leadership just as a round of heartbeats does, so no read barrier is needed
-        in that case.
+        consumer sends a one-way commit and its successor queries the offset immediately. If the
+        commits are applied, this member must still be the leader, so no read barrier is needed in
+        that case.
         """
         deferred = context.deferred()
 

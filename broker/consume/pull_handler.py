@@ -9,12 +9,12 @@ Filtering by tag needs only the index. For an SQL92 expression, each pull reads 
 limited range of records, and `nextBeginOffset` points past the records that did not match. A
 suspended pull evaluates its expression on new messages, and keeps waiting if none of them match.
 
-When access control is enabled, a topic that contains messages from other topics is read without the
-filter. Permissions are checked for each record before the filter is applied, so that a filter
-cannot reveal anything about messages that the user may not read.
+Some topics, such as retry topics, contain messages from other topics. When access control is
+enabled, these topics are read without the filter. Permissions are checked for each record before
+the filter is applied, so that a filter cannot reveal anything about messages that the user may not
+read.
 
 Invariants:
-
 - Every response has all four header fields, because the Java clients unbox them without a null
   check.
 - A response with code 0 never has an empty body, because that crashes the ali-ons and Java clients.
@@ -360,11 +360,11 @@ class PullHandler:
     ) -> FetchedRecords:
         """Return the messages that match the filter and that the user is allowed to consume.
 
-        A consumer group's own retries are never skipped, because its offset would move past
-        messages that it cannot receive in any other way.
+        Other messages are skipped, except for the consumer group's own retries. Skipping a retry
+        would lose it, because the group cannot receive that message in any other way.
 
-        **Raises** `RetryWithheld` if the first message is such a retry and the user may not read
-        it, or the guard's error if the guard rejects the request.
+        **Raises** `RetryWithheld` if the first message is a retry that the user may not read.
+        Errors from the access check propagate.
         """
         broker, request = self.broker, pull.request
         access = MessageAccess.of(broker, context, request.topic, SUB)
@@ -427,7 +427,8 @@ class PullHandler:
             status = "OFFSET_OVERFLOW_ONE" if request.queue_offset else "NO_MESSAGE_IN_QUEUE"
             self._respond_empty(pull, NOT_FOUND, status, request.queue_offset)
             return
-        if connection.closed:  # `on_close` would run its callback immediately.
+        # `on_close` would run its callback immediately, before the pull has been suspended.
+        if connection.closed:
             return
         if _DROPS_HELD_PULLS not in connection.attributes:
             connection.attributes[_DROPS_HELD_PULLS] = True
@@ -457,7 +458,7 @@ class PullHandler:
         """Evaluate a suspended pull's filter on the messages from `offset` on.
 
         Return whether the pull should be resumed, and the offset at which the next scan should
-        start. If the scan is inconclusive, the pull is resumed and decides for itself.
+        start. If the scan is inconclusive, the pull is resumed and evaluates the filter again.
         """
         units = self.broker.queues.range(request.topic, request.queue_id, offset, SCANNED_MAX)
         try:

@@ -45,16 +45,14 @@ def _is_pop_retry_of(stored_in: str, group: str, properties: Mapping[str, str]) 
 def _was_sent_back(stored_in: str, properties: Mapping[str, str]) -> bool:
     """Check whether the record is a pull retry.
 
-    Only pull retries are stored as delayed messages first, so only they name the retry topic as
-    their real topic.
+    Only pull retries are first stored as delayed messages, so only their `REAL_TOPIC` property
+    names the retry topic.
     """
     return properties.get(props.REAL_TOPIC) == stored_in
 
 
 def _popped_by(stored_in: str, properties: Mapping[str, str]) -> str | None:
-    """Return the consumer group that owns a pop retry, or None if the record does not look like
-    one.
-    """
+    """Return the consumer group that owns a pop retry, or None for any other record."""
     if props.FIRST_POP_TIME not in properties or _was_sent_back(stored_in, properties):
         return None
     suffix = f"_{properties.get(props.RETRY_TOPIC)}"

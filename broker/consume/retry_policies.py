@@ -21,7 +21,8 @@ from attrs import frozen
 
 from dledger_py.broker.errors import InvalidParameter
 
-PAUSES_MAX: Final = 64  # RocketMQ's default has 18. A policy is limited to 1,024 characters.
+# RocketMQ's default policy has 18 delays. A policy is limited to 1,024 characters.
+PAUSES_MAX: Final = 64
 PAUSE_MS_MAX: Final = 40 * 86_400_000  # RocketMQ's longest timer delay is three days.
 MULTIPLIER_MAX: Final = 1000
 

@@ -53,8 +53,9 @@ FIRST_LEVEL: Final = 3
 
 @frozen(kw_only=True)
 class _Pause:
-    """The delay of a retry. `custom_ms` takes precedence over `level`; if both are 0, there is no
-    delay.
+    """The delay of a retry.
+
+    `custom_ms` takes precedence over `level`. If both are 0, there is no delay.
     """
 
     level: int = 0
@@ -89,7 +90,7 @@ class SendBackHandler:
         group = broker.state.groups.get(request.group)
         if group is None:
             raise GroupNotFound(request.group, names.group_name_error(request.group) or "")
-        # A proxy forwards a dead letter with these values, and then acknowledges the message.
+        # A proxy sends these values to dead-letter a message, which it then acknowledges.
         is_forwarded = request.delay_level < 0 and request.max_reconsume_times == 0
         if group.retry_queues == 0 and not is_forwarded:
             return Response()  # The consumer group has disabled retries.
@@ -145,8 +146,9 @@ class SendBackHandler:
         broker.put_batch.add((message,), completed, deferred.refuse)
 
     def _marked_if_popped(self, record: Record, group: GroupConfig) -> Record:
-        """Mark a dead letter if its consumer group pops, because `resent_dead_letters` needs to
-        know.
+        """Set `FIRST_POP_TIME` on a dead letter if the consumer group pops its messages.
+
+        `resent_dead_letters` uses this property to distinguish popped from pulled messages.
         """
         broker = self.broker
         is_popped = broker.state.pops.get((group.name, record.topic, record.queue_id)) is not None

@@ -1,7 +1,7 @@
 """Handles client heartbeats, notifies consumers of changes in their group, and lists consumers.
 
-Either consumers send heartbeats to every member, or the members share the heartbeats (see
-`sharing`), so each member can respond from its own client table. The leader also creates the
+Each member can respond from its own client table, because it receives all heartbeats, either
+directly from the consumers or from other members (see `sharing`). The leader also creates the
 consumer groups named in a heartbeat, along with their retry topics, because clients look up those
 topics immediately.
 
@@ -64,7 +64,10 @@ SHOWN_MAX: Final = 10  # client ids logged per expression
 
 @define(eq=False)
 class HeartbeatHandler:
-    """Handles heartbeats and related requests (codes 34, 35, 38 and 46), and sends code 40."""
+    """Handles heartbeats and related requests (codes 34, 35, 38 and 46).
+
+    It also notifies consumers of changes in their group (code 40).
+    """
 
     broker: BrokerContext
     pop_owners: PopOwners
@@ -108,9 +111,10 @@ class HeartbeatHandler:
         user = broker.guard.producer_user(context)
         if data.producer_data_set:
             broker.guard.record_producer(connection, data.client_id, user)
-        if data.without_sub:  # The client may have learnt this form from another broker.
+        # A client may omit its subscriptions because another broker has accepted such heartbeats.
+        if data.without_sub:
             complete = broker.client_table.refresh(data, client, beat_ms)
-            # Only full ones can be shared.
+            # Only full heartbeats can be shared with other members.
             complete = complete and not broker.config.stable_address
             return Response(HeartbeatReply(subscription_changed=not complete))
         changes = broker.client_table.beat(data, client, beat_ms)
@@ -204,8 +208,9 @@ class HeartbeatHandler:
     # --- called by other components ---------------------------------------------------------------
 
     def role_changed(self) -> None:
-        """On a new leader, create the consumer groups from heartbeats that it received as a
-        follower.
+        """Create any missing consumer groups after this member has become the leader.
+
+        The member could not create them when it received their heartbeats as a follower.
         """
         consumers = self.broker.client_table.consumer_groups()
         ensure_groups(self.broker, (group.name for group in consumers))

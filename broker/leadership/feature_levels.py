@@ -1,10 +1,10 @@
 """Raises the broker group's feature level once every member supports a higher one.
 
-While this member is the leader and the group is below the highest level that this release supports,
-it queries the other members for their highest levels. Releases that predate feature levels reject
-the request and count as the first level. A member that does not respond keeps the group at its
-current level, because it might run such a release and would have to stop at the first entry that it
-does not understand.
+If the group's level is below the highest level that this release supports, the leader queries the
+other members for their highest levels. A release that predates feature levels rejects the query,
+and is assumed to support only the first level. The level is not raised while any member fails to
+respond. That member might run an old release, which would stop at the first entry that it does not
+understand.
 
 See also: `state.feature_level` lists the features of each level.
 """

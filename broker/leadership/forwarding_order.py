@@ -3,8 +3,9 @@
 Invariants:
 - A write is sent to the leader only after all earlier writes on its connection have been sent or
   have completed.
-- Once a write has had to wait, writes are sent one at a time until one completes. A new leader
-  rejects writes until it is ready, so a later write could otherwise overtake a rejected one.
+- After any write has had to wait for a leader, the connection's writes are sent one at a time until
+  one of them completes. A new leader rejects writes until it is ready, so a later write could
+  otherwise overtake a rejected one.
 """
 
 from bisect import insort

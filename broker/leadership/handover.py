@@ -1,10 +1,11 @@
 """Transfers leadership as the first step of a graceful shutdown, which avoids an election.
 
 The supervisor starts this task last and therefore stops it first, while all other components are
-still running. A process that leads several broker groups transfers them concurrently.
+still running. A process that is the leader of several broker groups transfers leadership in all of
+them concurrently.
 
-From this step on, the member's probes fail. Behind a load balancer, it keeps serving for another
-`drain_ms`, so that no new connection arrives at a closed port.
+From this step on, the member's health probes fail. If it is behind a load balancer, the member
+keeps serving for another `drain_ms`, so that no new connection arrives at a closed port.
 
 See also: `client_listener` performs the next step, which closes client connections.
 """
@@ -33,7 +34,7 @@ def handover_child(members: tuple[BrokerContext, ...]) -> Child[Never]:
 
 @define(eq=False)
 class LeadershipHandover:
-    """Waits for shutdown, and then hands over every group that this process leads."""
+    """Waits for shutdown, and then transfers leadership of all of this process's groups."""
 
     members: tuple[BrokerContext, ...]
 
@@ -57,7 +58,8 @@ async def _leave(member: BrokerContext) -> None:
     await _hand_over(member)
     if trio.current_time() < drained_at:
         await trio.sleep_until(drained_at)
-        await _hand_over(member)  # A preferred leader may have been given leadership again.
+        # If this member is the preferred leader, it may have regained leadership in the meantime.
+        await _hand_over(member)
 
 
 async def _hand_over(member: BrokerContext) -> None:

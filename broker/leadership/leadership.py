@@ -60,13 +60,14 @@ from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, PERMANENT_FIELD, Res
 from dledger_py.remoting.wire.frame import Frame, render_fields
 
 PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
-# The same as the server's total for incomplete frames.
+# This equals the server's memory limit for incomplete frames.
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 RESPONSE_TIMEOUT_S: Final = 3.0  # Measured from arrival. It equals the clients' send timeout.
-DEPOSED_GRACE_S: Final = 0.05  # A deposed leader responds to all pending requests immediately.
+# How long to wait for a deposed leader, which responds to all pending requests immediately.
+DEPOSED_GRACE_S: Final = 0.05
 DIAL_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
 REDIAL_S: Final = 0.05  # The pause after the leader was unreachable or rejected the request.
-TURN_S: Final = 1.5  # The minimum time allowed for the connection's earlier writes.
+TURN_S: Final = 1.5  # The minimum time that a write waits for earlier writes on its connection.
 PREPARE_S: Final = 1.0  # How long a handover waits for the successor to prepare.
 SETTLE_S: Final = 0.25  # How long a handover waits for the entries in flight.
 SETTLE_POLL_S: Final = 0.001
@@ -74,7 +75,7 @@ SETTLE_POLL_S: Final = 0.001
 
 @frozen(kw_only=True)
 class LeadershipStatistics:
-    """The numbers of requests forwarded and rejected since startup, and of those in progress."""
+    """The numbers of requests that are pending, or were forwarded or rejected since startup."""
 
     forwarded: int
     refused: int
@@ -82,7 +83,7 @@ class LeadershipStatistics:
 
 
 class LocalMember(Protocol):
-    """The part of `BrokerContext` that its own components use. They cannot import the class."""
+    """The interface of `BrokerContext` for its components, which cannot import that class."""
 
     @property
     def ledger(self) -> Ledger: ...
@@ -112,7 +113,7 @@ class Leadership:
     _nursery: trio.Nursery | None = None
     _connections: dict[str, Connection] = field(factory=dict)
     _dialling: dict[str, trio.Lock] = field(factory=dict)
-    # The member each request was sent to.
+    # The member that each request in flight was sent to.
     _leader_calls: dict[trio.CancelScope, str] = field(factory=dict)
     _orders: dict[int, ConnectionOrder] = field(factory=dict)  # By client connection id.
     _unstarted: deque[ForwardedWrite] = field(factory=deque)
@@ -156,7 +157,10 @@ class Leadership:
         return write.deferred
 
     def serve_waiting(self) -> None:
-        """Handle the writes that were waiting for this member to lead, before any newer writes."""
+        """Handle the writes that were waiting for a leader, after this member has been elected.
+
+        They are handled before any newer writes.
+        """
         for order in list(self._orders.values()):
             for write in order.unsent():
                 if self.leads and not write.may_be_stored and not write.has_ended:
@@ -204,7 +208,8 @@ class Leadership:
     async def _prepare(self, successor: str) -> None:
         """Ask the successor to prepare for leadership.
 
-        This only shortens the pause, so failures are ignored. Earlier releases reject the request.
+        Preparation only shortens the pause in writes, so failures are ignored. Earlier releases
+        reject the request.
         """
         address = self.broker.client_address_of(successor)
         if address is None or successor == self.node:
@@ -254,7 +259,10 @@ class Leadership:
             nursery.cancel_scope.cancel()
 
     async def _forward_next(self) -> None:
-        """Forward the oldest write that has no task yet, since Trio starts tasks in any order."""
+        """Forward the oldest write that has no task yet.
+
+        The write is not passed as an argument, because Trio may start tasks in any order.
+        """
         write = self._unstarted.popleft()
         connection_id = write.context.connection.id
         try:
@@ -322,8 +330,8 @@ class Leadership:
     ) -> tuple[Response[Any] | None, bool]:
         """Send a write to the leader. Return the response and whether it is final.
 
-        If it is not final, the leader definitely did not execute the request, so it may be sent
-        again.
+        If the response is not final, the leader definitely did not execute the write, so the write
+        may be sent again.
         """
         connection = self._connections.get(leader)
         if connection is None or connection.closed:
@@ -411,9 +419,9 @@ def _is_outcome_unknown(answer: Response[Any]) -> bool:
 def _account_for_unknown_outcome(write: ForwardedWrite, answer: Response[Any]) -> Response[Any]:
     """Replace a rejection with `OutcomeUnknown` if an earlier attempt may have stored the write.
 
-    A rejection claims that nothing was stored, which would be wrong in that case. So that its
-    response passes through this function, such a write is sent over a connection even if this
-    member is the leader.
+    A rejection tells the client that nothing was stored, which would be wrong in that case. Such a
+    write is always sent over a connection, even if this member is the leader, so that its response
+    passes through this function.
     """
     if write.may_be_stored and answer.code != ResponseCode.SUCCESS:
         return refusal(OutcomeUnknown())

@@ -1,22 +1,23 @@
 """Transfers leadership to the preferred member when that is safe, and backs off after failures.
 
-A process may have members of several broker groups. Each group has its own preferred leader, so
-that the load is spread evenly again after a node has been down. If this member is the leader and
-another member is preferred, leadership is transferred once the following has been true continuously
-for a waiting period:
+A process may run members of several broker groups. Each group has its own preferred leader, so that
+the load is spread evenly again after a node has been down. Leadership is transferred once the
+following conditions have been true throughout a waiting period:
 
-- This member is the leader.
+- This member is the leader, and another member is preferred.
 - The preferred member is a voter, is connected, and has a correct clock.
 - The preferred member's log is close to the commit index.
 
 The waiting period is short in a new group, and is `LOST_PAUSE_S` after the preferred member has
-lost leadership. It quadruples after each transfer that failed or did not last. A member with a bad
-disk, which still looks healthy to the leader, is therefore tried less and less often. The period is
-reset once the preferred member has been the leader for `STEADY_S`. (DLedger has no back-off, so a
-preferred member that cannot lead takes over repeatedly; see DLedger's issue 287.)
+lost leadership. It quadruples whenever a transfer fails or the preferred member soon loses
+leadership again. A member with a bad disk, which still looks healthy to the leader, is therefore
+tried less and less often. The period is reset once the preferred member has been the leader for
+`STEADY_S`. (DLedger has no back-off, so it repeatedly transfers leadership to a faulty preferred
+member; see DLedger's issue 287.)
 
-The leader cannot see that another member refuses leadership because its disk is nearly full. Such a
-transfer fails and blocks writes for an election timeout, which is why the waiting periods are long.
+The leader does not know whether another member will reject leadership because its disk is nearly
+full. Such a transfer fails and blocks writes for an election timeout, which is why the waiting
+periods are long.
 
 `HandoverPolicy` makes the decisions and reads no clock. `PreferredLeader` observes the group and
 performs the transfer.
@@ -43,7 +44,7 @@ INITIAL_PAUSE_S: Final = 1.0
 """The waiting period if the preferred member has not lost leadership before."""
 
 LOST_PAUSE_S: Final = 5.0
-"""The waiting period after the preferred member's first failure. It outlasts a few elections."""
+"""The waiting period after the preferred member's first failure, enough for a few elections."""
 
 PAUSE_FACTOR: Final = 4
 """The factor by which the waiting period grows after each further failure."""
@@ -58,7 +59,10 @@ STEADY_S: Final = 600.0
 """How long the preferred member must stay the leader for its failures to be forgotten."""
 
 LAG_ENTRIES_MAX: Final = 256
-"""How far the preferred member may be behind the commit index. A transfer sends these first."""
+"""How many entries the preferred member may lag behind the commit index.
+
+A leadership transfer must replicate these entries first.
+"""
 
 
 @frozen(kw_only=True)

@@ -32,7 +32,10 @@ class DueList(Generic[KeyT]):
 
     _due_ms: dict[KeyT, int] = field(factory=dict, init=False)
     _heap: list[tuple[int, KeyT]] = field(factory=list, init=False)
-    """The heap. Elements other than the first may be stale, if their key was rescheduled earlier.
+    """The heap of due times.
+
+    Moving a key to an earlier time leaves a stale element behind, but the first element is never
+    stale.
     """
 
     def __len__(self) -> int:

@@ -32,8 +32,10 @@ LEVELS: Final = {
 }
 
 KEPT_MAX: Final = 100
-"""The number of events kept per key. The limit is per key so that events about many stuck consumers
-cannot displace those about elections.
+"""The number of events kept per event key, such as `leader.elected`.
+
+The limit is per key so that events about many stuck consumers cannot displace those about
+elections.
 """
 
 

@@ -1,8 +1,9 @@
 """Reports events when the leader changes or a member goes down or recovers.
 
-A handover is detected without a message from the old leader, which may have stopped. Only a member
-that was asked to campaign moves directly from follower to candidate in the next term. Any other
-member first loses its leader within the current term and requests pre-votes.
+The old leader may already have stopped after a handover, so the new leader detects the handover
+from its own role changes. Only the target of a handover moves directly from follower to candidate
+in the next term. Before a normal election, a member first loses contact with the leader and
+requests pre-votes in the current term.
 """
 
 from collections.abc import Mapping
@@ -59,5 +60,6 @@ class GroupEvents:
                 self.events.report(
                     "member.went_down", name, f"{name} is not responding to the leader"
                 )
-        if self._view.leader is not None:  # A new leader reports its own followers.
+        # If another member has become the leader, it reports on the followers instead.
+        if self._view.leader is not None:
             self._down.intersection_update(up)

@@ -4,8 +4,8 @@ A group is stuck if one of its queues has had unconsumed messages for `metrics.c
 the committed offset has not advanced in that time. Only the leader measures lag, so a sum over all
 members counts each message once.
 
-Invariants: a survey reads only from memory, yields to the event loop regularly, and keeps at most
-`metrics.names_max` results.
+Invariants: a *survey* (one pass over all consumer groups) reads only from memory, yields to the
+event loop regularly, and keeps at most `metrics.names_max` results.
 """
 
 from heapq import heappush, heappushpop
@@ -26,21 +26,21 @@ OTHER: Final = "(other)"
 """The label for all names beyond `metrics.names_max`. It is not a valid topic or group name."""
 
 REUSED_MS_PER_QUEUE: Final = 0.1
-"""How long the results of a survey are reused, per queue surveyed.
+"""How long the results of a survey are cached, in milliseconds for each queue that it covered.
 
-This is about twenty times the cost of surveying a queue, which limits the share of event loop time
-that surveys use.
+This is about twenty times the time needed to measure a queue, which limits the share of event loop
+time that surveys use.
 """
 
 EVENTS_MAX: Final = 20
-"""The maximum number of events per key in one survey. Later surveys report the remaining groups."""
+"""The maximum number of events of each kind in one survey. Later surveys report the rest."""
 
 
 class QueueBacklog(NamedTuple):
     """A queue with unconsumed messages. Sorting puts the longest-stalled queue first."""
 
     since_ms: int
-    """The monotonic time since which `committed_offset` has not changed."""
+    """The monotonic time at which `committed_offset` was first seen with its current value."""
     committed_offset: int
     next_offset: int
     """The offset of the first message that has not been delivered."""
@@ -71,7 +71,10 @@ class _RankedLag(NamedTuple):
 
 @define(eq=False)
 class LagSurvey:
-    """Collects the most important lags: those of stuck groups first, then the largest."""
+    """Measures the lag of all consumer groups, and keeps the most important results.
+
+    Stuck groups rank first, followed by the groups with the largest lag.
+    """
 
     broker: BrokerContext
     events: Events

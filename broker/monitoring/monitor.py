@@ -26,11 +26,14 @@ from dledger_py.runtime.certificates import DAY_S, WARNING_DAYS, Expiry
 log = structlog.get_logger()
 
 CHECK_INTERVAL_S: Final = 1.0
-STARTUP_CHECKS: Final = 10  # Time for members that start together to respond for the first time.
-SURVEYS: Final = 5  # Surveys per `metrics.consumer_stuck_s`. Scrapes can trigger more.
+# During the first checks, followers that have never responded are not reported as down, because
+# they may still be starting.
+STARTUP_CHECKS: Final = 10
+# The number of lag surveys per `metrics.consumer_stuck_s`. Scrapes can trigger more.
+SURVEYS: Final = 5
 FAILURE_PAUSE_S: Final = 60.0
 SCRAPE_STEP_TIMEOUT_S: Final = 2.0
-"""How long a scrape waits for a lag survey, and then again for the message ages.
+"""The timeout for each slow step of a scrape: the lag survey, and reading the message ages.
 
 Prometheus times out after 10 s.
 """
@@ -46,7 +49,10 @@ class BrokerMonitor(SupervisedTask):
         redelivery: Redelivery,
         shared_credentials: PeerCredentials | None,
     ) -> None:
-        """`shared_credentials` belong to the peer listener, if several broker groups share one."""
+        """Create the monitor.
+
+        `shared_credentials` belong to the peer listener, if several broker groups share one.
+        """
         self.events = Events(broker)
         self.group_events = GroupEvents(self.events)
         self.clock_events = ClockEvents(broker, self.events)
@@ -112,7 +118,8 @@ class BrokerMonitor(SupervisedTask):
                     await trio.sleep(FAILURE_PAUSE_S)
         finally:
             self._running = False
-            self._reading.cancel()  # A scrape reads files that are about to be closed.
+            # Cancel any scrape, because the files that it reads are about to be closed.
+            self._reading.cancel()
 
     async def _collect_names(self, metrics: NameMetrics) -> None:
         await metrics.add_topics()

@@ -11,7 +11,7 @@ from dledger_py.monitoring.health import Finding, MemberReport, Severity, evalua
 def why_not_ready(broker: BrokerContext, ledger: LedgerStatistics) -> list[str]:
     """Return the reasons why the broker group is unavailable or this member cannot serve clients.
 
-    Low disk space is not such a reason, because consumers must still reach the member to catch up.
+    Low disk space does not count, because consumers must still be able to read from the member.
     """
     config = broker.config
     if config.node not in broker.ledger.members.names:

@@ -2,11 +2,11 @@
 
 Acknowledgements are batched into log entries, and the broker responds once the entry is applied.
 
-A handle becomes outdated when its message is acknowledged, redelivered or given a new invisible
-time. Acknowledging with an outdated handle succeeds, as in RocketMQ, because the consumer could not
-do anything about an error. Changing the invisible time with an outdated handle fails. A `RENEWABLE`
-handle stays valid when the invisible time changes, even if the change is applied while a request
-with that handle is in flight.
+A receipt handle becomes outdated when its message is acknowledged, redelivered or given a new
+invisible time. Acknowledging with an outdated handle succeeds, as in RocketMQ, because the consumer
+could not do anything about an error. Changing the invisible time with an outdated handle fails. A
+`RENEWABLE` handle stays valid when the invisible time changes, even if the change is applied while
+a request with that handle is in flight.
 
 Source: docs/development/protocol/transactions-delays-pop.md; AckMessageProcessor.java,
 ChangeInvisibleTimeProcessor.java.
@@ -52,9 +52,11 @@ from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire.schema import Malformed
 
 BATCH_MAX: Final = 16_384
-"""The maximum number of messages in a batch acknowledgement. Proxies acknowledge a few hundred at a
-time. The whole batch goes into one log entry, which reaches about 7 MB if every message has a
-different consumer group and topic and all names have the maximum length.
+"""The maximum number of messages in a batch acknowledgement.
+
+Proxies acknowledge a few hundred at a time. The whole batch goes into one log entry. In the worst
+case, when every message has a different group and topic with names of the maximum length, that
+entry has about 7 MB.
 """
 
 RequestT = TypeVar("RequestT", AckMessage, ChangeInvisibleTime)
@@ -188,9 +190,9 @@ class AckHandler:
         return None
 
     def _resolve(self, request: RequestT) -> tuple[RequestT, Handle]:
-        """Return the request, with the topic in which its message is stored, and the decoded
-        handle.
+        """Decode the request's handle, and determine the topic in which the message is stored.
 
+        Return a copy of the request with that topic, and the handle. The topics can differ because
         Java clients before 5.2 do not support `Origin.RETRY_V2`, and send the topic that they
         popped.
 
@@ -218,7 +220,8 @@ class AckHandler:
         """
         broker = self.broker
         group = request.consumer_group
-        if group not in broker.state.groups:  # An unknown group has nothing in flight.
+        # A valid but unknown group is accepted. It simply has no messages in flight.
+        if group not in broker.state.groups:
             error = names.group_name_error(group)
             if error is not None:
                 raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)

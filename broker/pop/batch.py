@@ -24,7 +24,8 @@ from dledger_py.broker.state.commands.pops import (
 from dledger_py.broker.state.replies import Completed, Popped, Reason
 
 POPS_MAX: Final = 256  # Per entry. Applying this many blocks the event loop for 1 to 2 ms.
-CLAIMS_MAX: Final = 4_096  # An entry is full at this count: about 0.3 MB, or at worst 1.2 MB.
+# The maximum number of claims per entry. A full entry has about 0.3 MB, and at most 1.2 MB.
+CLAIMS_MAX: Final = 4_096
 ACKS_MAX: Final = 1_024  # acknowledgements and invisible time changes per entry
 
 Outcomes = tuple[Reason | tuple[int, ...], ...]
@@ -46,7 +47,7 @@ class PopBatch:
     _proposer: Proposer
     _now_ms: Callable[[], int]
     is_due: bool = field(default=False, init=False)
-    """Whether anything has been added since `propose_if_due` last proposed."""
+    """Whether any requests have been added since `propose_if_due` last proposed a batch."""
     _pipeline: Pipeline = field(init=False)
     _pops: list[tuple[Pop, Taken, Failed]] = field(factory=list, init=False)
     _claims: int = field(default=0, init=False)

@@ -1,8 +1,9 @@
 """Suspends pops until a message may be available in the topic or in the consumer group's retries.
 
-Each pop waits on two keys (see `consume.long_polls`), and is removed from both when either one
-wakes it. A new message wakes only the pops that actually receive something: the first pop claims
-the message, and the next one finds nothing and keeps waiting.
+Each pop waits on two keys (see `consume.long_polls`), one for its topic and one for its retries. It
+is removed from both when either one wakes it. A new message wakes only the pops that actually
+receive something: the first pop claims the message, and the next one finds nothing and keeps
+waiting.
 
 Invariant: A pop never claims a message after its consumer has left the consumer group or
 unsubscribed from the topic, even if the connection stays open.
@@ -21,8 +22,10 @@ from dledger_py.remoting.router import Connection, RequestContext
 
 _WATCHED: Final = "held pops watch"
 _DEPARTURES: Final = "departures from groups"
-"""The key of a connection attribute. The attribute maps each consumer group to the sequence number
-of its last departure and the topics that remain subscribed.
+"""The key of a connection attribute that records which consumer groups the client has left.
+
+For each group, the attribute stores the value of `HeldPops.departures` at that time, and the topics
+that the client still subscribes to.
 """
 
 
@@ -138,7 +141,7 @@ class HeldPops:
 def _retry_wait_key(group: str, topic: str) -> str:
     """Return the key on which a pop waits for retries and for ordered queues to be unblocked.
 
-    The key covers both the current and the legacy name of the retry topic. Other consumer groups
-    may have the same key, which only causes their pops to search unnecessarily.
+    The key covers both the current and the legacy name of the retry topic. Another consumer group
+    may have the same key. This is harmless, and only causes an unnecessary search.
     """
     return names.legacy_pop_retry_topic_name(group, topic)

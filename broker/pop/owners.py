@@ -1,11 +1,11 @@
-"""Tracks which connection popped which messages, so they can be released when a consumer leaves.
+"""Tracks the owner of each popped message, so that it can be released when its consumer leaves.
 
 - If the consumer unregisters, its messages are released immediately, because a consumer finishes or
   abandons its work before it unregisters.
 - If its connection closes, its messages are released after `RETURN_MS`, unless the client has
   reconnected by then.
 
-Only the leader tracks this, and only for consumers that send heartbeats and pops over the same
+Only the leader tracks owners, and only for consumers that send heartbeats and pops over the same
 connection. A proxy pops for many consumers over one connection and sends no heartbeats for them, so
 those consumers may still be running when that connection closes. Their messages stay hidden until
 the invisible time expires. The same is true of all messages after a leader change.
@@ -14,7 +14,6 @@ If a response cannot be delivered because the connection has closed or the consu
 messages are released immediately, and the delivery does not count as an attempt.
 
 Invariants:
-
 - A handle is valid until its message is moved to the retry topic, so a late acknowledgement still
   takes effect.
 - Ownership is not replicated, but the release of messages is (`ExpirePops`).
@@ -39,7 +38,7 @@ from dledger_py.broker.state.pops import Handle, PopKey
 from dledger_py.remoting.router import Connection
 
 EXPIRED_MAX: Final = 1_000
-"""The maximum number of pops per log entry, which is about 200 KB with the longest names."""
+"""The maximum number of pops per log entry. A full entry has at most about 200 KB."""
 
 PRUNE_THRESHOLD: Final = 64  # Finished pops are pruned once a consumer has this many.
 

@@ -43,14 +43,14 @@ from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire.codes import ResponseCode
 
 LOST_RACES_MAX: Final = 16
-"""The maximum number of times that a pop selects again because another pop claimed its messages
-first.
-"""
+"""How many times a pop may repeat its search after other pops claimed its messages first."""
 
 CLAIMS_MAX: Final = 1_024
-"""The maximum number of queues in one proposed pop. Most of these claims only advance the offset,
-because earlier messages were trimmed or nothing matched the filter. A topic can have 65,536 queues,
-which is too many for one log entry.
+"""The maximum number of queues in one proposed pop.
+
+A pop covers this many queues only if it merely advances the offset in most of them, because
+messages were trimmed or did not match the filter. A topic can have 65,536 queues, which is too many
+for one log entry.
 """
 
 SEARCH_MS_MAX: Final = 10
@@ -122,9 +122,11 @@ class PopHandler:
     pop_queues: PopQueues
     owners: PopOwners
     _empty_after: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
-    """The value of `HeldPops.arrivals` when a search last found nothing, keyed by consumer group,
-    topic and queue id. When many pops are waiting and one message arrives, only two of them have to
-    search.
+    """The value of `HeldPops.arrivals` when a search last found nothing.
+
+    The key is (consumer group, topic, queue id). Pops skip the search until more messages arrive.
+    When many pops are waiting and one message arrives, only two have to search: the first claims
+    the message, and the second finds nothing.
     """
 
     @handles(PopMessage)
@@ -276,7 +278,8 @@ class PopHandler:
                 parts.append(part)
                 messages_left -= len(part.chosen)
                 bytes_left -= part.size
-                # A consumer that stops at a failure would not try the other queues' messages.
+                # Return previously failed messages on their own. If they fail again, the consumer
+                # stops and would not process the messages from other queues.
                 is_alone = part.follows_failure or (pop.request.one_queue and part.chosen)
                 if is_alone or messages_left <= 0 or bytes_left <= 0 or len(parts) >= CLAIMS_MAX:
                     break
@@ -334,7 +337,7 @@ class PopHandler:
                     pop, ResponseCode.POLLING_FULL, "too many messages are in flight"
                 )
             elif Reason.UNKNOWN_GROUP in outcomes and pop.lost_races:
-                # The group could not be created either.
+                # The group does not exist, and the attempt to create it has failed.
                 pop.deferred.refuse(GroupNotFound(pop.request.consumer_group))
             elif lost_races and pop.lost_races >= LOST_RACES_MAX:
                 self._respond_empty(

@@ -50,7 +50,10 @@ ATTEMPT_ID_MAX: Final = 256
 """The maximum length of an attempt id in characters. The id is stored with the queue."""
 
 RETRIES_FIRST: Final = 5
-"""One in this many pops searches the retry topic first, so that neither topic starves the other."""
+"""One in this many pops searches the retry topic before the main topic.
+
+This ensures that neither topic starves the other.
+"""
 
 WARNED_MAX: Final = 10_000
 """The maximum number of (consumer group, topic) pairs to remember after logging a warning. Beyond
@@ -201,9 +204,10 @@ class PopQueues:
         return sum(self.selection.count_left(query) for query in queues)
 
     def _unfinished(self, group: str, topic: str) -> Iterator[int]:
-        """Yield the queues that the consumer group has not finished, starting at a random one.
+        """Yield the ids of the queues with unconsumed messages, starting at a random queue.
 
-        If a queue has messages in flight, the group's offset is that of the first such message.
+        Messages in flight count as unconsumed, because the group's offset stays at the first of
+        them.
         """
         broker = self.broker
         config = broker.state.topics.get(topic)

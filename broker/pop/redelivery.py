@@ -1,18 +1,17 @@
 """Redelivers popped messages that were not acknowledged within their invisible time.
 
-The leader reads these messages and proposes to move them to the consumer group's retry topic for
-their topic (`%RETRY%<group>+<topic>`). Messages that have been retried too often go to the group's
+The leader reads these messages and proposes to move them to the retry topic,
+`%RETRY%<group>+<topic>`. Messages that have been retried too often go to the consumer group's
 dead-letter topic instead. Messages from one queue that are due at the same time share a log entry,
 and each queue has at most one entry in flight.
 
 Invariants:
-
 - This task keeps no essential state, so a new leader derives everything from the replicated state.
 - If a message is acknowledged while its redelivery is in flight, the state machine declines the
   entry, and the task proposes the remaining messages again.
 
 See also: `state.pops` explains why a message is never both acknowledged and redelivered.
-`retention` calls `first_needed_position` to keep messages that are in flight in the log.
+`retention` calls `first_needed_position` so that it does not trim messages that are in flight.
 
 Source: PopReviveService.java.
 """
@@ -66,8 +65,9 @@ PAUSE_MS: Final = 100
 """How long to wait before checking a queue again after its entry was declined."""
 
 LONG_PAUSE_MS: Final = 5_000
-"""How long to wait instead if the problem needs an operator, because declined entries use up space
-in the log.
+"""How long to wait before retrying after a problem that an operator must fix.
+
+The pause is long because declined entries use up space in the log.
 """
 
 
@@ -207,11 +207,14 @@ class Redelivery(Scheduler[PopKey]):
             if retry_filter is not None and not retry_filter.matches(
                 props.decode(record.properties)
             ):
-                continue  # An older release popped it for the wrong group. Its owner still gets it.
+                # An older release popped this retry for the wrong group. The right group still
+                # receives it.
+                continue
             pop_ms = delivery.pop_ms
             if not delivery.was_attempted:
                 uncounted = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)
-                messages.append(self._copy(uncounted, retries, pop_ms, now_ms))  # This adds 1 back.
+                # `_copy` increments the count again.
+                messages.append(self._copy(uncounted, retries, pop_ms, now_ms))
             elif record.reconsume_times >= settings.retry_max_times:
                 dead_letters = names.dead_letter_topic_name(group)
                 given_up += 1
@@ -273,7 +276,9 @@ class Redelivery(Scheduler[PopKey]):
         return True
 
     def _finish(self, key: PopKey, *, pause_ms: int = 0) -> None:
-        """Finish the queue. If it has more to redeliver, it goes after the queues already due."""
+        """Mark the queue's work as complete, and reschedule it after the queues that are already
+        due.
+        """
         self.finish(key, not_before_ms=self.broker.now_ms() + pause_ms)
 
     def _copy(

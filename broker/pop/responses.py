@@ -1,11 +1,10 @@
-"""Encodes pop responses, which contain the messages and the fields that clients build handles from.
+"""Encodes pop responses, which contain messages and the fields needed to build receipt handles.
 
 Invariants:
-
 - Every response has all four numeric fields, because the Java clients unbox them without a null
   check.
-- Each queue's offsets are listed once, in ascending order, with one offset for each of its messages
-  in the body.
+- For each queue, the header lists the offsets of its messages in the body, once each and in
+  ascending order.
 - A retry carries the topic that the client requested and has its handle in a property, so clients
   do not need to know about the retry topic. Its offset and id are those of the record in the retry
   topic.
@@ -52,7 +51,7 @@ class PopResponse:
     """For an ordered pop, the number of failed attempts for each message."""
 
     def read(self, reader: MessageReader, *, nowait: bool) -> bytes:
-        """Return the encoded records. This blocks and raises like `MessageReader.read`."""
+        """Return the encoded records. See `MessageReader.read` for blocking and exceptions."""
         part = self.part
         if part.fetched is not None:
             return part.fetched.body

@@ -1,4 +1,4 @@
-"""Selects the messages for a pop. The replicated state then decides whether the pop gets them.
+"""Selects the messages for a pop. The state machine then decides whether the pop gets them.
 
 A consumer group's next offset advances when a pop is applied, but the following pop does not have
 to wait for that. A *cursor* predicts what the next offset will be once all proposals are applied.
@@ -7,9 +7,9 @@ operator reset the group. In that case the state machine declines the pop, the c
 and the pop selects again. A lost or incorrect cursor therefore costs time, but never loses a
 message.
 
-Messages that do not match the filter are skipped. Skipping advances the consumer group just as a
-pop does, but it is proposed only with the next match, after a long run of skipped messages, or when
-a suspended pop finishes.
+Messages that do not match the filter are skipped. Skipping advances the consumer group's offset
+just as a pop does. However, a skip is not proposed immediately. It is proposed together with the
+next match, after a long run of skipped messages, or when a suspended pop finishes.
 
 See also: `state.pops` defines which messages can be claimed. `pop_handler` does the waiting,
 reading and responding.
@@ -33,8 +33,9 @@ from dledger_py.remoting.wire.message import decode_records
 MessageFilter = frozenset[int] | SqlFilter | None
 
 SCANNED_MAX: Final = 4_000
-"""The number of index entries to read from a queue at a time, which takes about 0.3 ms. Pulls read
-fewer, because they do not record how far they have read.
+"""The number of index entries to read from a queue at a time, which takes about 0.3 ms.
+
+Pulls read fewer entries, because the broker does not remember how far a pull has scanned.
 """
 
 SKIPPED_MAX: Final = 2_000
@@ -47,7 +48,7 @@ RECHECK_MS: Final = 200
 """How long to wait before rechecking a queue that has proposals in flight."""
 
 CURSORS_MAX: Final = 100_000
-"""The number of cursors at which those without proposals in flight are dropped."""
+"""The maximum number of cursors. At this limit, cursors without proposals in flight are dropped."""
 
 
 @frozen(kw_only=True)
@@ -183,7 +184,7 @@ class PopSelection:
         return max(0, end - self._next_offset(query.key, query.init_mode))
 
     def skipped(self, query: QueueQuery) -> Selected | None:
-        """Return the range that was scanned without a match and is not yet proposed, if any."""
+        """Return a claim that skips the non-matching messages scanned so far, if any."""
         cursor = self._cursors.get(query.key)
         if cursor is None or cursor.message_filter != query.message_filter or not cursor.scanned_to:
             return None
@@ -280,7 +281,9 @@ class PopSelection:
             query.message_filter, units, scanned_to, limit, bytes_max
         )
         if not chosen:
-            is_retry = query.origin is not Origin.TOPIC  # These are not skipped when a wait ends.
+            # Skip non-matching retries immediately, because no skip is proposed for them when the
+            # pop finishes waiting.
+            is_retry = query.origin is not Origin.TOPIC
             if next_offset < end or next_offset - offset >= SKIPPED_MAX or is_retry:
                 return self._skip_to(query, offset, next_offset)
             cursor = self._cursor(query.key)
@@ -364,7 +367,7 @@ class PopSelection:
             units_at=first,
             chosen=chosen,
             size=_size(units, chosen),
-            follows_failure=until_ms > 0,  # It is 0 if the pop reuses the attempt id.
+            follows_failure=until_ms > 0,  # `until_ms` is 0 if the pop reuses the attempt id.
         )
 
     def _blocked_until_ms(self, query: QueueQuery, queue: PopQueue) -> int:

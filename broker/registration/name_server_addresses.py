@@ -1,7 +1,7 @@
 """Resolves the entries of the `namesrv` setting to the addresses of name servers.
 
-Name servers share no state, so a broker must register with every address of a host name. Names are
-resolved again periodically. If resolution fails, the previous addresses are kept.
+Name servers share no state, so a broker must register with every address that a host name resolves
+to. Names are resolved again periodically. If resolution fails, the previous addresses are kept.
 """
 
 import socket
@@ -18,8 +18,10 @@ from dledger_py.runtime.addresses import is_ip, join_address
 
 log = structlog.get_logger()
 
-RESOLVE_S: Final = 5.0  # Until the next lookup, a new name server has no routes for clients.
-RESOLVE_MIN_S: Final = 0.5  # Used while the name does not resolve or an address is unreachable.
+# The interval between DNS lookups. A new name server has no routes until the next lookup finds it.
+RESOLVE_S: Final = 5.0
+# The shorter interval that is used while a lookup fails or an address is unreachable.
+RESOLVE_MIN_S: Final = 0.5
 
 
 @frozen

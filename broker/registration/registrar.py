@@ -3,16 +3,16 @@
 Each name server has its own task and a persistent connection. A name server removes a broker as
 soon as its connection closes, so even a leader that is killed disappears from the routes. A
 registration is sent every `register_period_s`, and immediately when the role or the topics change.
-`topic_updates` decides which topics it contains. One DNS name may resolve to several name servers;
-see `name_server_addresses`.
+`topic_updates` decides which topics each registration contains. One DNS name may resolve to several
+name servers; see `name_server_addresses`.
 
 The leader registers as id 0, and each follower under its own id. The term is sent as
 `stateVersion`. A name server keeps the highest version, so a deposed leader cannot reclaim id 0.
 
 The registration also contains the ids of the group's data directories. This project's name servers
-use them to reject a member of a different group with the same name, as long as a member of the
-first group is registered. If the group has a stable address, they give clients that address instead
-of the members' addresses.
+use these ids to detect two different broker groups with the same name, and reject the second group
+while the first is registered. If the group has a stable address, the name servers give clients that
+address instead of the members' addresses.
 
 Source: docs/development/protocol/name-servers.md.
 """
@@ -49,13 +49,15 @@ log = structlog.get_logger()
 
 LEADER_ID: Final = 0
 REDIAL_S: Final = 0.2  # Five connection attempts per second while a name server is down.
-REQUEST_TIMEOUT_S: Final = 1.0  # The consumer that needs the result waits three seconds.
+# Requests are made on behalf of a consumer, which times out after three seconds.
+REQUEST_TIMEOUT_S: Final = 1.0
 PROPAGATION_TIMEOUT_S: Final = 1.0
-"""How long the response to a topic creation waits for the name servers to learn the topic.
+"""How long to delay the response to a topic creation until the name servers know the topic.
 
 Clients time out after three seconds.
 """
-RETRY_S: Final = 1.0  # After a rejection, or while the data directory ids are unknown.
+# The retry interval after a rejection, or while the data directory ids are unknown.
+RETRY_S: Final = 1.0
 EXPIRY_PERIODS: Final = 4  # Registration periods after which a name server removes a silent broker.
 
 
@@ -66,7 +68,7 @@ class RegistrarStatistics:
     name_servers: int
     registered: int
     knowing: int
-    """The number that have this member in their routes, though perhaps not its latest change."""
+    """The number of name servers whose routes include this member, even if they are out of date."""
     known_by: tuple[str, ...]
     """The `namesrv` entries with at least one name server that has this member in its routes."""
 
@@ -91,16 +93,19 @@ class Registrar:
     dialer: Dialer
     _changes: int = 0
     _changed: trio.Event = field(factory=trio.Event)
-    _served: set[NameServerAddress] = field(factory=set)  # The servers that have a task.
-    # The last change each accepted.
+    _served: set[NameServerAddress] = field(factory=set)  # The name servers that have a task.
+    # The latest change that each name server has accepted.
     _registered: dict[NameServerAddress, int] = field(factory=dict)
-    _unreachable: set[NameServerAddress] = field(factory=set)  # Failure already logged.
-    _refused: dict[NameServerAddress, str] = field(factory=dict)  # The last reason logged.
+    # The name servers whose failure has been logged.
+    _unreachable: set[NameServerAddress] = field(factory=set)
+    # The last rejection reason that was logged for each name server.
+    _refused: dict[NameServerAddress, str] = field(factory=dict)
     _any_registered: trio.Event = field(factory=trio.Event)
     _connections: dict[NameServerAddress, Connection] = field(factory=dict)
     _waiting: list[_Waiter] = field(factory=list)  # Ordered by deadline.
     _waits: trio.Event = field(factory=trio.Event)
-    _late: set[NameServerAddress] = field(factory=set)  # Did not respond in time.
+    # The name servers that did not respond in time.
+    _late: set[NameServerAddress] = field(factory=set)
     _updates: dict[NameServerAddress, TopicUpdates] = field(factory=dict)  # One per connection.
 
     def changed(self, topics: Collection[str] | None = None) -> None:
@@ -115,11 +120,11 @@ class Registrar:
         self._changed = trio.Event()
 
     def when_registered(self, then: Callable[[], None]) -> None:
-        """Call `then` once the name servers know all topics, or after `PROPAGATION_TIMEOUT_S` at
-        the latest.
+        """Call `callback` once the name servers know all topics, or after `PROPAGATION_TIMEOUT_S`.
 
-        If they already do, it is called immediately. Name servers are not waited for if they are
-        unreachable, reject this member, or timed out the last time a client waited for them.
+        If they are already up to date, `callback` is called immediately. A name server is ignored
+        if it is unreachable, rejects this member, or timed out the last time a client waited for
+        it.
         """
         if self._known_change() >= self._changes:
             then()
@@ -165,7 +170,7 @@ class Registrar:
         )
 
     async def run(self, inbox: Inbox[Never]) -> None:
-        """Register with all name servers until a stop is asked for."""
+        """Register with all name servers until the actor is stopped."""
         try:
             async with trio.open_nursery() as nursery:
                 for entry in self.config.namesrv:
@@ -246,7 +251,8 @@ class Registrar:
                 self._unreachable.add(name_server)
                 name.suspect_change()
             if self._registered.pop(name_server, None) is not None and len(name.addresses) > 1:
-                # Another address may lead to the same server, which has just removed us.
+                # Another address may belong to the same name server, which has just removed this
+                # member from its routes.
                 self.changed()
             self._connections.pop(name_server, None)
             self._updates.pop(name_server, None)
@@ -261,7 +267,8 @@ class Registrar:
         self, name_server: NameServerAddress, connection: Connection
     ) -> None:
         if name_server in self._refused:
-            # After a restart, let previously accepted members register first.
+            # The name server may have restarted. Let the members that it accepted before register
+            # first.
             await trio.sleep(RETRY_S)
         sent_users: list[User] | None = None
         updates = TopicUpdates(self.topics, self.config.register_period_s)
@@ -303,7 +310,8 @@ class Registrar:
     async def _register_users(self, connection: Connection, users: list[User]) -> None:
         """Register the users.
 
-        Apache's name servers reject this request, and do not authenticate clients.
+        Apache's name servers reject this request. They do not authenticate clients, so they do not
+        need the users.
         """
         request = RegisterUsers(
             cluster_name=self.config.cluster_name,
@@ -315,8 +323,8 @@ class Registrar:
             ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
             ResponseCode.NO_PERMISSION,
         )
-        # A permissive name server with a different key logs the mismatch. Ignore its rejection, so
-        # that the routes stay registered.
+        # A name server in permissive mode logs the problem if its cluster key differs. Ignore its
+        # rejection, so that the routes stay registered.
         await connection.call(request, msgspec.json.encode(users), accept=accept)
 
     async def _register(

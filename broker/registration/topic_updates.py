@@ -54,8 +54,8 @@ class TopicUpdates:
     def responded(self, *, has_all_topics: bool) -> bool:
         """Record the name server's response.
 
-        Return False if it ignored a partial registration, so that a full one must follow
-        immediately.
+        Return False if the name server ignored a partial registration. In that case, a full
+        registration must follow immediately.
         """
         if not has_all_topics:
             self._complete_due_s = -math.inf

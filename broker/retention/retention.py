@@ -6,14 +6,15 @@ decision is an ordinary log entry (`TrimLog`) that gives the new first offset of
 member deletes the entries as soon as it has a snapshot that does not need them (`Ledger.trim`).
 
 Invariants:
-- A lagging voter or learner delays trimming by at most `HELD_BYTES_MAX`. Beyond that, the leader
-  trims entries that the member still needs and logs a warning. The member receives a copy of the
-  log and the state when it returns.
-- A delayed message is retained until it is moved, which happens at least twice a day. A half
-  message is retained until its transaction ends, which takes at most `transaction_hours_max`. A
-  popped message is retained until it is acknowledged or moved.
-- Ages are measured in group time, and only to the extent that a majority confirms them
-  (`GroupClock.age_limit_ms`). One member's wall clock therefore cannot make messages expire.
+- At most `HELD_BYTES_MAX` of extra log is kept for a lagging voter or learner. Beyond that, the
+  leader trims entries that the member still needs and logs a warning. The member receives a copy of
+  the log and the state when it returns.
+- A delayed message is retained until it is copied to the end of the log, which happens at least
+  twice a day. A half message is retained until its transaction ends, which takes at most
+  `transaction_hours_max`. A popped message is retained until it is acknowledged or redelivered.
+- Ages are measured in group time. A forward clock step counts towards a message's age only if a
+  majority confirms it (`GroupClock.age_limit_ms`), so one member's wall clock cannot make messages
+  expire.
 - A segment expires only after all earlier segments have expired, regardless of its own timestamps.
 
 See also: `consume.pull_handler` handles reads at the start of the log, and `ledger.snapshotter`
@@ -78,10 +79,10 @@ def choose(
 ) -> End | None:
     """Return the latest boundary up to which the log may be trimmed, or None if there is none.
 
-    `timestamps` maps a boundary's index to the time of the first entry after it, for the boundaries
-    that have been looked up. All entries before the boundary are older than that. A timestamp in
-    the future came from a wrong clock and says nothing about the age, so the next boundary is used
-    instead.
+    `timestamps` maps a boundary's index to the timestamp of the first entry after that boundary. It
+    contains only the boundaries that have been looked up. All entries before a boundary are older
+    than its timestamp. A timestamp in the future came from a wrong clock and says nothing about the
+    age, so the next boundary is used instead.
     """
     chosen = None
     expired_so_far = limits.age_ms > 0
@@ -97,9 +98,10 @@ def choose(
 
 
 def last_safe_boundary(boundaries: tuple[End, ...], chosen: End, needed_index: int) -> End | None:
-    """Return the latest boundary up to `chosen` that keeps the entries all members need, if any.
+    """Return the latest boundary at which trimming keeps every entry that a member still needs.
 
-    `needed_index` is the last entry of the member that is furthest behind.
+    The result is not later than `trim_point`, and is None if there is no such boundary.
+    `needed_index` is the index of the last entry on the member that is furthest behind.
     """
     candidates = [
         boundary for boundary in boundaries if boundary.index <= min(chosen.index, needed_index)
@@ -170,7 +172,7 @@ class Retention(SupervisedTask):
                 timestamp_after, entry_log, boundary.index
             )
             if timestamp_ms is None:
-                return  # The log ends here, so there are no older entries to find.
+                return  # This is the end of the log, so the remaining boundaries have no entries.
             self._stamps[boundary.index] = timestamp_ms
             if -SKEW_MAX_MS <= self.broker.now_ms() - timestamp_ms < self.limits.age_ms:
                 return
@@ -234,7 +236,8 @@ class Retention(SupervisedTask):
                 if first > self.broker.state.queues.min_offset(topic, queue_id):
                     starts.append((topic, queue_id, first))
                 if number % QUEUES_MAX == 0:
-                    if starts:  # Commit before yielding, as another task may replace a topic.
+                    # Commit before yielding, because another task may delete and re-create a topic.
+                    if starts:
                         await commit(0)
                     await trio.lowlevel.checkpoint()
             await commit(chosen.index)

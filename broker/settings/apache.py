@@ -56,7 +56,7 @@ def _flush(text: str) -> str:
 
 
 def _register_period(text: str) -> int:
-    """Convert milliseconds to whole seconds, clamped to between 10 s and 60 s as in RocketMQ."""
+    """Convert milliseconds to whole seconds, limited to the range 10 to 60 as in RocketMQ."""
     return min(max(number(text) // 1000, 10), RANGES["register_period_s"][1])
 
 

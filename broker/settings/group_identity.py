@@ -2,7 +2,7 @@
 
 A member whose settings list only itself creates a single-member group. If several such members are
 later configured as one group, their logs differ, and the elected leader would overwrite messages
-that the others have acknowledged. To prevent this, each data directory records the founding members
+that the others have acknowledged. To prevent this, each data directory records the initial members
 of its group in `founders.json`. If that file is missing, the check reads the log instead: the log
 contains a configuration entry if the group was created with several members or a member was added
 later.

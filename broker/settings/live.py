@@ -1,9 +1,9 @@
 """Settings that an operator can change while the broker is running.
 
-A change is validated as a whole, saved to `settings.json`, and then takes effect. As in RocketMQ,
-it applies only to this member, so the request handler forwards it to the other members of the
-group. Saved changes override the configuration file after a restart. An empty value restores the
-value from the configuration file.
+A change is validated as a whole and saved to `settings.json` before it takes effect. As in
+RocketMQ, a change applies only to this member, so the request handler forwards it to the other
+members of the group. Saved changes override the configuration file after a restart. An empty value
+restores the value from the configuration file.
 
 See also: `config` defines the settings and their limits, and `admin.settings` handles the request.
 """

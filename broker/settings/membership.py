@@ -4,9 +4,9 @@ Only `members`, the client address of each member, is required. For a node whose
 `10.0.0.1:10911`, the other addresses are derived as follows:
 
 - `listen` is this node's entry in `members`: `10.0.0.1:10911`.
-- `ledger.peers` has the host of each entry in `members`, with the next port: `10.0.0.1:10912`.
-- `ledger.listen` is this node's entry in `ledger.peers`. If `listen` is configured, it is the host
-  of `listen` with the next port.
+- `ledger.peers` contains each address in `members` with its port increased by 1: `10.0.0.1:10912`.
+- `ledger.listen` is this node's entry in `ledger.peers`. If `listen` is configured, `ledger.listen`
+  is that address with its port increased by 1.
 
 Several broker groups in one process share a peer listener, on the port after the node's lowest
 client port. Explicit settings override derived ones and must be consistent with each other. This
@@ -27,7 +27,7 @@ from dledger_py.ledger.config import split_address
 
 LISTEN: Final = "127.0.0.1:10911"  # The default for a single member.
 VIP_PORT_DISTANCE: Final = 2
-"""The offset of RocketMQ's "fast" listener. Old clients and dashboards connect to port - 2."""
+"""How far RocketMQ's VIP port is below the client port. Old clients and dashboards use it."""
 PEER_PORT_DISTANCE: Final = 1  # RocketMQ also replicates on 10912 when it serves clients on 10911.
 PORT_MAX: Final = 65535
 ANY_ADDRESS: Final = frozenset({"", "0.0.0.0", "::", "*"})
@@ -318,7 +318,7 @@ def _claims(
             yield _Claim(setting=f"{group.place}members.{name}", address=address)
         own = group.members.get(node)
         below = vip_port(_port(own)) if own is not None and vip else None
-        # Behind a NAT, port - 2 belongs to another machine.
+        # Behind a NAT, the VIP port of the advertised address is on another machine, so skip it.
         if (
             own is not None
             and below

@@ -13,16 +13,16 @@ from dledger_py.broker.state.topics import QUEUES_MAX
 NAME_BYTES_MAX: Final = 64
 """The maximum length of a cluster or broker group name, in UTF-8 bytes.
 
-Log files store names of up to this length. Some topic names also contain these names, and are
-limited to 127 bytes including a prefix of 29 bytes.
+Log files store names of up to this length. These names also appear in some topic names, after a
+prefix of 29 bytes, and a topic name is limited to 127 bytes.
 """
 
 FORBIDDEN_IN_NAMES: Final = frozenset("/\\:;,\"'`<>")
 """The characters that a cluster or broker group name must not contain.
 
 Clients, tools and name servers use some of them as separators, and directories are named after
-broker groups. A quote in a name is usually a mistake, made in a file format that does not quote
-strings.
+broker groups. A quotation mark usually means that someone quoted a value in a file format that does
+not use quotes.
 """
 
 DAY_MS: Final = 24 * 3_600_000
@@ -30,8 +30,7 @@ PETABYTE: Final = 1 << 50
 TERABYTE: Final = 1 << 40
 
 DRAIN_MS_MAX: Final = 45_000
-"""The limit for `drain_ms`. Shutdown must finish within the 60 s that the files in deploy/ allow.
-"""
+"""The limit for `drain_ms`. The files in deploy/ allow 60 s for the whole shutdown."""
 
 MESSAGE_BYTES_LIMIT: Final = 7 * 1024 * 1024
 """The limit for `max_message_bytes`. A message and its properties must fit in an 8 MiB entry."""
@@ -64,7 +63,7 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
     "ledger.scrub_max_bytes_per_s": (0, TERABYTE),
     "ledger.fetch_max_bytes_per_s": (64 << 10, TERABYTE),
 }
-"""The minimum and maximum of each numeric setting. Other values suggest a wrong unit."""
+"""The minimum and maximum of each numeric setting. A value outside them is often a unit mix-up."""
 
 
 def check_range(setting: str, value: int) -> None:

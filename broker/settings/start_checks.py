@@ -49,7 +49,7 @@ async def wait_for_names(config: BrokerConfig) -> None:
     async with open_name_waiter(partial(open_metrics_port, config)) as names:
         for group in groups:
             await names.wait_resolved(_advertised(group))
-            if group.stable_address:  # Message ids contain its IP address.
+            if group.stable_address:  # Message ids contain the IP address of the stable address.
                 host, port = split_address(group.stable_address, of="stable_address")
                 await names.wait_resolved(
                     ListenAddress(setting="stable_address", host=host, port=port)
@@ -181,7 +181,7 @@ def _check_node(config: BrokerConfig) -> None:
 
 
 def _other_node_here(config: BrokerConfig) -> str | None:
-    """Return the other member whose address belongs to this machine, if this node's does not."""
+    """Return the member whose address belongs to this machine, unless it is `config.node`."""
     own = _advertised(config).host
     if is_local_host(own):
         return None
