@@ -109,7 +109,7 @@ class Broker:
             config,
             environment or Environment(),
             perform=self._perform,
-            on_deduplication_loaded=self._may_be_ready,
+            on_deduplication_loaded=self._check_readiness,
             peer_acceptor=peer_acceptor,
         )
         components = components or Components()
@@ -122,7 +122,7 @@ class Broker:
         self.monitor = BrokerMonitor(context, self.deliveries, self.redelivery, peer_credentials)
         losses = UnreadLosses(context, self.monitor.events)
         self.retention = components.retention(context, self.deliveries, self.redelivery, losses)
-        self.clock_monitor = ClockMonitor(context, self._may_be_ready, self._clock_stepped)
+        self.clock_monitor = ClockMonitor(context, self._check_readiness, self._clock_stepped)
         self.key_index = KeyIndex(context, context.config.data_dir / "keyindex")
         self.check_back = components.check_back(context)
         self.feature_levels = FeatureLevelUpgrader(context)
@@ -145,7 +145,7 @@ class Broker:
                 events=self.monitor.events,
             )
         )
-        self._client_listener = ClientListener(context, on_ready or _nothing)
+        self._client_listener = ClientListener(context, on_ready or _no_op)
         context.settings.on_change(self._settings_changed)
         context.ledger.on_role_change(self._ledger_role_changed)
         context.leadership.on_handover = self._leading_changed
@@ -242,7 +242,7 @@ class Broker:
         self.clock_monitor.role_changed()
         self._role_changed()
 
-    def _may_be_ready(self) -> None:
+    def _check_readiness(self) -> None:
         """Re-evaluate the role when a readiness condition is met (`BrokerContext.view`)."""
         self._role_changed()
         self.context.flush()
@@ -300,5 +300,5 @@ class Broker:
             create_standard_tables(self.context)
 
 
-def _nothing() -> None:
+def _no_op() -> None:
     """Do nothing. This is the default `on_ready` callback."""

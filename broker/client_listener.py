@@ -37,8 +37,8 @@ log = structlog.get_logger()
 STEP_S: Final = 0.25
 """The duration of each of the first two steps. Their sum is less than any client's retry delay."""
 
-OPEN_REQUESTS_S: Final = 1.0  # The time limit for the third step.
-IDLE_CHECK_S: Final = (
+OUTSTANDING_REQUESTS_TIMEOUT_S: Final = 1.0  # The time limit for the third step.
+IDLE_CHECK_INTERVAL_S: Final = (
     0.02  # How often to check for connections that became idle without a response.
 )
 
@@ -94,11 +94,11 @@ class ClientListener:
             if not self._ready_reported:
                 self._ready_reported = True
                 self.on_ready()
-            async with trio.open_nursery() as watching:
+            async with trio.open_nursery() as watcher_nursery:
                 if broker.config.stable_address:
-                    watching.start_soon(self._drain_when_isolated)
+                    watcher_nursery.start_soon(self._drain_when_isolated)
                 await inbox.wait_closed()
-                watching.cancel_scope.cancel()
+                watcher_nursery.cancel_scope.cancel()
             broker.server.close_listeners()
             await self._drain()
             nursery.cancel_scope.cancel()
@@ -130,9 +130,9 @@ class ClientListener:
         self._end_long_polls()
         with trio.move_on_after(step_s):
             await server.wait_no_connections()
-        for _ in range(round(OPEN_REQUESTS_S / IDLE_CHECK_S)):
+        for _ in range(round(OUTSTANDING_REQUESTS_TIMEOUT_S / IDLE_CHECK_INTERVAL_S)):
             server.close_idle()
-            with trio.move_on_after(IDLE_CHECK_S):
+            with trio.move_on_after(IDLE_CHECK_INTERVAL_S):
                 await server.wait_no_connections()
                 return
 

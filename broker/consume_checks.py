@@ -72,8 +72,8 @@ def filter_of(expression_type: str | None, expression: str | None) -> MessageFil
         except FilterError as error:
             raise ExpressionUnreadable(str(error)) from error
     if len(expression or "") > _CACHED_LENGTH_MAX:
-        return _codes_of(expression_type, expression)
-    return _codes(expression_type, expression)
+        return _tag_hashes(expression_type, expression)
+    return _cached_tag_hashes(expression_type, expression)
 
 
 def is_by_tag(expression_type: str | None) -> bool:
@@ -81,7 +81,7 @@ def is_by_tag(expression_type: str | None) -> bool:
     return expression_type in (None, "", TAG_EXPRESSION)
 
 
-def _codes_of(expression_type: str | None, expression: str | None) -> frozenset[int] | None:
+def _tag_hashes(expression_type: str | None, expression: str | None) -> frozenset[int] | None:
     """Return the hashes of the tags in an expression, or None if it matches all messages.
 
     The broker computes the hashes itself, because the Go and Java clients hash non-ASCII tags
@@ -99,4 +99,4 @@ def _codes_of(expression_type: str | None, expression: str | None) -> frozenset[
     return codes
 
 
-_codes = lru_cache(maxsize=4096)(_codes_of)  # Every pull needs the hashes.
+_cached_tag_hashes = lru_cache(maxsize=4096)(_tag_hashes)  # Every pull needs the hashes.

@@ -241,14 +241,14 @@ class BrokerContext:
     def redispatch(self, connection: ResponseWriter, frame: Frame) -> None:
         """Handle a request that was waiting for this member to become the leader."""
         try:
-            waiting: Any = self.routes.respond(connection, frame)
+            pending_handler: Any = self.routes.respond(connection, frame)
         except FailStop:
             raise
         except Exception:
             # As in the server, the client has received an error and other requests continue.
             log.exception("broker.handler_failed", code=frame.code)
         else:
-            assert waiting is None, "writes have no async handlers"
+            assert pending_handler is None, "writes have no async handlers"
         self.flush()
 
 

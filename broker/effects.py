@@ -54,13 +54,13 @@ class EffectPerformer:
     def _index(self, effects: Sequence[IndexMessages]) -> None:
         broker = self.broker
         broker.queues.index_all(effects)
-        pulls_wait, pops_wait = broker.long_polls.busy, broker.held_pops.busy
+        has_waiting_pulls, has_waiting_pops = broker.long_polls.busy, broker.held_pops.busy
         for effect in effects:
             topic = effect.topic
-            if pulls_wait and broker.long_polls.waits(topic, effect.queue_id):
+            if has_waiting_pulls and broker.long_polls.waits(topic, effect.queue_id):
                 codes = [code for (code,) in UNIT_TAGS_CODE.iter_unpack(effect.units)]
                 broker.long_polls.wake(topic, effect.queue_id, codes)
-            if pops_wait:
+            if has_waiting_pops:
                 broker.held_pops.arrived(topic, effect.queue_id)
             if topic in WAITING_TOPICS:
                 self.deliveries.indexed(topic, effect.queue_id)
@@ -78,8 +78,8 @@ class EffectPerformer:
             case DropQueues(topic):
                 broker.queues.drop(topic)
                 broker.rates.forget_topic(topic)
-            case BeginQueues(topic, begun):
-                for queue_id, first_offset in begun:
+            case BeginQueues(topic, first_offsets):
+                for queue_id, first_offset in first_offsets:
                     broker.queues.begin(topic, queue_id, first_offset)
             case TopicsChanged(topics):
                 broker.long_polls.wake_topics(topics)

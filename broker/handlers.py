@@ -67,7 +67,7 @@ def request_handlers(
     topic_checks = TopicChecks(broker)
     cache = broker.deduplication_cache
     duplicates = DuplicateLookup(broker, cache) if cache is not None else None
-    served = with_refusals(
+    all_routes = with_refusals(
         routes(
             (
                 FastSends(broker, duplicates),
@@ -102,4 +102,4 @@ def request_handlers(
             )
         )
     )
-    return for_whole_group(broker, served)
+    return for_whole_group(broker, all_routes)

@@ -40,11 +40,11 @@ class RetryWithheld(NotPermitted):
     other topics and retry this one.
     """
 
-    def __init__(self, record: Record, missing: Need) -> None:
+    def __init__(self, record: Record, missing_permission: Need) -> None:
         super().__init__(
             f"the retry at offset {record.queue_offset} of {record.topic} needs Sub on "
-            f"{missing[0]!r}; grant that permission, or reset the group's offset in the retry "
-            "topic to skip the message"
+            f"{missing_permission[0]!r}; grant that permission, or reset the group's offset in "
+            "the retry topic to skip the message"
         )
 
 
@@ -131,7 +131,10 @@ def require_original_topics(
 
 
 def filter_for_pop(
-    broker: BrokerContext, context: RequestContext, request: PopMessage, wanted: MessageFilter
+    broker: BrokerContext,
+    context: RequestContext,
+    request: PopMessage,
+    requested_filter: MessageFilter,
 ) -> MessageFilter:
     """Return a filter that combines `requested_filter` with the user's permissions.
 
@@ -143,21 +146,23 @@ def filter_for_pop(
     topic = request.topic
     access = MessageAccess.of(broker, context, topic, SUB)
     if access is None or not broker.guard.enforces:
-        return wanted
+        return requested_filter
     # A trace names its topics in the message body, which filters cannot inspect.
     if is_trace_topic(topic):
         broker.guard.require(context, (EVERY_TOPIC, SUB))
-        return wanted
+        return requested_filter
     requester, original_topics = access.requester, OriginalTopics(broker)
     is_own_retry = is_retry_topic_of(topic, request.consumer_group)
 
     def evaluate(properties: Properties) -> bool:
         if all(map(requester.may, _needs(original_topics.of_properties(topic, properties), SUB))):
-            return matches(wanted, properties)
+            return matches(requested_filter, properties)
         return is_own_retry
 
     # The text must identify the user, because filters with the same text share their scan progress.
-    return SqlFilter(f"{wanted} for {requester.account.user.name} at {requester.source}", evaluate)
+    return SqlFilter(
+        f"{requested_filter} for {requester.account.user.name} at {requester.source}", evaluate
+    )
 
 
 def require_popped(
@@ -173,8 +178,8 @@ def require_popped(
     """
     if access := MessageAccess.of(broker, context, stored_in, SUB):
         for record in decode_records(body):
-            if missing := access.missing(record):
-                raise RetryWithheld(record, missing)
+            if missing_permission := access.missing(record):
+                raise RetryWithheld(record, missing_permission)
 
 
 def matches(message_filter: MessageFilter, properties: Properties) -> bool:

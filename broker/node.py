@@ -86,9 +86,15 @@ class Node:
         groups = config.by_group()
         self._on_ready = on_ready
         self._unready = len(groups)
-        shared, files = len(groups) > 1, config.ledger.tls
-        credentials = PeerCredentials(config.node, files) if shared and files is not None else None
-        self.peer_acceptor = _peer_acceptor(config, environment, credentials) if shared else None
+        has_several_groups, files = len(groups) > 1, config.ledger.tls
+        credentials = (
+            PeerCredentials(config.node, files)
+            if has_several_groups and files is not None
+            else None
+        )
+        self.peer_acceptor = (
+            _peer_acceptor(config, environment, credentials) if has_several_groups else None
+        )
         self.brokers = tuple(
             Broker(
                 group_config,
@@ -182,7 +188,7 @@ async def serve(config: BrokerConfig) -> None:
     await trio.to_thread.run_sync(check_start, config, abandon_on_cancel=True)
     listener = await trio.to_thread.run_sync(open_metrics_port, config)
 
-    def ready() -> None:
+    def on_ready() -> None:
         addresses = [
             join_address(host, port)
             for broker in node.brokers
@@ -198,11 +204,13 @@ async def serve(config: BrokerConfig) -> None:
         _create_data_directory(group)
     node: Node
     endpoint = Endpoint()
-    shared = inherited_listeners()
+    shared_listeners = inherited_listeners()
 
-    def make() -> Node:
+    def create_node() -> Node:
         nonlocal node
-        node = Node(config, on_ready=ready, environment=Environment(shared_listeners=shared))
+        node = Node(
+            config, on_ready=on_ready, environment=Environment(shared_listeners=shared_listeners)
+        )
         endpoint.sources = [broker.monitor for broker in node.brokers]
         endpoint.groups = {
             broker.context.config.broker_name: broker.monitor.serves_as_leader
@@ -214,16 +222,16 @@ async def serve(config: BrokerConfig) -> None:
         # Keep the metrics and gRPC ports open during a graceful shutdown. A load balancer drops a
         # member's client connections if the probe port is closed. It also keeps sending gRPC
         # clients here until the probes have failed.
-        until_stopped = await nursery.start(_keep_nursery)
-        until_stopped.cancel_scope.shield = True
+        shielded_nursery = await nursery.start(_keep_nursery)
+        shielded_nursery.cancel_scope.shield = True
         try:
             if listener is not None:
-                until_stopped.start_soon(endpoint.serve, listener)
+                shielded_nursery.start_soon(endpoint.serve, listener)
             is_balanced = any(group.stable_address for group in config.by_group())
-            await _start_proxy(config, until_stopped if is_balanced else nursery)
-            await live(make)
+            await _start_proxy(config, shielded_nursery if is_balanced else nursery)
+            await live(create_node)
         finally:
-            until_stopped.cancel_scope.cancel()
+            shielded_nursery.cancel_scope.cancel()
         nursery.cancel_scope.cancel()
 
 

@@ -30,7 +30,7 @@ TRACE_BYTES_MAX: Final = 1 << 20  # After decompression. Clients send at most 12
 LARGE_PROPERTIES_BYTES: Final = props.PROPERTIES_SIZE_MAX - 1024
 """The size above which a copy's properties may have been too large to include `RETRY_TOPIC`."""
 
-_WAITING_TOPICS: Final = frozenset(
+_STAGING_TOPICS: Final = frozenset(
     {names.SCHEDULE_TOPIC, names.TIMER_TOPIC, names.HALF_TOPIC, names.CHECKS_EXHAUSTED_TOPIC}
 )
 _COPY_PREFIXES: Final = (names.RETRY_PREFIX, names.DEAD_LETTER_PREFIX)
@@ -42,7 +42,7 @@ _TOPIC_FIELD: Final = 4
 
 def holds_other_topics(topic: str) -> bool:
     """Check whether a topic may contain messages that were originally sent to another topic."""
-    return topic.startswith(_COPY_PREFIXES) or topic in _WAITING_TOPICS or is_trace_topic(topic)
+    return topic.startswith(_COPY_PREFIXES) or topic in _STAGING_TOPICS or is_trace_topic(topic)
 
 
 def is_trace_topic(topic: str) -> bool:
@@ -112,14 +112,14 @@ class OriginalTopics:
 
         A trace yields `UNKNOWN`, because it names its topics in the body.
         """
-        if topic in _WAITING_TOPICS:
+        if topic in _STAGING_TOPICS:
             topic = properties.get(props.REAL_TOPIC, UNKNOWN)
             yield topic
         if topic.startswith(_COPY_PREFIXES):
             for origin in self._origins(topic, properties):
                 # A copy of a delayed message, a half message or a trace does not record its
                 # original topic.
-                yield UNKNOWN if origin in _WAITING_TOPICS or is_trace_topic(origin) else origin
+                yield UNKNOWN if origin in _STAGING_TOPICS or is_trace_topic(origin) else origin
         elif is_trace_topic(topic):
             yield UNKNOWN
 
@@ -128,12 +128,12 @@ class OriginalTopics:
 
         The result is empty if a client sent the message directly to this topic.
         """
-        _owner, _, popped = topic.partition("+")
+        _owner, _, popped_topic = topic.partition("+")
         origin = properties.get(props.RETRY_TOPIC)
-        if popped and not popped.startswith(_COPY_PREFIXES):
+        if popped_topic and not popped_topic.startswith(_COPY_PREFIXES):
             # `popped` and `origin` differ if the group popped the message from a shared retry
             # topic.
-            return sorted({popped, origin or popped})
+            return sorted({popped_topic, origin or popped_topic})
         if (
             _origin_is_unknown(origin)
             and len(props.encode(properties).encode()) > LARGE_PROPERTIES_BYTES

@@ -70,13 +70,13 @@ def fit_properties(properties: Mapping[str, str], required: Collection[str] = ()
     free_bytes = props.PROPERTIES_SIZE_MAX + 1 - len(encoded) + sum(sizes.values())
     if free_bytes < 0:
         return None
-    kept = dict(properties)
+    kept_properties = dict(properties)
     for key, size in sizes.items():
         if size <= free_bytes:
             free_bytes -= size
         else:
-            del kept[key]
-    return props.encode(kept).encode()[: props.PROPERTIES_SIZE_MAX]
+            del kept_properties[key]
+    return props.encode(kept_properties).encode()[: props.PROPERTIES_SIZE_MAX]
 
 
 def fit_stored_properties(properties: Mapping[str, str]) -> bytes:

@@ -36,13 +36,13 @@ def client_host(context: RequestContext) -> bytes:
 
     **Raises** InvalidParameter if that field is malformed.
     """
-    forwarded = context.frame.fields.get(BORN_HOST)
-    if forwarded is not None:
-        host, _, port = forwarded.rpartition(":")
+    forwarded_address = context.frame.fields.get(BORN_HOST)
+    if forwarded_address is not None:
+        host, _, port = forwarded_address.rpartition(":")
         try:
             return pack_host(host, int(port))
         except ValueError as error:
-            raise InvalidParameter(f"{BORN_HOST} {forwarded!r} is not host:port") from error
+            raise InvalidParameter(f"{BORN_HOST} {forwarded_address!r} is not host:port") from error
     return context.connection.packed_remote
 
 

@@ -19,7 +19,7 @@ from dledger_py.broker.settings.membership import vip_port
 from dledger_py.ledger.config import split_address
 from dledger_py.runtime.host import Socket
 
-LEADERLESS_S: Final = 2.0
+LEADERLESS_TIMEOUT_S: Final = 2.0
 """How long the group may be without a leader before every member accepts connections.
 
 Clients can then read messages, and their writes fail instead of timing out. This period is longer
@@ -54,7 +54,7 @@ class SharedListeners(SupervisedTask):
         while True:
             now, has_leader = trio.current_time(), broker.view().leader is not None
             leaderless_since = inf if has_leader else min(leaderless_since, now)
-            accept_at = now if broker.leadership.leads else leaderless_since + LEADERLESS_S
+            accept_at = now if broker.leadership.leads else leaderless_since + LEADERLESS_TIMEOUT_S
             changed = broker.leadership.next_role_change()
             async with trio.open_nursery() as nursery:
                 for listener in listeners_of(broker):

@@ -18,7 +18,7 @@ TICK_S: Final = 0.025  # The maximum delay for a batched offset commit or an exp
 # The number of meters to sample before yielding to the event loop, which takes up to 2 ms.
 METERS_PER_SLICE: Final = 250
 # How often to check for expired clients, as in RocketMQ. Clients expire after 120 s.
-CLIENTS_CHECK_S: Final = 10
+CLIENT_CHECK_INTERVAL_S: Final = 10
 
 
 @define(eq=False)
@@ -56,5 +56,5 @@ class Ticker(SupervisedTask):
                 await trio.lowlevel.checkpoint()
         broker.rates.set_date(time.localtime(broker.now_ms() // 1000)[:3])
         broker.disk.check()
-        if now_s % CLIENTS_CHECK_S == 0:
+        if now_s % CLIENT_CHECK_INTERVAL_S == 0:
             self.heartbeats.expire()

@@ -29,8 +29,10 @@ def dry_run_topics(state: Tables, puts: Sequence[PutTopic], pending_creations: i
             scratch.topics.restore(existing)
         with errors_prefixed_with("topic", put.name):
             _apply(scratch, put)
-    created = sum(put.name not in state.topics for put in puts)
-    _check_limit("topics", len(state.topics), created and created + pending_creations, TOPICS_MAX)
+    new_count = sum(put.name not in state.topics for put in puts)
+    _check_limit(
+        "topics", len(state.topics), new_count and new_count + pending_creations, TOPICS_MAX
+    )
 
 
 def dry_run_groups(state: Tables, puts: Sequence[PutGroup], pending_creations: int) -> None:
@@ -44,8 +46,10 @@ def dry_run_groups(state: Tables, puts: Sequence[PutGroup], pending_creations: i
     for put in puts:
         with errors_prefixed_with("group", put.config.name):
             _apply(scratch, put)
-    created = sum(put.config.name not in state.groups for put in puts)
-    _check_limit("groups", len(state.groups), created and created + pending_creations, GROUPS_MAX)
+    new_count = sum(put.config.name not in state.groups for put in puts)
+    _check_limit(
+        "groups", len(state.groups), new_count and new_count + pending_creations, GROUPS_MAX
+    )
 
 
 @contextmanager
@@ -65,9 +69,9 @@ def _apply(scratch: Tables, command: PutTopic | PutGroup) -> None:
         raise InvalidParameter(reply.detail)
 
 
-def _check_limit(kind: str, existing: int, created: int, limit: int) -> None:
-    if created and existing + created > limit:
+def _check_limit(kind: str, existing: int, new_count: int, limit: int) -> None:
+    if new_count and existing + new_count > limit:
         raise InvalidParameter(
-            f"creating at least {created} new {kind} would exceed the limit of {limit} "
+            f"creating at least {new_count} new {kind} would exceed the limit of {limit} "
             f"({existing} already exist)"
         )

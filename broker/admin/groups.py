@@ -31,7 +31,7 @@ from dledger_py.remoting.commands.groups import (
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 
-LIST_MAX: Final = 1_000  # Groups per request. Each group needs one log entry.
+GROUPS_PER_REQUEST_MAX: Final = 1_000  # Groups per request. Each group needs one log entry.
 
 
 @define(eq=False)
@@ -64,9 +64,9 @@ class GroupHandler:
             return broker.leadership.relay(context)
         body = decode_body(GroupConfigs, context.frame.body)
         configs = body.check_only or body.group_config_list
-        if len(configs) > LIST_MAX:
+        if len(configs) > GROUPS_PER_REQUEST_MAX:
             raise InvalidParameter(
-                f"the request has {len(configs)} groups, but the limit is {LIST_MAX}"
+                f"the request has {len(configs)} groups, but the limit is {GROUPS_PER_REQUEST_MAX}"
             )
         puts = []
         for config in configs:
@@ -77,12 +77,12 @@ class GroupHandler:
             return Response()
         return broker.proposer.propose_and_respond(puts, context)
 
-    def _put(self, requested: GroupConfig, context: RequestContext) -> commands.PutGroup:
+    def _put(self, wire_config: GroupConfig, context: RequestContext) -> commands.PutGroup:
         """Validate and authorise a group's settings, and return the command that stores them.
 
         **Raises** InvalidParameter or Refused if the settings are invalid.
         """
-        config = group_from_wire(requested)
+        config = group_from_wire(wire_config)
         policy_of(config.retry_policy)
         existing = self.broker.state.groups.get(config.name)
         actions = CREATE_GROUP if existing is None else UPDATE_GROUP
@@ -111,17 +111,17 @@ class GroupHandler:
             raise InvalidParameter(
                 f"group '{request.group_name}' is a system group and cannot be deleted"
             )
-        now_ms, name, clean = broker.now_ms(), request.group_name, request.clean_offset
-        deletion = commands.DeleteGroup(stamped_ms=now_ms, name=name, clean_offsets=clean)
-        if not clean:
+        now_ms, name, clean_offsets = broker.now_ms(), request.group_name, request.clean_offset
+        deletion = commands.DeleteGroup(stamped_ms=now_ms, name=name, clean_offsets=clean_offsets)
+        if not clean_offsets:
             return broker.proposer.propose_and_respond([deletion], context)
-        connected = broker.client_table.consumer_group(name)
-        resets = [*restart_resets(broker.state, connected, now_ms)] if connected else []
-        retries = (
+        online_group = broker.client_table.consumer_group(name)
+        resets = [*restart_resets(broker.state, online_group, now_ms)] if online_group else []
+        retry_topic_deletions = (
             commands.DeleteTopic(stamped_ms=now_ms, name=topic)
             for topic in retry_topics.of_group(broker.state, name)
         )
-        response = broker.proposer.propose_and_respond([deletion, *retries], context)
+        response = broker.proposer.propose_and_respond([deletion, *retry_topic_deletions], context)
         if resets:
             recreate_group(broker, name)
         # The state machine declines these resets if automatic group creation is disabled.

@@ -29,7 +29,7 @@ from dledger_py.remoting.commands.queries import (
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.message import decode_record
 
-UNIQUE_MAX: Final = 32  # Results per unique id; RocketMQ's defaultQueryMaxNum.
+UNIQUE_ID_RESULTS_MAX: Final = 32  # Results per unique id; RocketMQ's defaultQueryMaxNum.
 
 
 @define(eq=False)
@@ -65,20 +65,20 @@ class LookupHandler:
             unique=unique,
             before=LOG_POSITION_MAX if request.before_offset is None else request.before_offset,
         )
-        found = await self.search.find(
+        result = await self.search.find(
             query,
-            min(request.max_num, UNIQUE_MAX) if unique else request.max_num,
+            min(request.max_num, UNIQUE_ID_RESULTS_MAX) if unique else request.max_num,
             accepts=access.may_show if access else None,
         )
-        if not found.records:
-            raise MessageNotFound(request.topic) if found.complete else SearchAborted()
+        if not result.records:
+            raise MessageNotFound(request.topic) if result.complete else SearchAborted()
         index = self.search.index
         return Response(
             QueryReply(
                 index_last_update_timestamp=index.last_ms,
                 index_last_update_phyoffset=index.next_position,
             ),
-            body=b"".join(found.records),
+            body=b"".join(result.records),
         )
 
     @handles(ViewMessage)

@@ -91,7 +91,7 @@ class StatusHandler:
                     remote_address=client.address,
                     language=client.language,
                     version=client.version,
-                    last_update_timestamp=client.beat_ms + monotonic_to_wall_ms,
+                    last_update_timestamp=client.heartbeat_ms + monotonic_to_wall_ms,
                 )
                 for client in clients.values()
             )
@@ -102,9 +102,9 @@ class StatusHandler:
     @handles(QueryTopicGroups)
     def groups_of_topic(self, request: QueryTopicGroups, context: RequestContext) -> Response[None]:
         """Return the consumer groups that are consuming a topic or have committed offsets in it."""
-        online = self.broker.client_table.consumer_groups_of(request.topic)
-        committed = self.broker.state.offsets.groups_of(request.topic)
-        groups = sorted({*online, *committed})
+        online_groups = self.broker.client_table.consumer_groups_of(request.topic)
+        groups_with_offsets = self.broker.state.offsets.groups_of(request.topic)
+        groups = sorted({*online_groups, *groups_with_offsets})
         return Response(body=encode_body(GroupList(group_list=tuple(groups))))
 
     @handles(ViewStatistic)

@@ -72,11 +72,11 @@ class QueueStatisticsHandler:
         table = {}
         for queue_id in self._queue_ids(topic.name, topic.queues):
             end = broker.queues.next_offset(topic.name, queue_id)
-            newest = await broker.stored_times.of(topic.name, queue_id, end - 1) if end else None
+            newest_ms = await broker.stored_times.of(topic.name, queue_id, end - 1) if end else None
             table[self._queue(topic.name, queue_id)] = QueueOffsets(
                 min_offset=broker.queues.min_offset(topic.name, queue_id),
                 max_offset=end,
-                last_update_timestamp=newest or 0,
+                last_update_timestamp=newest_ms or 0,
             )
         tps = broker.rates.put_by_topic.of(topic.name).per_second(TPS_WINDOW_S)
         return Response(body=encode_body(TopicStats(offset_table=table, topic_put_tps=tps)))
@@ -114,8 +114,8 @@ class QueueStatisticsHandler:
             level: self.broker.state.moves.cursor(names.SCHEDULE_TOPIC, level - 1)
             for level in range(1, len(LEVELS_MS) + 1)
         }
-        moved = {level: offset for level, offset in table.items() if offset}
-        return Response(body=encode_body(DelayOffsets(offset_table=moved)))
+        used_levels = {level: offset for level, offset in table.items() if offset}
+        return Response(body=encode_body(DelayOffsets(offset_table=used_levels)))
 
     @handles(QueryGroupTopics)
     def topics_of_group(self, request: QueryGroupTopics, context: RequestContext) -> Response[None]:
@@ -153,19 +153,19 @@ class QueueStatisticsHandler:
         `INT64_MAX`.
         """
         topic, offsets = request.topic, self.broker.state.offsets
-        compared = dict(offsets.of_topic(request.compare_group, topic))
-        ignored = set(request.filter_groups.split(","))
-        lowest: dict[int, int] = {}
+        compared_offsets = dict(offsets.of_topic(request.compare_group, topic))
+        ignored_groups = set(request.filter_groups.split(","))
+        lowest_offsets: dict[int, int] = {}
         for group in offsets.groups_of(topic):
-            if group in ignored:
+            if group in ignored_groups:
                 continue
             for queue_id, offset in offsets.of_topic(group, topic).items():
                 if offset >= self.broker.queues.min_offset(topic, queue_id):
-                    lowest[queue_id] = min(offset, lowest.get(queue_id, INT64_MAX))
-        for queue_id, offset in compared.items():
-            if lowest.get(queue_id, INT64_MAX) > offset:
-                lowest[queue_id] = INT64_MAX
-        return Response(body=encode_body(CorrectionOffsets(correction_offsets=lowest)))
+                    lowest_offsets[queue_id] = min(offset, lowest_offsets.get(queue_id, INT64_MAX))
+        for queue_id, offset in compared_offsets.items():
+            if lowest_offsets.get(queue_id, INT64_MAX) > offset:
+                lowest_offsets[queue_id] = INT64_MAX
+        return Response(body=encode_body(CorrectionOffsets(correction_offsets=lowest_offsets)))
 
     @handles(GetAllConsumeStats)
     async def all_consume_stats(
@@ -242,24 +242,24 @@ class QueueStatisticsHandler:
         )
 
     def _subscription(self, group: str, topic: str) -> SubscriptionData | None:
-        connected = self.broker.client_table.consumer_group(group)
-        return connected.subscriptions.get(topic) if connected else None
+        online_group = self.broker.client_table.consumer_group(group)
+        return online_group.subscriptions.get(topic) if online_group else None
 
     async def _time_span(self, topic: str, queue_id: int, group: str) -> TimeSpan:
         broker = self.broker
         first = broker.queues.min_offset(topic, queue_id)
         end = broker.queues.next_offset(topic, queue_id)
         offset = broker.state.offsets.get(group, topic, queue_id) or 0
-        oldest = await self._stored_ms(topic, queue_id, first)
-        waiting = await self._stored_ms(topic, queue_id, max(first, offset))
+        oldest_ms = await self._stored_ms(topic, queue_id, first)
+        unconsumed_ms = await self._stored_ms(topic, queue_id, max(first, offset))
         return TimeSpan(
             message_queue=self._queue(topic, queue_id),
-            min_time_stamp=oldest,
+            min_time_stamp=oldest_ms,
             max_time_stamp=await self._stored_ms(topic, queue_id, end - 1),
             consume_time_stamp=await self._stored_ms(topic, queue_id, offset - 1)
             if offset
-            else oldest,
-            delay_time=0 if waiting < 0 else max(0, broker.now_ms() - waiting),
+            else oldest_ms,
+            delay_time=0 if unconsumed_ms < 0 else max(0, broker.now_ms() - unconsumed_ms),
         )
 
     async def _stored_ms(self, topic: str, queue_id: int, offset: int) -> int:
@@ -278,12 +278,12 @@ class QueueStatisticsHandler:
         broker = self.broker
         offset = broker.state.offsets.get(group, topic, queue_id) or 0
         last_ms = await broker.stored_times.of(topic, queue_id, offset - 1)
-        connected = broker.client_table.consumer_group(group)
-        pulled = connected.pulled.get((topic, queue_id), 0) if connected else 0
+        online_group = broker.client_table.consumer_group(group)
+        pull_offset = online_group.pulled.get((topic, queue_id), 0) if online_group else 0
         return QueueProgress(
             broker_offset=broker.queues.next_offset(topic, queue_id),
             consumer_offset=offset,
-            pull_offset=max(pulled, offset),
+            pull_offset=max(pull_offset, offset),
             last_timestamp=last_ms or 0,
         )
 
@@ -300,18 +300,18 @@ class QueueStatisticsHandler:
         the group has unsubscribed from are also omitted, unless they are in `topic_list`.
         """
         broker = self.broker
-        connected = broker.client_table.consumer_group(group)
+        online_group = broker.client_table.consumer_group(group)
         if topic_list:
             topics = topic_list.split(";")
         elif topic:
-            topics = [] if has_left(connected, topic) else [topic]
+            topics = [] if has_left(online_group, topic) else [topic]
         else:
-            subscribed = connected.subscriptions if connected else {}
-            topics = sorted({*broker.state.offsets.topics_of(group), *subscribed})
-            retry = names.retry_topic_name(group)
-            if retry in broker.state.topics and retry not in topics:
-                topics.append(retry)
-            topics = [name for name in topics if not has_left(connected, name)]
+            subscriptions = online_group.subscriptions if online_group else {}
+            topics = sorted({*broker.state.offsets.topics_of(group), *subscriptions})
+            retry_topic = names.retry_topic_name(group)
+            if retry_topic in broker.state.topics and retry_topic not in topics:
+                topics.append(retry_topic)
+            topics = [name for name in topics if not has_left(online_group, name)]
         for name in topics:
             config = broker.state.topics.get(name)
             if config is not None:
@@ -328,8 +328,8 @@ class QueueStatisticsHandler:
         queue_ids = list(range(count))
         for queue_id in state.queues.written(topic):
             if queue_id >= count:
-                consumed = state.offsets.get(group, topic, queue_id) if group else None
-                first = max(consumed or 0, queues.min_offset(topic, queue_id))
+                committed_offset = state.offsets.get(group, topic, queue_id) if group else None
+                first = max(committed_offset or 0, queues.min_offset(topic, queue_id))
                 if first < queues.next_offset(topic, queue_id):
                     queue_ids.append(queue_id)
         return queue_ids

@@ -87,8 +87,8 @@ class RelayHandler:
             if self.broker.guard.enforces:
                 self._check_recipient(client, request.consumer_group, decode_record(message))
             with self.calls.track_in_flight(len(message)):
-                named = evolve(request, broker_name=self.broker.config.broker_name)
-                return relayed_response(await self.calls.call(client, named, message))
+                client_request = evolve(request, broker_name=self.broker.config.broker_name)
+                return relayed_response(await self.calls.call(client, client_request, message))
 
     @handles(GetConsumerStatus)
     async def status(self, request: GetConsumerStatus, context: RequestContext) -> Response[None]:
@@ -109,35 +109,38 @@ class RelayHandler:
             )
         status_request = GetStatusFromClient(topic=request.topic, group=request.group)
         table: dict[str, dict[MessageQueue, int]] = {}
-        left_bytes = TABLE_BYTES_MAX
+        remaining_bytes = TABLE_BYTES_MAX
 
-        async def ask(client: ConnectedClient) -> None:
-            nonlocal left_bytes
+        async def query_consumer(client: ConnectedClient) -> None:
+            nonlocal remaining_bytes
             try:
                 with self.calls.track_in_flight(context.frame.size):
                     frame = await self.calls.call(client, status_request)
-                if frame.code != ResponseCode.SUCCESS or len(frame.body) > left_bytes:
+                if frame.code != ResponseCode.SUCCESS or len(frame.body) > remaining_bytes:
                     return
-                left_bytes -= len(frame.body)
-                reported = decode_body(ConsumerStatus, frame.body)
+                remaining_bytes -= len(frame.body)
+                consumer_status = decode_body(ConsumerStatus, frame.body)
             except (ClientSilent, ClientGone, TooManyCalls, MalformedBody):
                 return
-            table[client.client_id] = dict(reported.message_queue_table)
+            table[client.client_id] = dict(consumer_status.message_queue_table)
 
         async with trio.open_nursery() as nursery:
             for client in clients:
-                nursery.start_soon(ask, client)
+                nursery.start_soon(query_consumer, client)
         return Response(body=encode_body(ConsumerStatus(consumer_table=table)))
 
     def _check_recipient(self, client: ConnectedClient, group: str, record: Record) -> None:
         """**Raises** AccessDenied unless the consumer is allowed to consume the message."""
         broker = self.broker
-        stored_in = on_consumed_topic(destination_of(record), group)
-        for need in (stored_in, *needs_of_record(broker, record, SUB)):
+        topic_permission = on_consumed_topic(destination_of(record), group)
+        for need in (topic_permission, *needs_of_record(broker, record, SUB)):
             if client.behind_proxy:
                 # The connection belongs to the proxy, which has checked the subscriptions.
-                known = broker.client_table.consumer_group(group)
-                topics = (names.retry_topic_name(group), *(known.subscriptions if known else ()))
+                online_group = broker.client_table.consumer_group(group)
+                topics = (
+                    names.retry_topic_name(group),
+                    *(online_group.subscriptions if online_group else ()),
+                )
                 allowed = any(need == on_topic(topic, SUB) for topic in topics)
             else:
                 allowed = broker.guard.connection_may(client.connection, need)
@@ -146,8 +149,8 @@ class RelayHandler:
                 raise AccessDenied(reason, reason)
 
     def _consumer(self, group: str, client_id: str) -> ConnectedClient | None:
-        known = self.broker.client_table.consumer_group(group)
-        return known.clients.get(client_id) if known is not None else None
+        online_group = self.broker.client_table.consumer_group(group)
+        return online_group.clients.get(client_id) if online_group is not None else None
 
     async def _forward_to_peers(
         self, group: str, client_id: str, context: RequestContext

@@ -91,25 +91,25 @@ class ReplicationStatusHandler:
         config, peer = broker.ledger.config, statistics.raft.peers[number]
         responsive = peer.ticks_since_contact * config.tick_ms <= config.election_timeout_ms
         streaming = responsive and peer.state == "streaming"
-        acknowledged = 0 if not peer.match else end
+        acked_position = 0 if not peer.match else end
         if 0 < peer.match < statistics.raft.last_index:  # The log may change concurrently.
-            acknowledged = min(
+            acked_position = min(
                 end,
                 await broker.run_in_thread(broker.log_reader.position_of, peer.match + 1),
             )
         return FollowerStatus(
             addr=broker.client_address_of(peer.peer) or peer.peer,
-            slave_ack_offset=acknowledged,
-            diff=end - acknowledged,
+            slave_ack_offset=acked_position,
+            diff=end - acked_position,
             in_sync=streaming,
             transferred_byte_in_second=self._speed() if streaming else 0,
-            transfer_from_where=acknowledged,
+            transfer_from_where=acked_position,
         )
 
     def _own_status(self, leader: str | None) -> ReplicationStatus:
         # `leader` is None if this member has not heard from a leader for an election timeout.
         broker = self.broker
-        heard_ms = broker.now_ms() if leader is not None else 0
+        last_contact_ms = broker.now_ms() if leader is not None else 0
         return ReplicationStatus(
             master=False,
             ha_client_runtime_info=FollowingStatus(
@@ -118,8 +118,8 @@ class ReplicationStatusHandler:
                 else "",
                 transferred_byte_in_second=self._speed(),
                 max_offset=broker.ledger.log.end_position,
-                last_read_timestamp=heard_ms,
-                last_write_timestamp=heard_ms,
+                last_read_timestamp=last_contact_ms,
+                last_write_timestamp=last_contact_ms,
                 master_flush_offset=broker.ledger.committed_position,
             ),
         )

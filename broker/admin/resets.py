@@ -48,7 +48,7 @@ offsets, in which case the copy needs several entries.
 
 assert QUEUES_MAX < 100_000, "a reset of all queues of a topic must fit in one log entry"
 
-Finish = Callable[["_Search"], None]
+FinishCallback = Callable[["_Search"], None]
 
 
 @define(eq=False)
@@ -59,9 +59,9 @@ class _Search:
     deferred: DeferredResponse[Any]
     remaining: list[int]
     """The ids of the queues that have not been searched yet."""
-    finish: Finish
-    found: dict[int, int] = field(factory=dict)
-    known_ms: dict[int, int] = field(factory=dict)
+    finish: FinishCallback
+    offsets: dict[int, int] = field(factory=dict)
+    store_times_ms: dict[int, int] = field(factory=dict)
     """The store times read so far in the current queue, keyed by log position."""
 
 
@@ -99,7 +99,7 @@ class ResetHandler:
         if not search.remaining:
             raise Refused("No queues to reset.")
         if request.queue_id >= 0 and request.offset is not None and request.offset != -1:
-            search.found[request.queue_id] = self._checked_offset(request, request.offset)
+            search.offsets[request.queue_id] = self._checked_offset(request, request.offset)
             search.remaining.clear()
         self._continue(search)
         return search.deferred
@@ -155,15 +155,15 @@ class ResetHandler:
                 search.finish(search)
                 return
             try:
-                search.found[search.remaining[-1]] = self._target(search, search.remaining[-1])
-            except RecordNotCached as cold:
-                self._fetch(search, cold.position)
+                search.offsets[search.remaining[-1]] = self._target(search, search.remaining[-1])
+            except RecordNotCached as cache_miss:
+                self._fetch(search, cache_miss.position)
                 return
             except Refused as error:
                 search.deferred.refuse(error)
                 return
             search.remaining.pop()
-            search.known_ms.clear()
+            search.store_times_ms.clear()
         self.broker.cold_reads.submit(
             _no_op, lambda _result: self._continue(search), search.deferred.refuse
         )
@@ -172,7 +172,7 @@ class ResetHandler:
         """Read the store time of the record at `position`, and then continue the search."""
 
         def on_read(stored_ms: int) -> None:
-            search.known_ms[position] = stored_ms
+            search.store_times_ms[position] = stored_ms
             self._continue(search)
 
         self.broker.cold_reads.submit(
@@ -191,7 +191,7 @@ class ResetHandler:
         if timestamp < 0:
             return self.broker.queues.next_offset(topic, queue_id)
         return self.broker.stored_times.search_nowait(
-            topic, queue_id, timestamp, Boundary.LOWER, search.known_ms
+            topic, queue_id, timestamp, Boundary.LOWER, search.store_times_ms
         )
 
     def _propose_reset(self, search: _Search) -> None:
@@ -200,16 +200,16 @@ class ResetHandler:
             stamped_ms=self.broker.now_ms(),
             group=request.group,
             topic=request.topic,
-            queues=tuple(sorted(search.found.items())),
+            queues=tuple(sorted(search.offsets.items())),
         )
 
-        def done(refusal: Exception | None) -> None:
+        def on_done(refusal: Exception | None) -> None:
             if refusal is None:
                 deferred.respond(self._respond(search))
             else:
                 deferred.refuse(refusal)
 
-        self.broker.proposer.propose(command, lambda _reply: done(None), done)
+        self.broker.proposer.propose(command, lambda _reply: on_done(None), on_done)
 
     def _respond(self, search: _Search) -> Response[Any]:
         return Response(body=encode_body(OffsetsByQueue(offset_table=self._table(search))))
@@ -220,7 +220,7 @@ class ResetHandler:
             MessageQueue(
                 topic=topic, broker_name=self.broker.config.broker_name, queue_id=queue_id
             ): offset
-            for queue_id, offset in sorted(search.found.items())
+            for queue_id, offset in sorted(search.offsets.items())
         }
 
     # --- client-side resets ----------------------------------------------------------------------
@@ -244,10 +244,10 @@ class ResetHandler:
 
     def _notify_clients(self, search: _Search) -> None:
         request = search.request
-        for queue_id, target in search.found.items():
+        for queue_id, target in search.offsets.items():
             current = self.broker.state.offsets.get(request.group, request.topic, queue_id)
             if not request.is_force and current is not None:
-                search.found[queue_id] = min(target, current)
+                search.offsets[queue_id] = min(target, current)
         group = self.broker.client_table.consumer_group(request.group)
         if group is None:  # The consumers disconnected during the lookup.
             search.deferred.refuse(NotOnline(request.group))
@@ -266,18 +266,18 @@ class ResetHandler:
         broker = self.broker
         offsets = broker.state.offsets
         source, destination = request.src_group, request.dest_group
-        connected = broker.client_table.consumer_group(source)
+        online_group = broker.client_table.consumer_group(source)
         for topic in (request.topic,) if request.topic else offsets.topics_of(source):
             if topic not in broker.state.topics:
                 continue
-            if not request.offline and connected and topic not in connected.subscriptions:
+            if not request.offline and online_group and topic not in online_group.subscriptions:
                 continue
-            copied = offsets.of_topic(source, topic)
-            if not copied:
+            source_offsets = offsets.of_topic(source, topic)
+            if not source_offsets:
                 continue
-            for queue_id in offsets.of_topic(destination, topic).keys() - copied.keys():
+            for queue_id in offsets.of_topic(destination, topic).keys() - source_offsets.keys():
                 yield destination, topic, queue_id, -1
-            for queue_id, offset in copied.items():
+            for queue_id, offset in source_offsets.items():
                 yield destination, topic, queue_id, offset
 
 

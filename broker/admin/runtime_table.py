@@ -22,7 +22,7 @@ VERSION_TEXT: Final = {479: "V5_3_3"}[OUR_VERSION]
 # The tools display thread pools. This broker has none: one event loop serves all requests.
 POOLS: Final = ("send", "pull", "litePull", "query", "ack")
 
-NO_POOL: Final = 2**31 - 1
+FREE_BUFFERS_WITHOUT_POOL: Final = 2**31 - 1
 """The number of free buffers that RocketMQ reports when it has no buffer pool."""
 
 _UNITS: Final = "KMGTPE"
@@ -46,9 +46,9 @@ class RuntimeTable:
         """Return all statistics, by key."""
         broker = self.broker
         statistics = broker.ledger.statistics()
-        waiting = statistics.proposals_waiting if statistics is not None else 0
+        pending_proposals = statistics.proposals_waiting if statistics is not None else 0
         usage = shutil.disk_usage(broker.ledger.config.data_dir)
-        used = used_text(usage)
+        used_ratio = used_text(usage)
         table = {
             "brokerVersionDesc": VERSION_TEXT,
             "brokerVersion": str(OUR_VERSION),
@@ -58,14 +58,14 @@ class RuntimeTable:
             "runtime": _duration_text(broker.now_ms() - self._started_ms),
             "commitLogMinOffset": str(broker.ledger.first_position),
             "commitLogMaxOffset": str(broker.ledger.committed_position),
-            "commitLogDiskRatio": used,
-            "consumeQueueDiskRatio": used,
+            "commitLogDiskRatio": used_ratio,
+            "consumeQueueDiskRatio": used_ratio,
             "commitLogDirCapacity": (
                 f"Total : {_bytes_text(usage.total)}, Free : {_bytes_text(usage.free)}."
             ),
             "dispatchBehindBytes": "0",
             "dispatchMaxBuffer": "0",
-            "remainTransientStoreBufferNumbs": str(NO_POOL),
+            "remainTransientStoreBufferNumbs": str(FREE_BUFFERS_WITHOUT_POOL),
             "remainHowManyDataToFlush": "0 B",
             "pageCacheLockTimeMills": "0",
             "earliestMessageTimeStamp": str(self._oldest.stored_ms()),
@@ -79,7 +79,7 @@ class RuntimeTable:
             "EndTransactionThreadPoolQueueCapacity": "0",
         }
         for pool in POOLS:
-            table[f"{pool}ThreadPoolQueueSize"] = str(waiting if pool == "send" else 0)
+            table[f"{pool}ThreadPoolQueueSize"] = str(pending_proposals if pool == "send" else 0)
             table[f"{pool}ThreadPoolQueueCapacity"] = "0"
             table[f"{pool}ThreadPoolQueueHeadWaitTimeMills"] = "0"
         return (
@@ -169,26 +169,26 @@ class RuntimeTable:
 
         RocketMQ does not have these keys.
         """
-        pops, redelivered = self.broker.state.pops, self.redelivery.statistics()
+        pops, redelivery_statistics = self.broker.state.pops, self.redelivery.statistics()
         return {
             "popInFlight": str(sum(queue.in_flight for _key, queue in pops.queues())),
             "popCheckpoints": str(pops.count),
             "popsWaiting": str(self.broker.held_pops.waiting),
-            "popRetried": str(redelivered.retried),
-            "popGivenUp": str(redelivered.given_up),
+            "popRetried": str(redelivery_statistics.retried),
+            "popGivenUp": str(redelivery_statistics.given_up),
         }
 
     def _rates(self) -> dict[str, str]:
         broker = self.broker
         rates, totals = broker.rates, broker.state.queues.totals()
-        got = rates.got.text()
+        delivery_rates = rates.got.text()
         table = {
             "putTps": rates.put.text(),
             "getFoundTps": rates.pulls_found.text(),
             "getMissTps": rates.pulls_missed.text(),
-            "getTotalTps": got,
-            "getTransferredTps": got,
-            "getTransferedTps": got,
+            "getTotalTps": delivery_rates,
+            "getTransferredTps": delivery_rates,
+            "getTransferedTps": delivery_rates,
             "putMessageTimesTotal": str(totals.messages),
             "putMessageSizeTotal": str(totals.bytes),
             "putMessageFailedTimes": str(rates.put_refused.total),

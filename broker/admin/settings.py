@@ -35,15 +35,15 @@ class SettingsHandler:
     """Handles settings requests (codes 25 and 26)."""
 
     broker: BrokerContext
-    _changing: trio.Lock = field(factory=trio.Lock, init=False)
+    _change_lock: trio.Lock = field(factory=trio.Lock, init=False)
 
     @handles(GetBrokerConfig)
     def show(
         self, request: GetBrokerConfig, context: RequestContext
     ) -> Response[GetBrokerConfigReply]:
         """Return the settings as `key=value` lines."""
-        shown = shown_settings(self.broker.config, leads=self.broker.leadership.leads)
-        text = "".join(f"{key}={value}\n" for key, value in shown.items())
+        settings = shown_settings(self.broker.config, leads=self.broker.leadership.leads)
+        text = "".join(f"{key}={value}\n" for key, value in settings.items())
         version = encode_body(DataVersion()).decode()
         header = GetBrokerConfigReply(version=version, now_ms=self.broker.now_ms())
         return Response(header, body=text.encode())
@@ -64,7 +64,7 @@ class SettingsHandler:
             raise InvalidParameter(
                 f"the request has {len(changes)} settings, but the limit is {CHANGES_MAX}"
             )
-        async with self._changing:
+        async with self._change_lock:
             try:
                 await self.broker.settings.change(changes)
             except OSError as error:
@@ -74,20 +74,20 @@ class SettingsHandler:
         return Response()
 
     async def _forward_to_members(self, context: RequestContext) -> None:
-        failed: list[str] = []
+        failures: list[str] = []
 
         async def forward(member: str) -> None:
             reply: Any = await self.broker.leadership.ask(member, context, MEMBER_TIMEOUT_S)
             if reply is None:
-                failed.append(f"{member} did not respond")
+                failures.append(f"{member} did not respond")
             elif reply.code != 0:
-                failed.append(f"{member} returned the error {reply.remark or reply.code}")
+                failures.append(f"{member} returned the error {reply.remark or reply.code}")
 
         async with trio.open_nursery() as nursery:
             for member in self.broker.other_members():
                 nursery.start_soon(forward, member)
-        if failed:
+        if failures:
             raise Refused(
                 "the settings were changed, but not on all members of the group: "
-                f"{'; '.join(sorted(failed))}. Repeat the request when all members are available"
+                f"{'; '.join(sorted(failures))}. Repeat the request when all members are available"
             )

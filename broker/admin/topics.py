@@ -32,7 +32,7 @@ from dledger_py.remoting.commands.topics import (
 )
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 
-LIST_MAX: Final = 1_000  # Topics per request. Each topic needs one log entry.
+TOPICS_PER_REQUEST_MAX: Final = 1_000  # Topics per request. Each topic needs one log entry.
 
 UNSUPPORTED_ATTRIBUTES: Final[Mapping[Change, str]] = {
     ("queue.type", "BatchCQ"): "queues that store whole batches",
@@ -82,9 +82,9 @@ class TopicHandler:
             return broker.leadership.relay(context)
         body = decode_body(TopicConfigs, context.frame.body)
         configs = body.check_only or body.topic_config_list
-        if len(configs) > LIST_MAX:
+        if len(configs) > TOPICS_PER_REQUEST_MAX:
             raise InvalidParameter(
-                f"the request has {len(configs)} topics, but the limit is {LIST_MAX}"
+                f"the request has {len(configs)} topics, but the limit is {TOPICS_PER_REQUEST_MAX}"
             )
         puts = []
         for config in configs:

@@ -24,17 +24,19 @@ class UnsupportedRequest:
     instead: str
 
 
-_ELECTS: Final = "a broker group elects its leader with Raft; see raftStatus and haStatus"
-_DELAYS: Final = "delayed messages are part of the replicated state on every member"
+_ELECTION_ADVICE: Final = "a broker group elects its leader with Raft; see raftStatus and haStatus"
+_DELAY_ADVICE: Final = "delayed messages are part of the replicated state on every member"
 _ROCKSDB: Final = "this broker does not use RocksDB"
-_COLD: Final = "old messages are read in separate threads, so they do not delay other requests"
+_COLD_READ_ADVICE: Final = (
+    "old messages are read in separate threads, so they do not delay other requests"
+)
 _LITE: Final = UnsupportedRequest(
     "lite topics", "use ordinary topics, with message groups for ordering and tags for filtering"
 )
 
 UNSUPPORTED: Final[Mapping[int, UnsupportedRequest]] = {
-    60: UnsupportedRequest("the timer checkpoint (GET_TIMER_CHECK_POINT)", _DELAYS),
-    61: UnsupportedRequest("timer metrics (GET_TIMER_METRICS)", _DELAYS),
+    60: UnsupportedRequest("the timer checkpoint (GET_TIMER_CHECK_POINT)", _DELAY_ADVICE),
+    61: UnsupportedRequest("timer metrics (GET_TIMER_METRICS)", _DELAY_ADVICE),
     353: UnsupportedRequest(
         "blocking a consumer group from one topic (UPDATE_AND_GET_GROUP_FORBIDDEN)",
         "use updateSubGroup -s false to stop a group, or updateTopicPerm -p 2 to close a topic "
@@ -53,24 +55,28 @@ UNSUPPORTED: Final[Mapping[int, UnsupportedRequest]] = {
         "offsets when its leader fails",
     ),
     905: UnsupportedRequest(
-        "notifications about the lowest broker id (NOTIFY_MIN_BROKER_ID_CHANGE)", _ELECTS
+        "notifications about the lowest broker id (NOTIFY_MIN_BROKER_ID_CHANGE)", _ELECTION_ADVICE
     ),
-    906: UnsupportedRequest("exchanging replication addresses (EXCHANGE_BROKER_HA_INFO)", _ELECTS),
+    906: UnsupportedRequest(
+        "exchanging replication addresses (EXCHANGE_BROKER_HA_INFO)", _ELECTION_ADVICE
+    ),
     908: UnsupportedRequest(
         "setting the flushed position manually (RESET_MASTER_FLUSH_OFFSET)",
         "members agree on positions with Raft, so there is nothing to reset; haStatus shows the "
         "positions",
     ),
     1008: UnsupportedRequest(
-        "roles assigned by a controller (NOTIFY_BROKER_ROLE_CHANGED)", _ELECTS
+        "roles assigned by a controller (NOTIFY_BROKER_ROLE_CHANGED)", _ELECTION_ADVICE
     ),
     2001: UnsupportedRequest(
-        "limiting reads of old messages (UPDATE_COLD_DATA_FLOW_CTR_CONFIG)", _COLD
+        "limiting reads of old messages (UPDATE_COLD_DATA_FLOW_CTR_CONFIG)", _COLD_READ_ADVICE
     ),
     2002: UnsupportedRequest(
-        "limiting reads of old messages (REMOVE_COLD_DATA_FLOW_CTR_CONFIG)", _COLD
+        "limiting reads of old messages (REMOVE_COLD_DATA_FLOW_CTR_CONFIG)", _COLD_READ_ADVICE
     ),
-    2003: UnsupportedRequest("limiting reads of old messages (GET_COLD_DATA_FLOW_CTR_INFO)", _COLD),
+    2003: UnsupportedRequest(
+        "limiting reads of old messages (GET_COLD_DATA_FLOW_CTR_INFO)", _COLD_READ_ADVICE
+    ),
     2004: UnsupportedRequest(
         "setting the read-ahead mode of the log (SET_COMMITLOG_READ_MODE)",
         "the log is read in contiguous chunks, so the operating system's read-ahead is sufficient",
@@ -88,9 +94,11 @@ def with_refusals(routes: Routes) -> Routes:
 
     **Raises** TypeError if one of these codes already has a handler.
     """
-    served = UNSUPPORTED.keys() & routes.by_code.keys()
-    if served:
-        raise TypeError(f"codes {sorted(served)} have handlers, but are listed as unsupported")
+    handled_codes = UNSUPPORTED.keys() & routes.by_code.keys()
+    if handled_codes:
+        raise TypeError(
+            f"codes {sorted(handled_codes)} have handlers, but are listed as unsupported"
+        )
     refusals = {
         # The fields are not decoded, because the response does not depend on them.
         code: Route(Request, lambda fields: None, _refuse(unsupported), False)

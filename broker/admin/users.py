@@ -59,47 +59,47 @@ class UserHandler:
     """Handles user and ACL requests (codes 3001 to 3010, and 59004)."""
 
     broker: BrokerContext
-    _digested: list[User] | None = field(default=None, init=False)
+    _digested_users: list[User] | None = field(default=None, init=False)
     _digest: str = field(default="", init=False)
 
     @handles(CreateUser)
     def create(self, request: CreateUser, context: RequestContext) -> DeferredResponse[None]:
-        with self._checked(context) as caller:
-            given = self._update_of(request.username, caller, context)
-        if given.encrypted_secret is None:
-            raise InvalidParameter(f"user {given.name} needs a password")
+        with self._checked_request(context) as caller:
+            update = self._update_command(request.username, caller, context)
+        if update.encrypted_secret is None:
+            raise InvalidParameter(f"user {update.name} needs a password")
         user = User(
-            name=given.name,
-            encrypted_secret=self._as_stored(given.name, given.encrypted_secret),
-            is_super=given.is_super is True,
-            enabled=given.enabled is not False,
+            name=update.name,
+            encrypted_secret=self._ciphertext_to_store(update.name, update.encrypted_secret),
+            is_super=update.is_super is True,
+            enabled=update.enabled is not False,
         )
-        command = commands.CreateUser(stamped_ms=given.stamped_ms, user=user)
+        command = commands.CreateUser(stamped_ms=update.stamped_ms, user=user)
         return self._propose(command, caller, context)
 
     @handles(UpdateUser)
     def update(self, request: UpdateUser, context: RequestContext) -> DeferredResponse[None]:
-        with self._checked(context) as caller:
-            command = self._update_of(request.username, caller, context)
+        with self._checked_request(context) as caller:
+            command = self._update_command(request.username, caller, context)
         return self._propose(command, caller, context)
 
     @handles(DeleteUser)
     def delete(self, request: DeleteUser, context: RequestContext) -> DeferredResponse[None]:
-        with self._checked(context) as caller:
+        with self._checked_request(context) as caller:
             command = commands.DeleteUser(**self._change_fields(request.username, caller))
         return self._propose(command, caller, context)
 
     @handles(GetUser)
     def get(self, request: GetUser, context: RequestContext) -> Response[None]:
-        with self._checked(context):
+        with self._checked_request(context):
             user = self.broker.state.users.get(_valid_name(request.username))
-        return Response(body=encode_body(_info_of(user)) if user else b"")
+        return Response(body=encode_body(_user_info(user)) if user else b"")
 
     @handles(ListUsers)
     def list_users(self, request: ListUsers, context: RequestContext) -> Response[None]:
-        with self._checked(context):
+        with self._checked_request(context):
             users = self.broker.state.users
-            return _array(_info_of(user) for user in users if request.filter in user.name)
+            return _array(_user_info(user) for user in users if request.filter in user.name)
 
     @handles(GetUserTable)
     def table(self, request: GetUserTable, context: RequestContext) -> Response[UserTableReply]:
@@ -112,8 +112,8 @@ class UserHandler:
                 "this member is still loading the users", code=ResponseCode.SERVICE_NOT_AVAILABLE
             )
         users = list(broker.state.users) if broker.guard.keys else []
-        if users != self._digested:
-            self._digested = users
+        if users != self._digested_users:
+            self._digested_users = users
             self._digest = hashlib.sha256(msgspec.json.encode(users)).hexdigest()
         header = UserTableReply(
             cluster_name=broker.config.cluster_name,
@@ -122,8 +122,8 @@ class UserHandler:
             leads=broker.leadership.leads,
             enforces=broker.config.access.enforces,
         )
-        is_known = request.digest == self._digest
-        return Response(header, body=b"" if is_known else msgspec.json.encode(users))
+        is_unchanged = request.digest == self._digest
+        return Response(header, body=b"" if is_unchanged else msgspec.json.encode(users))
 
     @handles(CreateAcl)
     def create_acl(self, request: CreateAcl, context: RequestContext) -> DeferredResponse[None]:
@@ -131,25 +131,25 @@ class UserHandler:
 
     @handles(UpdateAcl)
     def update_acl(self, request: UpdateAcl, context: RequestContext) -> DeferredResponse[None]:
-        with self._checked(context) as caller:
+        with self._checked_request(context) as caller:
             acl = decode_body(AclInfo, context.frame.body)
-            fields = self._change_fields(_user_in(acl.subject or request.subject), caller)
+            fields = self._change_fields(_subject_user(acl.subject or request.subject), caller)
             command = commands.PutPolicies(**fields, entries=parse_acl(acl))
         return self._propose(command, caller, context)
 
     @handles(DeleteAcl)
     def delete_acl(self, request: DeleteAcl, context: RequestContext) -> DeferredResponse[None]:
-        with self._checked(context) as caller:
+        with self._checked_request(context) as caller:
             key = None
             if request.resource:
                 key = parse_policy_type(request.policy_type), parse_resource(request.resource)
-            fields = self._change_fields(_user_in(request.subject), caller)
+            fields = self._change_fields(_subject_user(request.subject), caller)
         return self._propose(commands.DeletePolicies(**fields, key=key), caller, context)
 
     @handles(GetAcl)
     def get_acl(self, request: GetAcl, context: RequestContext) -> Response[None]:
-        with self._checked(context):
-            name = _valid_name(_user_in(request.subject))
+        with self._checked_request(context):
+            name = _valid_name(_subject_user(request.subject))
         user = self.broker.state.users.get(name)
         if user is None:
             raise Refused(f"user {name} does not exist", code=ResponseCode.USER_NOT_EXIST)
@@ -157,7 +157,7 @@ class UserHandler:
 
     @handles(ListAcls)
     def list_acls(self, request: ListAcls, context: RequestContext) -> Response[None]:
-        with self._checked(context):
+        with self._checked_request(context):
             acls = (
                 acl_of(
                     user.name,
@@ -170,7 +170,7 @@ class UserHandler:
             )
 
     @contextmanager
-    def _checked(self, context: RequestContext) -> Iterator[User]:
+    def _checked_request(self, context: RequestContext) -> Iterator[User]:
         """Yield the authorised caller, and convert ValueError in the block to InvalidParameter."""
         caller = self.broker.guard.caller(context)
         if (size := len(context.frame.body)) > BODY_BYTES_MAX:
@@ -187,7 +187,9 @@ class UserHandler:
         now_ms = self.broker.now_ms()
         return {"stamped_ms": now_ms, "name": _valid_name(name), "by_super": caller.is_super}
 
-    def _update_of(self, name: str, caller: User, context: RequestContext) -> commands.UpdateUser:
+    def _update_command(
+        self, name: str, caller: User, context: RequestContext
+    ) -> commands.UpdateUser:
         try:
             info = decode_body(UserInfo, context.frame.body)
         except MalformedBody:  # The error message might quote the password.
@@ -210,19 +212,20 @@ class UserHandler:
             enabled=enabled,
         )
 
-    def _as_stored(self, name: str, encrypted: str) -> str:
+    def _ciphertext_to_store(self, name: str, encrypted: str) -> str:
         """Return the stored ciphertext if the user's secret is unchanged, or else `encrypted`.
 
         Encrypting the same secret twice gives different ciphertexts, and the state machine cannot
         compare the secrets because it does not have the key.
         """
-        known, keys = self.broker.state.users.get(name), self.broker.guard.keys
-        if known is None or keys is None:
+        existing_user, keys = self.broker.state.users.get(name), self.broker.guard.keys
+        if existing_user is None or keys is None:
             return encrypted
         old, new = (
-            keys.decrypt(name, secret) or b"" for secret in (known.encrypted_secret, encrypted)
+            keys.decrypt(name, secret) or b""
+            for secret in (existing_user.encrypted_secret, encrypted)
         )
-        return known.encrypted_secret if hmac.compare_digest(old, new) else encrypted
+        return existing_user.encrypted_secret if hmac.compare_digest(old, new) else encrypted
 
     def _propose(
         self,
@@ -242,12 +245,12 @@ class UserHandler:
         deferred = context.deferred()
         name = command.user.name if isinstance(command, commands.CreateUser) else command.name
 
-        def applied(reply: Reply) -> None:
+        def on_applied(reply: Reply) -> None:
             if reply == Done(changed=True):
                 log.info("access.changed", change=type(command).__name__, user=name, by=caller.name)
             broker.registrar.when_registered(lambda: deferred.respond(Response()))
 
-        broker.proposer.propose(command, applied, deferred.refuse)
+        broker.proposer.propose(command, on_applied, deferred.refuse)
         return deferred
 
 
@@ -256,14 +259,14 @@ def _valid_name(name: str) -> str:
     return name
 
 
-def _user_in(subject: str) -> str:
+def _subject_user(subject: str) -> str:
     kind, _, name = subject.partition(":")
     if kind.lower() != "user":
         raise ValueError(f"subject {subject[:64]!r}: expected User:<name>")
     return name
 
 
-def _info_of(user: User) -> UserInfo:
+def _user_info(user: User) -> UserInfo:
     return UserInfo(
         username=user.name,
         user_type="Super" if user.is_super else "Normal",

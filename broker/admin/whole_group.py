@@ -40,7 +40,7 @@ SEARCH_TIMEOUT_S: Final = 3.0
 Tools wait five seconds, so there is still time to search locally afterwards.
 """
 
-READ_AT_LEADER: Final = (
+LEADER_READ_CODES: Final = (
     RequestCode.GET_TOPIC_CONFIG,
     RequestCode.GET_ALL_TOPIC_CONFIG,
     RequestCode.GET_TOPIC_STATS_INFO,
@@ -70,16 +70,16 @@ def for_whole_group(broker: BrokerContext, routes: Routes) -> Routes:
     if not broker.config.stable_address:
         return routes
     strategies: dict[int, Strategy] = {
-        **dict.fromkeys(READ_AT_LEADER, _read_at_leader),
+        **dict.fromkeys(LEADER_READ_CODES, _read_at_leader),
         RequestCode.VIEW_MESSAGE_BY_ID: _read_here_or_at_leader,
         RequestCode.GET_CONSUME_STATS: partial(_combined, _combine_progress),
         RequestCode.VIEW_BROKER_STATS_DATA: partial(_combined, _combine_counts),
     }
-    changed = {
+    adapted_routes = {
         code: _with_strategy(broker, routes.by_code[code], strategy)
         for code, strategy in strategies.items()
     }
-    return evolve(routes, by_code={**routes.by_code, **changed})
+    return evolve(routes, by_code={**routes.by_code, **adapted_routes})
 
 
 def _with_strategy(broker: BrokerContext, route: Route, strategy: Strategy) -> Route:
@@ -102,7 +102,7 @@ def _with_strategy(broker: BrokerContext, route: Route, strategy: Strategy) -> R
 async def _read_at_leader(
     broker: BrokerContext, context: RequestContext, local_response: LocalResponse
 ) -> Response[Any]:
-    return await _response_of_leader(broker, context) or await local_response()
+    return await _leader_response(broker, context) or await local_response()
 
 
 async def _read_here_or_at_leader(
@@ -112,12 +112,10 @@ async def _read_here_or_at_leader(
     response = await local_response()
     if response.code != ResponseCode.SYSTEM_ERROR:
         return response
-    return await _response_of_leader(broker, context) or response
+    return await _leader_response(broker, context) or response
 
 
-async def _response_of_leader(
-    broker: BrokerContext, context: RequestContext
-) -> Response[Any] | None:
+async def _leader_response(broker: BrokerContext, context: RequestContext) -> Response[Any] | None:
     leader = broker.view().leader
     if leader is None or leader == broker.config.node:
         return None
@@ -137,23 +135,23 @@ async def _combined(
 
     The leader's response comes first.
     """
-    own = await local_response()
-    answers = {broker.config.node: own}
+    own_response = await local_response()
+    responses = {broker.config.node: own_response}
 
-    async def ask(member: str) -> None:
+    async def query_member(member: str) -> None:
         if (frame := await broker.leadership.ask(member, context, MEMBER_TIMEOUT_S)) is not None:
-            answers[member] = relayed_response(frame)
+            responses[member] = relayed_response(frame)
 
     async with trio.open_nursery() as nursery:
         for member in broker.other_members():
-            nursery.start_soon(ask, member)
+            nursery.start_soon(query_member, member)
     leader = broker.view().leader
     bodies = [
-        answers[member].body
-        for member in sorted(answers, key=lambda member: member != leader)
-        if answers[member].code == ResponseCode.SUCCESS
+        responses[member].body
+        for member in sorted(responses, key=lambda member: member != leader)
+        if responses[member].code == ResponseCode.SUCCESS
     ]
-    return Response(body=combine(bodies)) if bodies else own
+    return Response(body=combine(bodies)) if bodies else own_response
 
 
 def _combine_progress(bodies: Sequence[bytes]) -> bytes:
@@ -161,12 +159,14 @@ def _combine_progress(bodies: Sequence[bytes]) -> bytes:
     reports = [decode_body(ConsumeStats, body, dialect_bytes_max=len(body)) for body in bodies]
     # Prefer members that are serving consumers. Any other member may still have a pull offset from
     # before an offset reset.
-    serving = [report for report in reports if report.consume_tps] or reports
+    active_reports = [report for report in reports if report.consume_tps] or reports
     table = {}
     for queue, progress in reports[0].offset_table.items():
-        rows = [report.offset_table[queue] for report in serving if queue in report.offset_table]
-        pulled = [row.pull_offset for row in rows if row.pull_offset > row.consumer_offset]
-        table[queue] = evolve(progress, pull_offset=max([progress.consumer_offset, *pulled]))
+        rows = [
+            report.offset_table[queue] for report in active_reports if queue in report.offset_table
+        ]
+        pull_offsets = [row.pull_offset for row in rows if row.pull_offset > row.consumer_offset]
+        table[queue] = evolve(progress, pull_offset=max([progress.consumer_offset, *pull_offsets]))
     consume_tps = sum(report.consume_tps for report in reports)
     return encode_body(ConsumeStats(offset_table=table, consume_tps=consume_tps))
 

@@ -68,23 +68,23 @@ class ClientCalls:
 
         **Raises** ClientSilent on a timeout, and ClientGone if the client cannot be reached.
         """
-        answered = trio.Event()
-        answer: Frame | None = None
+        responded = trio.Event()
+        response: Frame | None = None
 
         def on_reply(frame: Frame | None) -> None:
-            nonlocal answer
-            answer = frame
-            answered.set()
+            nonlocal response
+            response = frame
+            responded.set()
 
         request_id = client.connection.request(request, body, on_reply=on_reply)
         try:
             with trio.move_on_after(CLIENT_TIMEOUT_S):
-                await answered.wait()
+                await responded.wait()
         finally:
             client.connection.forget(request_id)
-        if answer is not None:
-            return answer
-        raise ClientGone(client.client_id) if answered.is_set() else ClientSilent(client.client_id)
+        if response is not None:
+            return response
+        raise ClientGone(client.client_id) if responded.is_set() else ClientSilent(client.client_id)
 
     async def forward_to_members(self, context: RequestContext) -> Response[Any] | None:
         """Forward a request to the other members, in case one of them knows the client.
@@ -93,19 +93,19 @@ class ClientCalls:
         """
         if FORWARDED_BY in context.frame.fields:
             return None
-        found: Frame | None = None
+        response: Frame | None = None
 
-        async def ask(member: str) -> None:
-            nonlocal found
+        async def query_member(member: str) -> None:
+            nonlocal response
             frame = await self.broker.leadership.ask(member, context, MEMBER_TIMEOUT_S)
             if frame is not None and CLIENT_UNKNOWN not in frame.fields:
-                found = found or frame
+                response = response or frame
                 nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
             for member in self.broker.other_members():
-                nursery.start_soon(ask, member)
-        return None if found is None else relayed_response(found)
+                nursery.start_soon(query_member, member)
+        return None if response is None else relayed_response(response)
 
 
 def relayed_response(frame: Frame) -> Response[Any]:

@@ -59,7 +59,7 @@ Each connection must carry a heartbeat at least this long after the other was op
 needed because a heartbeat sent just before a connection was abandoned may be read slightly later.
 """
 
-WATCHED: Final = "client table watches"
+CLOSE_CALLBACK_KEY: Final = "client table watches"
 """The key of a connection attribute. It is set once the connection has a close callback that
 updates the client table.
 """
@@ -70,13 +70,13 @@ _SUBSCRIPTION_BYTES: Final = 600  # Memory per subscription, excluding its tags 
 
 @define(eq=False)
 class ConnectedClient:
-    """A client, as described by its latest heartbeat. `beat_ms` is a monotonic time."""
+    """A client, as described by its latest heartbeat. `heartbeat_ms` is a monotonic time."""
 
     client_id: str
     connection: Connection
     language: str
     version: int
-    beat_ms: int
+    heartbeat_ms: int
     behind_proxy: tuple[str, int] | None = None
     """The client's own host and port, if the connection belongs to a proxy."""
     is_remote: bool = False
@@ -87,7 +87,7 @@ class ConnectedClient:
     """Whether a conflict with another client that has this id has been logged."""
 
     def __attrs_post_init__(self) -> None:
-        self.since_ms = self.beat_ms
+        self.since_ms = self.heartbeat_ms
 
     @property
     def address(self) -> str:
@@ -97,7 +97,7 @@ class ConnectedClient:
 
 
 @frozen(kw_only=True)
-class IdTaken:
+class ClientIdConflict:
     """A conflict between two clients in a consumer group that have the same id."""
 
     group: str
@@ -123,10 +123,10 @@ class HeartbeatChanges:
 
     changed: tuple["ConsumerGroup", ...] = ()
     """The consumer groups whose consumers or subscriptions changed."""
-    taken: tuple[IdTaken, ...] = ()
+    id_conflicts: tuple[ClientIdConflict, ...] = ()
     disagreements: tuple[Disagreement, ...] = ()
     """The subscription conflicts that have persisted and have not been reported before."""
-    left_out: str = ""
+    limit_error: str = ""
     """The reason why part of the heartbeat was not recorded, or an empty string."""
 
 
@@ -192,13 +192,13 @@ class ConsumerGroup:
         if current is client:
             return 0
         others = self._others.pop(client_id, [])
-        before = len(others) + (current is not None)
+        old_count = len(others) + (current is not None)
         others = [other for other in others if other is not client]
         if current is not None and not current.connection.closed:
             others.append(current)
         if others:
             self._others[client_id] = others
-        return len(others) + 1 - before
+        return len(others) + 1 - old_count
 
     def conflicting_client(self, client: ConnectedClient) -> ConnectedClient | None:
         """Return another live client with the same id. Call this after a heartbeat from `client`.
@@ -208,7 +208,9 @@ class ConsumerGroup:
         for other in self._others.get(client.client_id, ()):
             if client.is_remote or other.is_remote:
                 continue
-            overlap_ms = min(other.beat_ms - client.since_ms, client.beat_ms - other.since_ms)
+            overlap_ms = min(
+                other.heartbeat_ms - client.since_ms, client.heartbeat_ms - other.since_ms
+            )
             if overlap_ms >= OVERLAP_MS and not other.connection.closed:
                 return other
         return None
@@ -268,13 +270,13 @@ class ConsumerGroup:
         self.message_model = data.message_model
         self.consume_from_where = data.consume_from_where
         self.by_consumer.record(client_id, data, now_ms)
-        before = self.subscriptions
+        old_subscriptions = self.subscriptions
         self.subscriptions = {
-            item.topic: self._newer(before.get(item.topic), item)
+            item.topic: self._newer(old_subscriptions.get(item.topic), item)
             for item in data.subscription_data_set
         }
         self._bytes = size_of(self.subscriptions.values())
-        return _filters(self.subscriptions) != _filters(before)
+        return _filters(self.subscriptions) != _filters(old_subscriptions)
 
     def _newer(self, old: SubscriptionData | None, new: SubscriptionData) -> SubscriptionData:
         """Choose between the stored subscription and the one in a new heartbeat.
@@ -291,11 +293,11 @@ class ConsumerGroup:
 
 
 @frozen
-class _Disconnected:
+class _DisconnectedGroup:
     """The retained subscriptions of a group whose consumers have all disconnected."""
 
     group: ConsumerGroup
-    beat_ms: int
+    heartbeat_ms: int
     size_bytes: int
 
 
@@ -313,7 +315,7 @@ class ClientTable:
 
     An entry is removed when the connection closes or the group becomes empty.
     """
-    _disconnected: dict[str, _Disconnected] = field(factory=dict)
+    _disconnected: dict[str, _DisconnectedGroup] = field(factory=dict)
     """The groups whose last consumer disconnected, oldest first."""
     _disconnected_bytes: int = 0
     _clients: int = 0
@@ -328,54 +330,54 @@ class ClientTable:
 
         New clients beyond `CLIENTS_MAX` and subscriptions beyond `KEPT_BYTES_MAX` are not recorded.
         """
-        changed: list[ConsumerGroup] = []
-        taken: list[IdTaken] = []
+        changed_groups: list[ConsumerGroup] = []
+        id_conflicts: list[ClientIdConflict] = []
         disagreements: list[Disagreement] = []
-        left_out = ""
+        limit_error = ""
         for data in heartbeat.consumer_data_set:
             group = self._consumers.get(data.group_name) or ConsumerGroup(data.group_name)
-            member = group.known(client)
-            before = group.size
-            if self._bytes - before + size_of(data.subscription_data_set) > KEPT_BYTES_MAX:
-                left_out = (
+            existing_client = group.known(client)
+            old_size_bytes = group.size
+            if self._bytes - old_size_bytes + size_of(data.subscription_data_set) > KEPT_BYTES_MAX:
+                limit_error = (
                     "no room for more subscriptions: the limit for all groups is "
                     f"{KEPT_BYTES_MAX} bytes"
                 )
                 continue
-            if member is None and self._clients >= CLIENTS_MAX:
-                left_out = f"no room for more clients: the limit is {CLIENTS_MAX}"
+            if existing_client is None and self._clients >= CLIENTS_MAX:
+                limit_error = f"no room for more clients: the limit is {CLIENTS_MAX}"
                 continue
             self._consumers[data.group_name] = group
             self._forget_disconnected(data.group_name)
             self._consumer_names[client.connection.id, data.group_name] = None
-            consumer = member or client
-            consumer.beat_ms = now_ms
+            consumer = existing_client or client
+            consumer.heartbeat_ms = now_ms
             self._clients += group.make_current(consumer)
-            if group.describe(client.client_id, data, now_ms) or member is None:
-                changed.append(group)
-            self._bytes += group.size - before
+            if group.describe(client.client_id, data, now_ms) or existing_client is None:
+                changed_groups.append(group)
+            self._bytes += group.size - old_size_bytes
             if group.by_consumer.due(now_ms):
                 disagreements += group.disagreements
             if data.message_model is not MessageModel.BROADCASTING:
-                taken += _id_conflicts(group, consumer)
-        left_out = self._record_producers(heartbeat, client, now_ms) or left_out
+                id_conflicts += _id_conflicts(group, consumer)
+        limit_error = self._record_producers(heartbeat, client, now_ms) or limit_error
         return HeartbeatChanges(
-            changed=tuple(changed),
-            taken=tuple(taken),
+            changed=tuple(changed_groups),
+            id_conflicts=tuple(id_conflicts),
             disagreements=tuple(disagreements),
-            left_out=left_out,
+            limit_error=limit_error,
         )
 
     def refresh(self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int) -> bool:
         """Record a heartbeat without subscriptions. Return False if a full heartbeat is needed."""
         complete = True
         for data in heartbeat.consumer_data_set:
-            known = self._consumers.get(data.group_name)
-            member = known.known(client) if known else None
-            if member is None:
+            group = self._consumers.get(data.group_name)
+            existing_client = group.known(client) if group else None
+            if existing_client is None:
                 complete = False
             else:
-                member.beat_ms = now_ms
+                existing_client.heartbeat_ms = now_ms
         self._record_producers(heartbeat, client, now_ms)
         return complete
 
@@ -388,11 +390,11 @@ class ClientTable:
         """
         for producer in heartbeat.producer_data_set:
             clients = self._producers.get(producer.group_name, {})
-            known = clients.get(client.client_id)
-            if known is not None and known.connection is client.connection:
-                known.beat_ms = now_ms
+            existing_client = clients.get(client.client_id)
+            if existing_client is not None and existing_client.connection is client.connection:
+                existing_client.heartbeat_ms = now_ms
                 continue
-            if known is None:
+            if existing_client is None:
                 if self._clients >= CLIENTS_MAX:
                     return f"no room for more clients: the limit is {CLIENTS_MAX}"
                 self._clients += 1
@@ -417,11 +419,11 @@ class ClientTable:
         group = self._consumers.get(consumer_group or "")
         if group is None:
             return ()
-        before = group.size
+        old_size_bytes = group.size
         if not group.unregister(client_id, connection):
             return ()
         self._clients -= 1
-        self._after_removal(group, before)
+        self._after_removal(group, old_size_bytes)
         return (group,)
 
     def connection_closed(self, connection: Connection) -> tuple[ConsumerGroup, ...]:
@@ -436,26 +438,26 @@ class ClientTable:
     def _keep_disconnected(self, group: ConsumerGroup) -> None:
         self._forget_disconnected(group.name)
         size = _SUBSCRIPTION_BYTES + size_of(group.subscriptions.values())
-        kept = ConsumerGroup(
+        disconnected = ConsumerGroup(
             group.name, group.consume_type, group.message_model, subscriptions=group.subscriptions
         )
         (client,) = group.clients.values()
-        self._disconnected[group.name] = _Disconnected(kept, client.beat_ms, size)
+        self._disconnected[group.name] = _DisconnectedGroup(disconnected, client.heartbeat_ms, size)
         self._disconnected_bytes += size
         while self._disconnected_bytes > DISCONNECTED_BYTES_MAX:
             self._forget_disconnected(next(iter(self._disconnected)))
 
     def _forget_disconnected(self, name: str) -> None:
-        if (kept := self._disconnected.pop(name, None)) is not None:
-            self._disconnected_bytes -= kept.size_bytes
+        if (disconnected := self._disconnected.pop(name, None)) is not None:
+            self._disconnected_bytes -= disconnected.size_bytes
 
     def expire(self, now_ms: int) -> tuple[ConsumerGroup, ...]:
         """Remove clients whose heartbeats have timed out, and return the groups that they left."""
-        for name, kept in list(self._disconnected.items()):
-            if now_ms - kept.beat_ms > SILENCE_MS:
+        for name, disconnected in list(self._disconnected.items()):
+            if now_ms - disconnected.heartbeat_ms > SILENCE_MS:
                 self._forget_disconnected(name)
         return self._remove(
-            lambda client: now_ms - client.beat_ms > SILENCE_MS,
+            lambda client: now_ms - client.heartbeat_ms > SILENCE_MS,
             [*self._consumers],
             [*self._producers],
         )
@@ -466,20 +468,20 @@ class ClientTable:
         consumer_groups: list[str],
         producer_groups: list[str],
     ) -> tuple[ConsumerGroup, ...]:
-        changed = []
+        changed_groups = []
         for group in map(self._consumers.__getitem__, consumer_groups):
-            before = group.size
+            old_size_bytes = group.size
             removed_count, client_left = group.remove(should_remove)
             if removed_count:
                 self._clients -= removed_count
-                self._after_removal(group, before)
+                self._after_removal(group, old_size_bytes)
             if client_left:
-                changed.append(group)
+                changed_groups.append(group)
         for name in producer_groups:
             clients = self._producers[name]
             for client in [client for client in clients.values() if should_remove(client)]:
                 self._remove_producer(name, client.client_id)
-        return tuple(changed)
+        return tuple(changed_groups)
 
     def _remove_producer(self, producer_group: str, client_id: str) -> None:
         clients = self._producers.get(producer_group)
@@ -513,8 +515,8 @@ class ClientTable:
         Most clients pull on a new connection long before they send their next heartbeat.
         """
         group = self._consumers.get(name)
-        if group is None and (kept := self._disconnected.get(name)) is not None:
-            return kept.group
+        if group is None and (disconnected := self._disconnected.get(name)) is not None:
+            return disconnected.group
         return group
 
     def producers(self, group: str) -> tuple[ConnectedClient, ...]:
@@ -524,7 +526,7 @@ class ClientTable:
     def producer(self, client_id: str) -> ConnectedClient | None:
         """Return the producer with this id, in any group, that sent the most recent heartbeat."""
         clients = self._producers_by_id.get(client_id)
-        return max(clients.values(), key=lambda client: client.beat_ms) if clients else None
+        return max(clients.values(), key=lambda client: client.heartbeat_ms) if clients else None
 
     def producer_groups(self) -> Mapping[str, Mapping[str, ConnectedClient]]:
         """Return the connected producers, keyed by producer group and then by client id."""
@@ -557,12 +559,12 @@ def size_of(subscriptions: Iterable[SubscriptionData]) -> int:
     )
 
 
-def _id_conflicts(group: ConsumerGroup, client: ConnectedClient) -> Iterable[IdTaken]:
+def _id_conflicts(group: ConsumerGroup, client: ConnectedClient) -> Iterable[ClientIdConflict]:
     other = group.conflicting_client(client)
     if other is not None:
         is_new = not (client.reported and other.reported)
         client.reported = other.reported = True
-        yield IdTaken(group=group.name, client=client, other=other, is_new=is_new)
+        yield ClientIdConflict(group=group.name, client=client, other=other, is_new=is_new)
 
 
 def _filters(subscriptions: dict[str, SubscriptionData]) -> dict[str, tuple[str, str]]:

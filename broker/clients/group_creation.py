@@ -13,7 +13,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups
 from dledger_py.broker.state.groups import GroupConfig
 
-ENSURED_MAX: Final = 1_000
+GROUPS_PER_ENTRY_MAX: Final = 1_000
 """The maximum number of consumer groups that one log entry creates.
 
 With names of the maximum length, such an entry has 250 kB. An entry creates either all of its
@@ -42,7 +42,7 @@ def missing_groups(broker: BrokerContext, group_names: Iterable[str]) -> Sequenc
     """Return the commands that the leader must propose to create any missing groups."""
     if not broker.leadership.leads:
         return ()
-    return _creations(
+    return _create_commands(
         broker,
         [
             name
@@ -58,7 +58,7 @@ def recreate_group(broker: BrokerContext, name: str) -> None:
     Its consumers are still running, and their next heartbeat would re-create it anyway.
     """
     if broker.leadership.leads and broker.config.auto_create_groups:
-        for command in _creations(broker, [name]):
+        for command in _create_commands(broker, [name]):
             broker.proposer.propose(command)
 
 
@@ -76,9 +76,11 @@ def _exists(broker: BrokerContext, name: str) -> bool:
     return name in state.groups and names.retry_topic_name(name) in state.topics
 
 
-def _creations(broker: BrokerContext, group_names: Sequence[str]) -> Sequence[EnsureGroups]:
+def _create_commands(broker: BrokerContext, group_names: Sequence[str]) -> Sequence[EnsureGroups]:
     groups = [GroupConfig(name=name) for name in group_names]
     return [
-        EnsureGroups(stamped_ms=broker.now_ms(), groups=tuple(groups[start : start + ENSURED_MAX]))
-        for start in range(0, len(groups), ENSURED_MAX)
+        EnsureGroups(
+            stamped_ms=broker.now_ms(), groups=tuple(groups[start : start + GROUPS_PER_ENTRY_MAX])
+        )
+        for start in range(0, len(groups), GROUPS_PER_ENTRY_MAX)
     ]

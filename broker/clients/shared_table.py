@@ -79,9 +79,9 @@ class SharedTable:
 
     def record_heartbeat(self, client: SharedClient, now_ms: int) -> bool:
         """Record a heartbeat or an unregistration. Return False if the table is full."""
-        kept_ms = SILENCE_MS if client.presence is Presence.CONNECTED else RETURN_MS
+        lifetime_ms = SILENCE_MS if client.presence is Presence.CONNECTED else RETURN_MS
         entry = SharedEntry(
-            client=client, member=None, heard_ms=now_ms, expires_ms=now_ms + kept_ms
+            client=client, member=None, heard_ms=now_ms, expires_ms=now_ms + lifetime_ms
         )
         return self._put(entry)
 
@@ -94,14 +94,14 @@ class SharedTable:
 
     def changes(self, after: int, now_ms: int) -> SharedClients:
         """Return one page of the shareable entries that changed after position `after`."""
-        changed = []
+        changed_entries = []
         for entry in reversed(self._entries.values()):
             if entry.position <= after:
                 break
             if entry.member is None or entry.client.presence is Presence.UNCERTAIN:
-                changed.append(entry)
+                changed_entries.append(entry)
         page, page_bytes = [], 0
-        for entry in reversed(changed):
+        for entry in reversed(changed_entries):
             age_ms, left_ms = now_ms - entry.heard_ms, entry.expires_ms - now_ms
             page.append(evolve(entry.client, age_ms=age_ms, left_ms=left_ms))
             page_bytes += entry.size_bytes
@@ -119,8 +119,8 @@ class SharedTable:
             heard_ms=now_ms - client.age_ms,
             expires_ms=now_ms + min(client.left_ms, SILENCE_MS),
         )
-        known = self._entries.get(identity_of(client))
-        if client.left_ms <= 0 or (known is not None and not _replaces(entry, known)):
+        existing = self._entries.get(identity_of(client))
+        if client.left_ms <= 0 or (existing is not None and not _replaces(entry, existing)):
             return False
         return self._put(entry)
 
@@ -147,8 +147,8 @@ class SharedTable:
 
     def _put(self, entry: SharedEntry) -> bool:
         identity = identity_of(entry.client)
-        known = self._entries.get(identity)
-        growth = entry.size_bytes - (known.size_bytes if known else 0)
+        existing = self._entries.get(identity)
+        growth = entry.size_bytes - (existing.size_bytes if existing else 0)
         if self._bytes + growth > TABLE_BYTES_MAX:
             return False
         self._bytes += growth
@@ -159,10 +159,10 @@ class SharedTable:
         return True
 
 
-def _replaces(new: SharedEntry, known: SharedEntry) -> bool:
+def _replaces(new: SharedEntry, existing: SharedEntry) -> bool:
     presence = new.client.presence
-    if new.client.connection != known.client.connection:
-        return new.heard_ms > known.heard_ms
+    if new.client.connection != existing.client.connection:
+        return new.heard_ms > existing.heard_ms
     if presence is Presence.UNCERTAIN:
         return False
-    return presence is not Presence.DISCONNECTED or known.client.presence is Presence.CONNECTED
+    return presence is not Presence.DISCONNECTED or existing.client.presence is Presence.CONNECTED

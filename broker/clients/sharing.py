@@ -48,16 +48,16 @@ from dledger_py.remoting.wire.schema import Decode, spellings
 
 log = structlog.get_logger()
 
-HOLD_S: Final = 1.0  # How long a poll waits for a change.
+LONG_POLL_WAIT_S: Final = 1.0  # How long a poll waits for a change.
 POLL_TIMEOUT_S: Final = 2.5  # After this, the member is considered unreachable.
 POLL_PAUSE_S: Final = 0.01  # The pause between polls, so that one response covers many heartbeats.
-REDIAL_S: Final = 0.2
+RECONNECT_DELAY_S: Final = 0.2
 # The pause after a member rejects a poll because it is starting, is stopping or runs an earlier
 # release.
 REFUSED_PAUSE_S: Final = 1.0
 CHECK_INTERVAL_S: Final = 1.0  # How often to check for new members and expired entries.
 
-_CALLS: Final = frozenset(
+_FORWARDABLE_CODES: Final = frozenset(
     {
         RequestCode.CHECK_TRANSACTION_STATE,
         RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT,
@@ -119,10 +119,10 @@ class ClientSharing(SupervisedTask):
         """
         if self._table.get(identity) is None:
             return
-        unregistered = SharedClient(
+        report = SharedClient(
             **identity._asdict(), presence=Presence.UNREGISTERED, connection=self._name(connection)
         )
-        self._table.record_heartbeat(unregistered, self.broker.monotonic_ms())
+        self._table.record_heartbeat(report, self.broker.monotonic_ms())
         self._remove_remote(identity)
         self._wake_polls()
 
@@ -134,7 +134,7 @@ class ClientSharing(SupervisedTask):
         if name not in self._local_connections:
             self._local_connections[name] = _LocalConnection(client)
             connection.on_close(lambda: self._closed(name))
-        shared = SharedClient(
+        shared_client = SharedClient(
             **identity._asdict(),
             presence=Presence.CONNECTED,
             connection=name,
@@ -145,13 +145,13 @@ class ClientSharing(SupervisedTask):
             users=self.broker.guard.signers_of(connection),
             consumer=consumer,
         )
-        if self._table.record_heartbeat(shared, client.beat_ms):
+        if self._table.record_heartbeat(shared_client, client.heartbeat_ms):
             self._local_connections[name].identities.add(identity)
             self._remove_remote(identity)
 
     def _closed(self, name: str) -> None:
-        local = self._local_connections.pop(name, None)
-        for identity in local.identities if local else ():
+        local_connection = self._local_connections.pop(name, None)
+        for identity in local_connection.identities if local_connection else ():
             self._table.disconnected(identity, name, self.broker.monotonic_ms())
         self._wake_polls()
 
@@ -172,7 +172,7 @@ class ClientSharing(SupervisedTask):
         the clients whose connections it is about to close.
         """
         if self._running and request.after >= self._table.position:
-            with trio.move_on_after(HOLD_S):
+            with trio.move_on_after(LONG_POLL_WAIT_S):
                 await self._changed.wait()
         if not self._running:
             raise Refused("this member is starting or stopping, or has no stable_address")
@@ -184,36 +184,40 @@ class ClientSharing(SupervisedTask):
         self, request: CallSharedClient, context: RequestContext
     ) -> Response[SharedClientReply]:
         """Forward another member's request to a client that is connected to this member."""
-        if request.client_code not in _CALLS:
+        if request.client_code not in _FORWARDABLE_CODES:
             raise InvalidParameter(f"request code {request.client_code} cannot be sent to a client")
         try:
             fields = msgspec.json.decode(request.client_fields, type=dict[str, str])
         except msgspec.DecodeError as error:
             raise InvalidParameter(f"clientFields is not an object of strings: {error}") from error
-        for_client = _decoder(request.client_code)(fields)
-        local, guard = self._local_connections.get(request.connection), self.broker.guard
-        if local is None or (guard.enforces and not guard.signers_of(local.client.connection)):
+        client_request = _decoder(request.client_code)(fields)
+        local_connection, guard = self._local_connections.get(request.connection), self.broker.guard
+        if local_connection is None or (
+            guard.enforces and not guard.signers_of(local_connection.client.connection)
+        ):
             raise ClientUnknown("the client has disconnected, or its secret key has changed")
         if request.one_way:
-            local.client.connection.request(for_client, context.frame.body)
+            local_connection.client.connection.request(client_request, context.frame.body)
             return Response(SharedClientReply())
         with self.calls.track_in_flight(context.frame.size):
-            response = await self.calls.call(local.client, for_client, context.frame.body)
+            response = await self.calls.call(
+                local_connection.client, client_request, context.frame.body
+            )
         reply = SharedClientReply(client_code=response.code, client_remark=response.remark)
         return Response(reply, body=response.body)
 
     # --- the clients of other members ------------------------------------------------------------
 
     async def work(self) -> None:
-        followed: set[str] = set()
+        polled_members: set[str] = set()
         self._running = True
         try:
             async with trio.open_nursery() as nursery:
                 while True:
                     for member in self.broker.other_members():
-                        if member not in followed:
-                            followed.add(member)
-                            nursery.start_soon(self._follow, member, followed)
+                        if member not in polled_members:
+                            polled_members.add(member)
+                            nursery.start_soon(self._follow, member, polled_members)
                     await trio.sleep(CHECK_INTERVAL_S)
                     self._expire()
         finally:
@@ -224,13 +228,15 @@ class ClientSharing(SupervisedTask):
         for entry in self._table.expire(self.broker.monotonic_ms()):
             identity = identity_of(entry.client)
             self._remove_remote(identity)
-            if (local := self._local_connections.get(entry.client.connection)) is not None:
-                local.identities.discard(identity)
+            if (
+                local_connection := self._local_connections.get(entry.client.connection)
+            ) is not None:
+                local_connection.identities.discard(identity)
 
-    async def _follow(self, member: str, followed: set[str]) -> None:
+    async def _follow(self, member: str, polled_members: set[str]) -> None:
         """Poll a member for as long as it belongs to the group."""
         while member in self.broker.other_members():
-            pause_s = REDIAL_S
+            pause_s = RECONNECT_DELAY_S
             try:
                 await self._poll(member)
             except (ClientError, MalformedBody) as error:
@@ -240,7 +246,7 @@ class ClientSharing(SupervisedTask):
             finally:
                 self._mark_unreachable(member)
             await trio.sleep(pause_s)
-        followed.discard(member)
+        polled_members.discard(member)
 
     async def _poll(self, member: str) -> None:
         """Copy a member's clients until the connection fails, and then raise the failure."""
@@ -248,8 +254,8 @@ class ClientSharing(SupervisedTask):
         if address is None:
             return
         failure: ClientError | MalformedBody
-        opening = self.broker.dialer.open_as_server(*split_address(address, of=member))
-        async with opening as connection, trio.open_nursery() as calls:
+        connection_manager = self.broker.dialer.open_as_server(*split_address(address, of=member))
+        async with connection_manager as connection, trio.open_nursery() as calls:
             link, after, has_responded = MemberLink(connection, calls), 0, False
             try:
                 while True:
@@ -274,37 +280,43 @@ class ClientSharing(SupervisedTask):
             self._remote_connections[identity].use(None)
             self._wake_polls()
 
-    def _merge(self, shared: SharedClient, member: str, link: MemberLink) -> None:
-        broker, identity, now_ms = self.broker, identity_of(shared), self.broker.monotonic_ms()
-        if not self._table.merge(shared, member, now_ms):
+    def _merge(self, shared_client: SharedClient, member: str, link: MemberLink) -> None:
+        broker, identity, now_ms = (
+            self.broker,
+            identity_of(shared_client),
+            self.broker.monotonic_ms(),
+        )
+        if not self._table.merge(shared_client, member, now_ms):
             return
-        if shared.presence not in (Presence.CONNECTED, Presence.UNCERTAIN):
+        if shared_client.presence not in (Presence.CONNECTED, Presence.UNCERTAIN):
             self._remove_remote(identity)
             return
         connection = self._remote_connections.get(identity)
-        if connection is None or connection.name != shared.connection:
-            connection = RemoteConnection(shared)
-        connection.use(link if shared.presence is Presence.CONNECTED else None)
-        broker.guard.adopt(connection, shared.users)
-        broker.guard.record_producer(connection, shared.client_id, shared.producer_user)
+        if connection is None or connection.name != shared_client.connection:
+            connection = RemoteConnection(shared_client)
+        connection.use(link if shared_client.presence is Presence.CONNECTED else None)
+        broker.guard.adopt(connection, shared_client.users)
+        broker.guard.record_producer(
+            connection, shared_client.client_id, shared_client.producer_user
+        )
         client = ConnectedClient(
-            client_id=shared.client_id,
+            client_id=shared_client.client_id,
             connection=connection,
-            language=shared.language,
-            version=shared.version,
-            beat_ms=now_ms - shared.age_ms,
+            language=shared_client.language,
+            version=shared_client.version,
+            heartbeat_ms=now_ms - shared_client.age_ms,
             is_remote=True,
         )
-        changes = broker.client_table.beat(_heartbeat(shared), client, client.beat_ms)
+        changes = broker.client_table.beat(_heartbeat(shared_client), client, client.heartbeat_ms)
         if self._remote_connections.get(identity) is not connection:
             # Remove the old connection last, so that the client stays in its group throughout.
             self._remove_remote(identity)
             self._remote_connections[identity] = connection
         notify_consumers(broker, changes.changed)
-        if shared.is_consumer and shared.presence is Presence.CONNECTED:
+        if shared_client.is_consumer and shared_client.presence is Presence.CONNECTED:
             # Create the group here if necessary, because the member that reported it may be a
             # follower.
-            ensure_groups(broker, (shared.group,))
+            ensure_groups(broker, (shared_client.group,))
 
     def _remove_remote(self, identity: ClientIdentity) -> None:
         connection = self._remote_connections.pop(identity, None)
@@ -313,11 +325,13 @@ class ClientSharing(SupervisedTask):
             notify_consumers(self.broker, self.broker.client_table.connection_closed(connection))
 
 
-def _heartbeat(shared: SharedClient) -> HeartbeatData:
-    if shared.consumer is not None:
-        return HeartbeatData(client_id=shared.client_id, consumer_data_set=(shared.consumer,))
-    producer = ProducerData(group_name=shared.group)
-    return HeartbeatData(client_id=shared.client_id, producer_data_set=(producer,))
+def _heartbeat(shared_client: SharedClient) -> HeartbeatData:
+    if shared_client.consumer is not None:
+        return HeartbeatData(
+            client_id=shared_client.client_id, consumer_data_set=(shared_client.consumer,)
+        )
+    producer = ProducerData(group_name=shared_client.group)
+    return HeartbeatData(client_id=shared_client.client_id, producer_data_set=(producer,))
 
 
 @cache

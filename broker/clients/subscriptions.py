@@ -3,7 +3,7 @@
 All consumers in a group must subscribe to the same topics with the same expressions, because they
 share the queues and the broker filters according to the latest heartbeat. If their subscriptions
 differ, the group loses messages. They differ briefly whenever a deployment changes a subscription,
-so a difference is reported only after it has lasted for `REPORTED_AFTER_MS`.
+so a difference is reported only after it has lasted for `REPORT_DELAY_MS`.
 
 This module does no I/O. Its only state is the `Subscriptions` of each `ConsumerGroup`.
 """
@@ -21,7 +21,7 @@ from dledger_py.remoting.commands.heartbeats import (
     ConsumeType,
 )
 
-REPORTED_AFTER_MS: Final = 60_000
+REPORT_DELAY_MS: Final = 60_000
 """How long a difference must last to be reported.
 
 Two heartbeat intervals are long enough for one consumer to be replaced by another.
@@ -32,7 +32,7 @@ TOPIC_BYTES: Final = 200  # Memory per topic and expression, excluding their cha
 NOT_SUBSCRIBED: Final = ""
 """The expression shown for a consumer that lacks a subscription that other consumers have."""
 
-Subscribed = Mapping[str, str]
+TopicFilters = Mapping[str, str]
 """A consumer's normalised expression for each topic."""
 
 
@@ -52,27 +52,27 @@ class Subscriptions:
 
     size: int = 0
     """The approximate memory used, in bytes."""
-    _members: dict[str, Subscribed] = field(factory=dict)
+    _consumers: dict[str, TopicFilters] = field(factory=dict)
     _differ_since_ms: int | None = None
     _reported: bool = False
 
     def record(self, client_id: str, data: ConsumerData, now_ms: int) -> None:
         """Record a consumer's subscriptions."""
-        subscribed = subscribed_by(data)
-        if subscribed is None:
+        topic_filters = subscribed_by(data)
+        if topic_filters is None:
             self.leave(client_id)
             return
-        before = self._members.get(client_id)
-        if before == subscribed:
+        old_filters = self._consumers.get(client_id)
+        if old_filters == topic_filters:
             return
         # Consumers that agree share one mapping, so they can be compared by identity.
-        shared = next(
-            (other for other in self._members.values() if other == subscribed), subscribed
+        shared_filters = next(
+            (other for other in self._consumers.values() if other == topic_filters), topic_filters
         )
-        self._members[client_id] = shared
+        self._consumers[client_id] = shared_filters
         self._measure()
         # Report again only if no other consumer has this set of subscriptions.
-        if shared is subscribed:
+        if shared_filters is topic_filters:
             self._reported = False
         if not self._differ():
             self._differ_since_ms = None
@@ -81,7 +81,7 @@ class Subscriptions:
 
     def leave(self, client_id: str) -> None:
         """Remove a consumer."""
-        if self._members.pop(client_id, None) is None:
+        if self._consumers.pop(client_id, None) is None:
             return
         self._measure()
         if not self._differ():
@@ -90,7 +90,9 @@ class Subscriptions:
 
     def has(self, topic: str, expression: str) -> bool:
         """Check whether any consumer subscribes to `topic` with this normalised expression."""
-        return any(subscribed.get(topic) == expression for subscribed in self._members.values())
+        return any(
+            topic_filters.get(topic) == expression for topic_filters in self._consumers.values()
+        )
 
     def due(self, now_ms: int) -> bool:
         """Check whether a difference has lasted long enough to be reported.
@@ -98,7 +100,7 @@ class Subscriptions:
         This returns True only once for each difference.
         """
         since_ms = self._differ_since_ms
-        if self._reported or since_ms is None or now_ms - since_ms < REPORTED_AFTER_MS:
+        if self._reported or since_ms is None or now_ms - since_ms < REPORT_DELAY_MS:
             return False
         self._reported = True
         return True
@@ -107,15 +109,19 @@ class Subscriptions:
         """Return the topics for which subscriptions currently differ, sorted by name."""
         if not self._differ():
             return ()
-        topics = sorted({topic for subscribed in self._members.values() for topic in subscribed})
+        topics = sorted(
+            {topic for topic_filters in self._consumers.values() for topic in topic_filters}
+        )
         return tuple(
-            found for topic in topics if (found := self._disagreement(group, topic)) is not None
+            disagreement
+            for topic in topics
+            if (disagreement := self._disagreement(group, topic)) is not None
         )
 
     def _disagreement(self, group: str, topic: str) -> Disagreement | None:
         clients: dict[str, list[str]] = {}
-        for client_id, subscribed in sorted(self._members.items()):
-            clients.setdefault(subscribed.get(topic, NOT_SUBSCRIBED), []).append(client_id)
+        for client_id, topic_filters in sorted(self._consumers.items()):
+            clients.setdefault(topic_filters.get(topic, NOT_SUBSCRIBED), []).append(client_id)
         if len(clients) < 2:
             return None
         return Disagreement(
@@ -125,20 +131,20 @@ class Subscriptions:
         )
 
     def _measure(self) -> None:
-        tables = {id(mapping): mapping for mapping in self._members.values()}
+        tables = {id(mapping): mapping for mapping in self._consumers.values()}
         self.size = sum(
             TOPIC_BYTES + len(topic) + len(expression)
-            for subscribed in tables.values()
-            for topic, expression in subscribed.items()
+            for topic_filters in tables.values()
+            for topic, expression in topic_filters.items()
         )
 
     def _differ(self) -> bool:
-        members = iter(self._members.values())
+        members = iter(self._consumers.values())
         first = next(members, None)
-        return any(subscribed is not first for subscribed in members)
+        return any(topic_filters is not first for topic_filters in members)
 
 
-def subscribed_by(data: ConsumerData) -> Subscribed | None:
+def subscribed_by(data: ConsumerData) -> TopicFilters | None:
     """Return a consumer's subscriptions, or None if the consumer chooses its own queues.
 
     The subscriptions of such a consumer do not have to match the rest of its group. Retry topics

@@ -59,8 +59,8 @@ class AssignmentHandler:
         query = decode_body(AssignmentQuestion, context.frame.body)
         mode = self.broker.state.request_modes.get(query.topic, query.consumer_group) or _UNSET
         queues = await self.topic_queues.of(query.topic)
-        share = None if queues is None else self._assigned_queues(query, queues, mode)
-        if share is None:
+        assigned_queues = None if queues is None else self._assigned_queues(query, queues, mode)
+        if assigned_queues is None:
             return Response(body=encode_body(Assignments()))
         assignments = tuple(
             Assignment(
@@ -69,7 +69,7 @@ class AssignmentHandler:
                 ),
                 mode=mode.mode,
             )
-            for queue in dict.fromkeys(share)
+            for queue in dict.fromkeys(assigned_queues)
         )
         return Response(body=encode_body(Assignments(message_queue_assignments=assignments)))
 
@@ -83,15 +83,15 @@ class AssignmentHandler:
         """
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
-        requested = decode_body(RequestMode, context.frame.body)
-        if names.is_retry_topic(requested.topic):
+        request_mode = decode_body(RequestMode, context.frame.body)
+        if names.is_retry_topic(request_mode.topic):
             raise NotPermitted("retry topic is not allowed to set mode")
         command = commands.SetRequestMode(
             stamped_ms=self.broker.now_ms(),
-            topic=requested.topic,
-            group=requested.consumer_group,
-            mode=requested.mode,
-            pop_share_queues=requested.pop_share_queue_num,
+            topic=request_mode.topic,
+            group=request_mode.consumer_group,
+            mode=request_mode.mode,
+            pop_share_queues=request_mode.pop_share_queue_num,
         )
         return self.broker.proposer.propose_and_respond([command], context)
 
@@ -99,9 +99,9 @@ class AssignmentHandler:
     def modes(self, request: GetRequestModes, context: RequestContext) -> Response[None]:
         """Return all request modes that have been set."""
         table: dict[str, dict[str, RequestMode]] = {}
-        for topic, group, mode, shared in self.broker.state.request_modes.state():
+        for topic, group, mode, share_count in self.broker.state.request_modes.state():
             table.setdefault(topic, {})[group] = RequestMode(
-                topic=topic, consumer_group=group, mode=mode, pop_share_queue_num=shared
+                topic=topic, consumer_group=group, mode=mode, pop_share_queue_num=share_count
             )
         return Response(body=encode_body(RequestModes(message_request_mode_map=table)))
 
@@ -125,18 +125,23 @@ class AssignmentHandler:
         return strategy(queues, consumers, query.client_id)
 
 
-Share = Callable[[Sequence[Queue], Sequence[str], str], Sequence[Queue]]
+AllocationStrategy = Callable[[Sequence[Queue], Sequence[str], str], Sequence[Queue]]
 
 
 def shared_by_pop(
-    queues: Sequence[Queue], consumers: Sequence[str], consumer: str, shared: int, share: Share
+    queues: Sequence[Queue],
+    consumers: Sequence[str],
+    consumer: str,
+    share_count: int,
+    strategy: AllocationStrategy,
 ) -> Sequence[Queue]:
     """Return the queues that a consumer should pop.
 
-    A consumer pops its own queues and those of the next `shared` consumers, so that a slow consumer
-    does not delay the messages in its queues. If that covers all consumers, it pops all queues.
+    A consumer pops its own queues and those of the next `share_count` consumers, so that a slow
+    consumer does not delay the messages in its queues. If that includes every consumer in the
+    group, the consumer pops from all queues.
     """
-    if shared <= 0 or shared >= len(consumers) - 1:
+    if share_count <= 0 or share_count >= len(consumers) - 1:
         return [Queue(queue.topic, queue.broker, ANY_QUEUE) for queue in queues]
     index = consumers.index(consumer)
     if len(consumers) > len(queues):  # Every consumer gets a queue, even if it has to share it.
@@ -144,17 +149,24 @@ def shared_by_pop(
     ring = (*consumers, *consumers)
     return [
         queue
-        for other in ring[index : index + shared + 1]
-        for queue in share(queues, consumers, other)
+        for other in ring[index : index + share_count + 1]
+        for queue in strategy(queues, consumers, other)
     ]
 
 
-def _averaged(queues: Sequence[Queue], consumers: Sequence[str], consumer: str) -> Sequence[Queue]:
+def _allocate_evenly(
+    queues: Sequence[Queue], consumers: Sequence[str], consumer: str
+) -> Sequence[Queue]:
     return allocate_evenly(queues, consumers, consumer) or ()
 
 
-def _by_circle(queues: Sequence[Queue], consumers: Sequence[str], consumer: str) -> Sequence[Queue]:
+def _allocate_round_robin(
+    queues: Sequence[Queue], consumers: Sequence[str], consumer: str
+) -> Sequence[Queue]:
     return sorted(queues)[consumers.index(consumer) :: len(consumers)]
 
 
-_STRATEGIES: Final[dict[str, Share]] = {"AVG": _averaged, "AVG_BY_CIRCLE": _by_circle}
+_STRATEGIES: Final[dict[str, AllocationStrategy]] = {
+    "AVG": _allocate_evenly,
+    "AVG_BY_CIRCLE": _allocate_round_robin,
+}

@@ -13,7 +13,7 @@ from dledger_py.client.consume.tag_filters import SHOWN_MAX, tag_filter_advice
 
 log = structlog.get_logger()
 
-CHECKED_MAX: Final = 50_000
+CHECKED_SUBSCRIPTIONS_MAX: Final = 50_000
 """The maximum number of subscription hashes to remember. When the limit is reached, the set is
 cleared and all subscriptions are checked again.
 """
@@ -34,7 +34,7 @@ class FilterWarnings:
         key = hash((group, topic, expression_type, expression))
         if key in self._checked:
             return
-        if len(self._checked) >= CHECKED_MAX:
+        if len(self._checked) >= CHECKED_SUBSCRIPTIONS_MAX:
             self._checked.clear()
         self._checked.add(key)
         if is_by_tag(expression_type) and (advice := tag_filter_advice(expression)):

@@ -57,13 +57,13 @@ class LockHandler:
                 raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)
         deferred = context.deferred()
 
-        def replied(reply: Reply) -> None:
+        def on_reply(reply: Reply) -> None:
             assert isinstance(reply, Owned)
-            owned = tuple(
+            owned_queues = tuple(
                 MessageQueue(topic=topic, broker_name=broker.config.broker_name, queue_id=queue_id)
                 for topic, queue_id in reply.queues
             )
-            deferred.respond(Response(body=encode_body(QueuesLocked(queues=owned))))
+            deferred.respond(Response(body=encode_body(QueuesLocked(queues=owned_queues))))
 
         command = commands.LockQueues(
             stamped_ms=broker.now_ms(),
@@ -71,7 +71,7 @@ class LockHandler:
             owner=lock_request.client_id,
             queues=self._local_queues(lock_request),
         )
-        broker.proposer.propose(command, replied, deferred.refuse)
+        broker.proposer.propose(command, on_reply, deferred.refuse)
         return deferred
 
     @handles(UnlockQueues)

@@ -33,7 +33,7 @@ HOLD_MS_MAX: Final = 100_000  # Clients request 15 to 20 s. Idle connections clo
 ANY_QUEUE: Final = -1  # the queue id of a pop that accepts messages from any queue
 RESUME_BATCH_MAX: Final = 64  # A few milliseconds of work, as each pull reads up to 256 KB.
 # The number of extra finished pulls that the deadline heap may contain before it is compacted.
-ENDED_MAX: Final = 1_024
+FINISHED_PULLS_MAX: Final = 1_024
 
 
 @frozen(kw_only=True)
@@ -104,8 +104,8 @@ class LongPolls:
 
     def count(self, group: str, topic: str, queue_id: int) -> int:
         """Return the number of pops from a consumer group that are waiting on this queue."""
-        waiting = self._by_queue.get((topic, queue_id), ())
-        return sum(pull.group == group for pull in waiting)
+        waiters = self._by_queue.get((topic, queue_id), ())
+        return sum(pull.group == group for pull in waiters)
 
     def hold(self, pull: HeldPull) -> None:
         """Suspend the pull until it is woken, times out or is dropped."""
@@ -115,7 +115,7 @@ class LongPolls:
         self._sequence += 1
         heapq.heappush(self._by_deadline, (pull.deadline_ms, self._sequence, pull))
         self._held += 1
-        if len(self._by_deadline) > 2 * self._held + ENDED_MAX:
+        if len(self._by_deadline) > 2 * self._held + FINISHED_PULLS_MAX:
             # On a busy queue, pulls finish long before their deadlines, so remove them from the
             # heap early.
             self._by_deadline = [entry for entry in self._by_deadline if not entry[2].ended]
@@ -123,28 +123,28 @@ class LongPolls:
 
     def wake(self, topic: str, queue_id: int, tags_codes: Iterable[int]) -> None:
         """Resume the pulls that match new messages in a queue, given the messages' tag hashes."""
-        waiting = self._by_queue.pop((topic, queue_id), None)
-        if waiting is None:
+        waiters = self._by_queue.pop((topic, queue_id), None)
+        if waiters is None:
             return
         codes = frozenset(tags_codes)
-        matched = [
+        matching_pulls = [
             pull
-            for pull in waiting
+            for pull in waiters
             if pull.tag_codes is None or not pull.tag_codes.isdisjoint(codes)
         ]
-        for pull in matched[RESUME_BATCH_MAX:]:
-            del waiting[pull]
+        for pull in matching_pulls[RESUME_BATCH_MAX:]:
+            del waiters[pull]
             self._postpone(pull)
-        matched = [
+        matching_pulls = [
             pull
-            for pull in matched[:RESUME_BATCH_MAX]
+            for pull in matching_pulls[:RESUME_BATCH_MAX]
             if pull.has_match is None or pull.has_match()
         ]
-        for pull in matched:
-            del waiting[pull]
-        if waiting:
-            self._by_queue[topic, queue_id] = waiting
-        for pull in matched:
+        for pull in matching_pulls:
+            del waiters[pull]
+        if waiters:
+            self._by_queue[topic, queue_id] = waiters
+        for pull in matching_pulls:
             self._end_wait(pull)
 
     def wake_topics(self, topics: Collection[str]) -> None:
@@ -156,7 +156,7 @@ class LongPolls:
     def wake_all(self) -> None:
         """Resume all suspended pulls because the member's role has changed."""
         queues, self._by_queue = self._by_queue, {}
-        self._end_waits(pull for waiting in queues.values() for pull in waiting)
+        self._end_waits(pull for waiters in queues.values() for pull in waiters)
 
     def end_all(self) -> None:
         """Resume all suspended pulls immediately because the member is shutting down."""
@@ -257,10 +257,10 @@ class LongPolls:
     def _remove_from_queue(self, pull: HeldPull) -> None:
         """Remove the pull from its queue's waiters. This does nothing for a postponed pull."""
         key = (pull.topic, pull.queue_id)
-        waiting = self._by_queue.get(key)
-        if waiting is not None:
-            waiting.pop(pull, None)
-            if not waiting:
+        waiters = self._by_queue.get(key)
+        if waiters is not None:
+            waiters.pop(pull, None)
+            if not waiters:
                 del self._by_queue[key]
 
     def _forget(self, pull: HeldPull) -> None:

@@ -32,21 +32,23 @@ from dledger_py.remoting.router import Connection, RequestContext
 OTHER_CONSUMER: Final = "restarting-lost-pulls"
 """The placeholder id that is sent as the only entry in the consumer list during a restart."""
 
-LEFT_OUT_S: Final = 0.1  # Long enough for a rebalance. A slower client gets another attempt.
-RETAKE_S: Final = 0.4
+OMISSION_DURATION_S: Final = (
+    0.1  # Long enough for a rebalance. A slower client gets another attempt.
+)
+REACQUIRE_TIMEOUT_S: Final = 0.4
 ATTEMPTS_MAX: Final = 8
 """The maximum number of restart attempts. An attempt can fail because the client may request the
 consumer list from any of the topic's broker groups.
 """
 
-PLANNED_S: Final = 10.0
+PLANNED_SHUTDOWN_GRACE_S: Final = 10.0
 """How long restarts are suppressed after another member has shut down gracefully.
 
 That member's consumers reconnect and commit their offsets within this time. They have not lost any
 pulls, and a restart would delay an orderly consumer by another three seconds.
 """
 
-_CONSUMERS: Final = "consumers that may have lost pulls"  # the key of a connection attribute
+_CONSUMERS_KEY: Final = "consumers that may have lost pulls"  # the key of a connection attribute
 
 
 @define(eq=False)
@@ -68,7 +70,7 @@ class LostPulls(SupervisedTask):
 
     client_table: ClientTable
     _nursery: trio.Nursery | None = field(default=None, init=False)
-    _planned_until: float = field(default=-inf, init=False)
+    _suppressed_until: float = field(default=-inf, init=False)
 
     async def work(self) -> None:
         async with trio.open_nursery() as self._nursery:
@@ -79,7 +81,7 @@ class LostPulls(SupervisedTask):
 
     def member_left(self, *, planned: bool) -> None:
         """Record that another member has stopped or failed, so its consumers will connect here."""
-        self._planned_until = trio.current_time() + PLANNED_S if planned else -inf
+        self._suppressed_until = trio.current_time() + PLANNED_SHUTDOWN_GRACE_S if planned else -inf
 
     def offset_queried(self, context: RequestContext, group: str, topic: str) -> None:
         """Record that the consumer has acquired a queue of this topic and is about to pull."""
@@ -93,7 +95,7 @@ class LostPulls(SupervisedTask):
         if consumer is None or topic in consumer.known_topics:
             return
         consumer.known_topics.add(topic)
-        if trio.current_time() < self._planned_until:
+        if trio.current_time() < self._suppressed_until:
             return
         consumer.stalled_topics.add(topic)
         if not consumer.is_restarting:
@@ -103,7 +105,7 @@ class LostPulls(SupervisedTask):
 
     def is_left_out(self, connection: Connection, group: str) -> bool:
         """Check whether this connection currently gets `OTHER_CONSUMER` as its consumer list."""
-        consumer: _Consumer | None = connection.attributes.get(_CONSUMERS, {}).get(group)
+        consumer: _Consumer | None = connection.attributes.get(_CONSUMERS_KEY, {}).get(group)
         return consumer is not None and consumer.is_left_out
 
     def _consumer(self, context: RequestContext, name: str, topic: str) -> _Consumer | None:
@@ -121,7 +123,9 @@ class LostPulls(SupervisedTask):
             or topic not in group.subscriptions
         ):
             return None
-        consumers: dict[str, _Consumer] = context.connection.attributes.setdefault(_CONSUMERS, {})
+        consumers: dict[str, _Consumer] = context.connection.attributes.setdefault(
+            _CONSUMERS_KEY, {}
+        )
         return consumers.setdefault(name, _Consumer())
 
 
@@ -133,10 +137,10 @@ async def _restart(connection: Connection, group: str, consumer: _Consumer) -> N
         consumer.is_left_out = True
         connection.request(rebalance)
         try:
-            await trio.sleep(LEFT_OUT_S)
+            await trio.sleep(OMISSION_DURATION_S)
         finally:
             consumer.is_left_out = False
             connection.request(rebalance)
-        await trio.sleep(RETAKE_S)
+        await trio.sleep(REACQUIRE_TIMEOUT_S)
     consumer.stalled_topics.clear()
     consumer.is_restarting = False

@@ -101,11 +101,11 @@ class OffsetCommits:
         if on_committed is not None:
             self._waiting.append(on_committed)
         commits = tuple((*key, offset) for key, offset in self.gathered.items())
-        waiting = self._waiting
+        callbacks = self._waiting
         self.gathered, self._waiting = {}, []
 
         def complete_all(error: Exception | None) -> None:
-            for callback in waiting:
+            for callback in callbacks:
                 callback(error)
 
         command = CommitOffsets(stamped_ms=self._now_ms(), commits=commits)

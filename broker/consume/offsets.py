@@ -58,13 +58,13 @@ class OffsetHandler:
             return Response()
         deferred = context.deferred()
 
-        def answered(error: Exception | None) -> None:
+        def on_committed(error: Exception | None) -> None:
             if error is None:
                 deferred.respond(Response())
             else:
                 deferred.refuse(error)
 
-        broker.offset_commits.add(*key, answered)
+        broker.offset_commits.add(*key, on_committed)
         return deferred
 
     @handles(QueryConsumerOffset)
@@ -148,7 +148,7 @@ class OffsetHandler:
         return Response(TimestampReply(timestamp=-1 if stored_ms is None else stored_ms))
 
     def _linearized(
-        self, context: RequestContext, answer: Callable[[], Response[OffsetReply]]
+        self, context: RequestContext, build_response: Callable[[], Response[OffsetReply]]
     ) -> DeferredResponse[OffsetReply]:
         """Respond once all writes that were acknowledged before this request have been applied.
 
@@ -159,18 +159,18 @@ class OffsetHandler:
         """
         deferred = context.deferred()
 
-        def passed(error: object) -> None:
+        def on_barrier(error: object) -> None:
             if error is not None:
                 # The client can safely retry, whatever the error was.
                 deferred.refuse(NoLeader())
                 return
             try:
-                deferred.respond(answer())
+                deferred.respond(build_response())
             except OffsetNotFound as refusal:
                 deferred.refuse(refusal)
 
         if self.broker.offset_commits.pending:
-            self.broker.offset_commits.propose(passed)
+            self.broker.offset_commits.propose(on_barrier)
         else:
-            self.broker.ledger.read_barrier_nowait(passed)
+            self.broker.ledger.read_barrier_nowait(on_barrier)
         return deferred

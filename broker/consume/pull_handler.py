@@ -111,18 +111,18 @@ class _Pull:
     Instances are never modified, but the class is not frozen because that would slow down every
     pull.
 
-    `held_for` is the connection on which the pull may be suspended, or None if it must not wait.
-    `offset` is the offset to read from. It is the requested offset, or a later one if messages were
-    filtered out while the pull was suspended. `checked_as` is the request's context if permissions
-    must be checked for each message.
+    `hold_connection` is the connection on which the pull may be suspended, or None if it must not
+    wait. `offset` is the offset to read from. It is the requested offset, or a later one if
+    messages were filtered out while the pull was suspended. `access_context` is the request's
+    context if permissions must be checked for each message.
     """
 
     request: PullMessage
     message_filter: MessageFilter
     deferred: DeferredResponse[Any]
-    held_for: Connection | None
+    hold_connection: Connection | None
     offset: int
-    checked_as: RequestContext | None
+    access_context: RequestContext | None
 
 
 @define(eq=False)
@@ -175,20 +175,20 @@ class PullHandler:
             context if is_checked else None,
         )
 
-    def _rerun(self, held: _Pull, offset: int, connection: Connection) -> None:
+    def _rerun(self, held_pull: _Pull, offset: int, connection: Connection) -> None:
         """Run a suspended pull once more, without allowing it to wait again.
 
         Messages that were filtered out during the wait are skipped, unless the filter has changed.
         """
         broker = self.broker
-        request, deferred = held.request, held.deferred
+        request, deferred = held_pull.request, held_pull.deferred
         try:
             message_filter = self._admit(request)
         except Refused as error:  # The topic was deleted, or its queue count was reduced.
             deferred.refuse(error)
             return
-        offset = offset if message_filter == held.message_filter else request.queue_offset
-        pull = _Pull(request, message_filter, deferred, None, offset, held.checked_as)
+        offset = offset if message_filter == held_pull.message_filter else request.queue_offset
+        pull = _Pull(request, message_filter, deferred, None, offset, held_pull.access_context)
         if (
             broker.state.resets.count
             and self._pending_reset(request) is not None
@@ -245,12 +245,14 @@ class PullHandler:
             self._run_or_refuse(pull)
         else:
             queue = (request.consumer_group, request.topic, request.queue_id)
-            announced: dict[tuple[str, str, int], Reset] = connection.attributes.setdefault(
+            announced_resets: dict[tuple[str, str, int], Reset] = connection.attributes.setdefault(
                 _ANNOUNCED_RESETS, {}
             )
             offset, _stamped_ms = reset
-            was_announced = announced.get(queue) == reset
-            announced[queue] = reset  # The next pull may arrive before `EndResets` is applied.
+            was_announced = announced_resets.get(queue) == reset
+            announced_resets[queue] = (
+                reset  # The next pull may arrive before `EndResets` is applied.
+            )
             if request.queue_offset != offset and not was_announced:
                 self._respond_empty(pull, MOVED, "OFFSET_RESET", offset)
                 return
@@ -264,7 +266,7 @@ class PullHandler:
         broker = self.broker
         request = pull.request
         topic, queue_id, offset = request.topic, request.queue_id, pull.offset
-        message_filter = None if pull.checked_as else pull.message_filter
+        message_filter = None if pull.access_context else pull.message_filter
         first = broker.queues.min_offset(topic, queue_id)
         end = broker.queues.next_offset(topic, queue_id)
         if not first <= offset < end:
@@ -278,15 +280,15 @@ class PullHandler:
         if isinstance(message_filter, SqlFilter):
             read = partial(self._select, units, offset, message_filter, limit)
         else:
-            chosen = matching(units, message_filter)
-            if not chosen:
+            indexes = matching(units, message_filter)
+            if not indexes:
                 self._respond_empty(pull, RETRY, NO_MATCH, offset + len(units) // UNIT.size)
                 return
             read = partial(
                 broker.reader.read,
                 units,
                 offset,
-                chosen,
+                indexes,
                 messages_max=limit,
                 bytes_max=BYTES_MAX,
             )
@@ -296,12 +298,12 @@ class PullHandler:
         except BlockingIOError:
             started_ms = broker.monotonic_ms()
 
-            def found(fetched: FetchedRecords) -> None:
+            def on_read(fetched: FetchedRecords) -> None:
                 elapsed_ms = broker.monotonic_ms() - started_ms
                 broker.rates.longest_read_ms = max(broker.rates.longest_read_ms, elapsed_ms)
                 self._respond(pull, fetched)
 
-            broker.cold_reads.submit(lambda: read(nowait=False), found, pull.deferred.refuse)
+            broker.cold_reads.submit(lambda: read(nowait=False), on_read, pull.deferred.refuse)
             return
         self._respond(pull, fetched)
 
@@ -331,9 +333,9 @@ class PullHandler:
 
     def _respond(self, pull: _Pull, fetched: FetchedRecords) -> None:
         request, rates = pull.request, self.broker.rates
-        if pull.checked_as is not None:
+        if pull.access_context is not None:
             try:
-                fetched = self._permitted(pull, pull.checked_as, fetched)
+                fetched = self._permitted(pull, pull.access_context, fetched)
             except Refused as error:
                 pull.deferred.refuse(error)
                 return
@@ -375,14 +377,14 @@ class PullHandler:
         end, next_offset = 0, pull.offset
         for record in decode_records(fetched.body):
             start, end = end, end + record.size
-            missing = access.missing(record) if access else None
+            missing_permission = access.missing(record) if access else None
             properties = props.decode(record.properties)
-            if missing is None:
+            if missing_permission is None:
                 if matches(pull.message_filter, properties):
                     parts.append(fetched.body[start:end])
             elif is_own_topic and matches(retry_filter, properties):
                 if next_offset == pull.offset:
-                    raise RetryWithheld(record, missing)
+                    raise RetryWithheld(record, missing_permission)
                 break
             next_offset = record.queue_offset + 1
             if broker.monotonic_ms() >= until_ms:
@@ -419,7 +421,7 @@ class PullHandler:
 
     def _hold_or_respond_empty(self, pull: _Pull) -> None:
         broker = self.broker
-        request, connection = pull.request, pull.held_for
+        request, connection = pull.request, pull.hold_connection
         if connection is None or not broker.long_polls.has_room():
             if pull.offset > request.queue_offset:
                 self._respond_empty(pull, RETRY, NO_MATCH, pull.offset)
@@ -434,7 +436,7 @@ class PullHandler:
             connection.attributes[_DROPS_HELD_PULLS] = True
             connection.on_close(lambda: broker.long_polls.drop(connection.id))
         wait_ms = max(0, min(request.suspend_timeout_millis, HOLD_MS_MAX))
-        held = HeldPull(
+        held_pull = HeldPull(
             topic=request.topic,
             queue_id=request.queue_id,
             deadline_ms=broker.monotonic_ms() + wait_ms,
@@ -443,14 +445,14 @@ class PullHandler:
             resume=lambda: self._rerun(pull, pull.offset, connection),
             group=request.consumer_group,
         )
-        message_filter = None if pull.checked_as else pull.message_filter
+        message_filter = None if pull.access_context else pull.message_filter
         if isinstance(message_filter, SqlFilter):
             filtered_scan = _FilteredScan(self, request, message_filter, pull.offset)
-            held.has_match = filtered_scan.scan
-            held.resume = lambda: self._rerun(pull, filtered_scan.offset, connection)
+            held_pull.has_match = filtered_scan.scan
+            held_pull.resume = lambda: self._rerun(pull, filtered_scan.offset, connection)
         else:
-            held.tag_codes = message_filter
-        broker.long_polls.hold(held)
+            held_pull.tag_codes = message_filter
+        broker.long_polls.hold(held_pull)
 
     def scan(
         self, request: PullMessage, message_filter: SqlFilter, offset: int
@@ -544,5 +546,5 @@ class _FilteredScan:
     offset: int
 
     def scan(self) -> bool:
-        found, self.offset = self.handler.scan(self.request, self.message_filter, self.offset)
-        return found
+        on_read, self.offset = self.handler.scan(self.request, self.message_filter, self.offset)
+        return on_read

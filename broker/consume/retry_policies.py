@@ -22,33 +22,33 @@ from attrs import frozen
 from dledger_py.broker.errors import InvalidParameter
 
 # RocketMQ's default policy has 18 delays. A policy is limited to 1,024 characters.
-PAUSES_MAX: Final = 64
+DELAYS_MAX: Final = 64
 PAUSE_MS_MAX: Final = 40 * 86_400_000  # RocketMQ's longest timer delay is three days.
 MULTIPLIER_MAX: Final = 1000
 
-FIRST_PAUSE: Final = 2
+FIRST_DELAY_INDEX: Final = 2
 """The index of the delay for the first retry. Delay levels 1 and 2 are not used for retries."""
 
-DOUBLINGS_MAX: Final = 32  # As in RocketMQ. Every policy has reached its maximum delay by then.
+EXPONENT_MAX: Final = 32  # As in RocketMQ. Every policy has reached its maximum delay by then.
 
-INITIAL_MS: Final = 5_000
-MULTIPLIER: Final = 2
-LONGEST_MS: Final = 7_200_000
+DEFAULT_INITIAL_DELAY_MS: Final = 5_000
+DEFAULT_MULTIPLIER: Final = 2
+DEFAULT_MAX_DELAY_MS: Final = 7_200_000
 
 
 @frozen
-class Customized:
+class CustomizedPolicy:
     """A retry policy with an explicit list of delays. The last delay is repeated."""
 
     pauses_ms: tuple[int, ...]
 
     def pause_ms(self, retries: int) -> int:
         """Return the delay for a message that has already been retried `retries` times."""
-        return self.pauses_ms[min(max(retries, 0) + FIRST_PAUSE, len(self.pauses_ms) - 1)]
+        return self.pauses_ms[min(max(retries, 0) + FIRST_DELAY_INDEX, len(self.pauses_ms) - 1)]
 
 
 @frozen
-class Exponential:
+class ExponentialPolicy:
     """A retry policy in which each delay is a multiple of the previous one, up to a maximum."""
 
     initial_ms: int
@@ -57,11 +57,11 @@ class Exponential:
 
     def pause_ms(self, retries: int) -> int:
         """Return the delay for a message that has already been retried `retries` times."""
-        factor: int = self.multiplier ** min(max(retries, 0), DOUBLINGS_MAX)
+        factor: int = self.multiplier ** min(max(retries, 0), EXPONENT_MAX)
         return min(self.longest_ms, self.initial_ms * factor)
 
 
-Policy = Customized | Exponential
+Policy = CustomizedPolicy | ExponentialPolicy
 
 
 @lru_cache(maxsize=256)  # Every retry needs the policy, and many groups share the same one.
@@ -79,7 +79,7 @@ def policy_of(text: str) -> Policy | None:
     match document.get("type", "CUSTOMIZED"):
         case "CUSTOMIZED":
             options = _object(document, "customizedRetryPolicy")
-            return None if options is None else Customized(_pauses(options.get("next")))
+            return None if options is None else CustomizedPolicy(_pauses(options.get("next")))
         case "EXPONENTIAL":
             options = _object(document, "exponentialRetryPolicy")
             return None if options is None else _exponential(options)
@@ -108,18 +108,22 @@ def _object(document: dict[str, Any], name: str) -> dict[str, Any] | None:
 
 
 def _pauses(delays: Any) -> tuple[int, ...]:
-    if not isinstance(delays, list) or not 0 < len(delays) <= PAUSES_MAX:
+    if not isinstance(delays, list) or not 0 < len(delays) <= DELAYS_MAX:
         raise InvalidParameter(
-            f"groupRetryPolicy: next must be a list of 1 to {PAUSES_MAX} delays in milliseconds"
+            f"groupRetryPolicy: next must be a list of 1 to {DELAYS_MAX} delays in milliseconds"
         )
     return tuple(_number("next", delay, 0, PAUSE_MS_MAX) for delay in delays)
 
 
-def _exponential(options: dict[str, Any]) -> Exponential:
-    return Exponential(
-        initial_ms=_number("initial", options.get("initial", INITIAL_MS), 0, PAUSE_MS_MAX),
-        multiplier=_number("multiplier", options.get("multiplier", MULTIPLIER), 1, MULTIPLIER_MAX),
-        longest_ms=_number("max", options.get("max", LONGEST_MS), 0, PAUSE_MS_MAX),
+def _exponential(options: dict[str, Any]) -> ExponentialPolicy:
+    return ExponentialPolicy(
+        initial_ms=_number(
+            "initial", options.get("initial", DEFAULT_INITIAL_DELAY_MS), 0, PAUSE_MS_MAX
+        ),
+        multiplier=_number(
+            "multiplier", options.get("multiplier", DEFAULT_MULTIPLIER), 1, MULTIPLIER_MAX
+        ),
+        longest_ms=_number("max", options.get("max", DEFAULT_MAX_DELAY_MS), 0, PAUSE_MS_MAX),
     )
 
 

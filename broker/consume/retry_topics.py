@@ -10,51 +10,51 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import RETRY_PREFIX, pop_retry_topic_names, retry_topic_name
 
 
-def of_topic(machine: ReplicatedState, topic: str) -> tuple[str, ...]:
+def of_topic(state: ReplicatedState, topic: str) -> tuple[str, ...]:
     """Return the pop retry topics that should be deleted along with this topic."""
     suffixes = (name.removeprefix(RETRY_PREFIX) for name in pop_retry_topic_names("", topic))
     retries = (
         name
         for suffix in suffixes
-        for name in machine.topics.ending_with(suffix)
+        for name in state.topics.ending_with(suffix)
         if name.startswith(RETRY_PREFIX)
-        and name.removeprefix(RETRY_PREFIX).removesuffix(suffix) in machine.groups
+        and name.removeprefix(RETRY_PREFIX).removesuffix(suffix) in state.groups
     )
     return tuple(
         name
         for name in retries
-        if not _is_shared(machine, name, lambda _group, other: other != topic)
+        if not _is_shared(state, name, lambda _group, other: other != topic)
     )
 
 
-def of_group(machine: ReplicatedState, group: str) -> tuple[str, ...]:
+def of_group(state: ReplicatedState, group: str) -> tuple[str, ...]:
     """Return the retry topics that should be deleted along with this consumer group."""
     prefix, legacy_prefix = pop_retry_topic_names(group, "")
-    popped = (
+    legacy_pop_topics = (
         name
-        for name in machine.topics.starting_with(legacy_prefix)
-        if name.removeprefix(legacy_prefix) in machine.topics
-        and not _is_shared(machine, name, lambda other, _topic: other != group)
+        for name in state.topics.starting_with(legacy_prefix)
+        if name.removeprefix(legacy_prefix) in state.topics
+        and not _is_shared(state, name, lambda other, _topic: other != group)
     )
     pull_retry_topic = retry_topic_name(group)
     return (
-        *((pull_retry_topic,) if pull_retry_topic in machine.topics else ()),
-        *machine.topics.starting_with(prefix),
-        *popped,
+        *((pull_retry_topic,) if pull_retry_topic in state.topics else ()),
+        *state.topics.starting_with(prefix),
+        *legacy_pop_topics,
     )
 
 
 def _is_shared(
-    machine: ReplicatedState, retry_topic: str, is_other: Callable[[str, str], bool]
+    state: ReplicatedState, retry_topic: str, is_other: Callable[[str, str], bool]
 ) -> bool:
     """Check whether a retry topic may also belong to another consumer group or topic.
 
     `is_other(group, topic)` returns True if that pair is unaffected by the deletion.
     """
     name = retry_topic.removeprefix(RETRY_PREFIX)
-    return name in machine.groups or any(
-        name[:index] in machine.groups
-        and name[index + 1 :] in machine.topics
+    return name in state.groups or any(
+        name[:index] in state.groups
+        and name[index + 1 :] in state.topics
         and is_other(name[:index], name[index + 1 :])
         for index, letter in enumerate(name)
         if letter == "_"

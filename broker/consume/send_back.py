@@ -52,7 +52,7 @@ FIRST_LEVEL: Final = 3
 
 
 @frozen(kw_only=True)
-class _Pause:
+class _RetryDelay:
     """The delay of a retry.
 
     `custom_ms` takes precedence over `level`. If both are 0, there is no delay.
@@ -61,14 +61,14 @@ class _Pause:
     level: int = 0
     custom_ms: int = 0
 
-    def waiting(self, now_ms: int) -> WaitingQueue | None:
+    def queue(self, now_ms: int) -> WaitingQueue | None:
         """Return the queue in which the retry waits, or None if it is not delayed."""
         if self.custom_ms:
             return until(now_ms + self.custom_ms, now_ms)
         return at_level(self.level, now_ms) if self.level else None
 
 
-NO_PAUSE: Final = _Pause()
+NO_DELAY: Final = _RetryDelay()
 
 
 @define(eq=False)
@@ -118,32 +118,32 @@ class SendBackHandler:
         retry topic is not writable.
         """
         broker = self.broker
-        stored = confirmed(broker.queues, request.offset, candidate) if candidate else None
-        if stored is None:
+        encoded_record = confirmed(broker.queues, request.offset, candidate) if candidate else None
+        if encoded_record is None:
             raise Refused(f"look message by offset failed, {request.offset}")
-        record = decode_record(stored)
+        record = decode_record(encoded_record)
         broker.guard.require(context, on_consumed_topic(record.topic, group.name))
         require_original_topics(broker, context, record, SUB)
         if record.reconsume_times >= retries_max or request.delay_level < 0:
             topic, queue_id = self._dead_letter_topic(group), 0
-            message = self._copy(self._marked_if_popped(record, group), topic, queue_id, NO_PAUSE)
+            message = self._copy(self._marked_if_popped(record, group), topic, queue_id, NO_DELAY)
         else:
             topic = self._retry_topic(group)
             queue_id = random.randrange(min(group.retry_queues, topic.write_queues))
-            pause = self._pause(group, request.delay_level, record.reconsume_times)
-            message = self._copy(record, topic, queue_id, pause)
+            delay = self._retry_delay(group, request.delay_level, record.reconsume_times)
+            message = self._copy(record, topic, queue_id, delay)
 
-        def completed(replies: Sequence[MessageReply]) -> None:
+        def on_stored(replies: Sequence[MessageReply]) -> None:
             if isinstance(replies[0], Reason):
                 deferred.refuse(rejected_put_error(replies[0], topic, queue_id))
             else:
-                consumed = props.find(record.properties, props.RETRY_TOPIC) or record.topic
-                broker.rates.sent_back_by_group.of((consumed, group.name)).total += 1
+                original_topic = props.find(record.properties, props.RETRY_TOPIC) or record.topic
+                broker.rates.sent_back_by_group.of((original_topic, group.name)).total += 1
                 if names.is_dead_letter_topic(topic.name):
-                    broker.rates.dead_letters_by_group.of((consumed, group.name)).total += 1
+                    broker.rates.dead_letters_by_group.of((original_topic, group.name)).total += 1
                 deferred.respond(Response())
 
-        broker.put_batch.add((message,), completed, deferred.refuse)
+        broker.put_batch.add((message,), on_stored, deferred.refuse)
 
     def _marked_if_popped(self, record: Record, group: GroupConfig) -> Record:
         """Set `FIRST_POP_TIME` on a dead letter if the consumer group pops its messages.
@@ -154,10 +154,10 @@ class SendBackHandler:
         is_popped = broker.state.pops.get((group.name, record.topic, record.queue_id)) is not None
         if not is_popped or record.property(props.FIRST_POP_TIME):
             return record
-        marked = props.append(record.properties, props.FIRST_POP_TIME, str(broker.now_ms()))
-        return evolve(record, properties=marked)
+        properties = props.append(record.properties, props.FIRST_POP_TIME, str(broker.now_ms()))
+        return evolve(record, properties=properties)
 
-    def _pause(self, group: GroupConfig, level: int, retries: int) -> _Pause:
+    def _retry_delay(self, group: GroupConfig, level: int, retries: int) -> _RetryDelay:
         """Return the delay for a retry.
 
         The delay level that the consumer requested takes precedence. If the consumer lets the
@@ -166,11 +166,11 @@ class SendBackHandler:
         """
         policy = stored_policy_of(group.retry_policy) if level == 0 else None
         if policy is not None:
-            return _Pause(custom_ms=policy.pause_ms(retries))
+            return _RetryDelay(custom_ms=policy.pause_ms(retries))
         levels_ms = self.broker.config.delay_levels_ms
         # A producer may have set a negative retry count on the message.
         level = min(level or FIRST_LEVEL + max(retries, 0), len(levels_ms))
-        return _Pause(level=level, custom_ms=custom_level_delay_ms(level, levels_ms))
+        return _RetryDelay(level=level, custom_ms=custom_level_delay_ms(level, levels_ms))
 
     def _retry_topic(self, group: GroupConfig) -> TopicConfig:
         broker = self.broker
@@ -190,32 +190,37 @@ class SendBackHandler:
             self.topic_checks.create(EnsureTopics(stamped_ms=broker.now_ms(), topics=(topic,)))
         return topic
 
-    def _copy(self, record: Record, topic: TopicConfig, queue_id: int, pause: _Pause) -> Message:
+    def _copy(
+        self, record: Record, topic: TopicConfig, queue_id: int, delay: _RetryDelay
+    ) -> Message:
         """Return the copy of the message to store in `topic`."""
         now_ms = self.broker.now_ms()
-        parsed = props.decode(record.properties)
+        property_map = props.decode(record.properties)
         for key in DELAY_PROPERTIES:
-            parsed.pop(key, None)
+            property_map.pop(key, None)
         if names.is_dead_letter_topic(topic.name):  # Record the retry topic that it came from.
             group = topic.name.removeprefix(names.DEAD_LETTER_PREFIX)
-            parsed.setdefault(props.REAL_TOPIC, names.retry_topic_name(group))
-            parsed.setdefault(props.REAL_QUEUE_ID, "0")
-        parsed[props.RETRY_TOPIC] = retried_topic(record)
-        parsed.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
-        parsed[props.DELAY] = str(pause.level)
-        tag = parsed.get(props.TAGS)
+            property_map.setdefault(props.REAL_TOPIC, names.retry_topic_name(group))
+            property_map.setdefault(props.REAL_QUEUE_ID, "0")
+        property_map[props.RETRY_TOPIC] = retried_topic(record)
+        property_map.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
+        property_map[props.DELAY] = str(delay.level)
+        tag = property_map.get(props.TAGS)
         queue, code = (topic.name, queue_id), tags_code(tag) if tag else 0
-        waiting, content = pause.waiting(now_ms), None
-        if waiting is not None:
-            parsed[props.REAL_TOPIC], parsed[props.REAL_QUEUE_ID] = topic.name, str(queue_id)
-            if pause.custom_ms:
-                parsed[props.TIMER_OUT_MS] = str(now_ms + pause.custom_ms)
-            content = waiting_content(parsed, record.body, self.broker.state.feature_level)
-        if waiting is not None and content is not None:
-            queue, code = (waiting.topic, waiting.queue_id), waiting.due_ms
+        delay_queue, content = delay.queue(now_ms), None
+        if delay_queue is not None:
+            property_map[props.REAL_TOPIC], property_map[props.REAL_QUEUE_ID] = (
+                topic.name,
+                str(queue_id),
+            )
+            if delay.custom_ms:
+                property_map[props.TIMER_OUT_MS] = str(now_ms + delay.custom_ms)
+            content = waiting_content(property_map, record.body, self.broker.state.feature_level)
+        if delay_queue is not None and content is not None:
+            queue, code = (delay_queue.topic, delay_queue.queue_id), delay_queue.due_ms
             properties, record = content.properties, evolve(record, body=content.body)
         else:  # It is better to retry without the delay than to lose the retry.
-            properties = fit_stored_properties(parsed)
+            properties = fit_stored_properties(property_map)
         copy = copy_for_retry(
             record,
             *queue,

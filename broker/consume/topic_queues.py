@@ -83,9 +83,11 @@ class TopicQueues:
 
 def _counts(body: bytes) -> QueueCounts:
     route = decode_body(TopicRoute, body)
-    registered = {broker.broker_name for broker in route.broker_datas if broker.broker_addrs}
+    registered_brokers = {
+        broker.broker_name for broker in route.broker_datas if broker.broker_addrs
+    }
     return {
         queues.broker_name: queues.read_queue_nums
         for queues in route.queue_datas
-        if queues.perm & PERM_READ and queues.broker_name in registered
+        if queues.perm & PERM_READ and queues.broker_name in registered_brokers
     }

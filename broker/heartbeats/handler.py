@@ -18,7 +18,11 @@ import structlog
 from attrs import define, evolve
 
 from dledger_py.access.forwarding import BORN_HOST
-from dledger_py.broker.clients.client_table import WATCHED, ConnectedClient, HeartbeatChanges
+from dledger_py.broker.clients.client_table import (
+    CLOSE_CALLBACK_KEY,
+    ConnectedClient,
+    HeartbeatChanges,
+)
 from dledger_py.broker.clients.group_creation import ensure_groups, may_exist, missing_groups
 from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.shared_table import ClientIdentity
@@ -59,7 +63,7 @@ from dledger_py.remoting.wire.message import unpack_host
 
 log = structlog.get_logger()
 
-SHOWN_MAX: Final = 10  # client ids logged per expression
+LOGGED_IDS_MAX: Final = 10  # client ids logged per expression
 
 
 @define(eq=False)
@@ -92,19 +96,19 @@ class HeartbeatHandler:
         broker = self.broker
         if error := body_size_error(len(context.frame.body)):
             raise Refused(error)
-        sent = decode_heartbeat(context.frame.body)
-        data = self._without_rejected_groups(sent)
+        full_heartbeat = decode_heartbeat(context.frame.body)
+        data = self._without_rejected_groups(full_heartbeat)
         if error := heartbeat_error(data):
             raise Refused(error)
         connection = context.connection
-        beat_ms = broker.monotonic_ms()
+        heartbeat_ms = broker.monotonic_ms()
         is_proxied = BORN_HOST in context.frame.fields
         client = ConnectedClient(
             client_id=data.client_id,
             connection=connection,
             language=context.language,
             version=context.version,
-            beat_ms=beat_ms,
+            heartbeat_ms=heartbeat_ms,
             behind_proxy=unpack_host(client_host(context)) if is_proxied else None,
         )
         self._watch(connection)
@@ -113,14 +117,14 @@ class HeartbeatHandler:
             broker.guard.record_producer(connection, data.client_id, user)
         # A client may omit its subscriptions because another broker has accepted such heartbeats.
         if data.without_sub:
-            complete = broker.client_table.refresh(data, client, beat_ms)
+            complete = broker.client_table.refresh(data, client, heartbeat_ms)
             # Only full heartbeats can be shared with other members.
             complete = complete and not broker.config.stable_address
             return Response(HeartbeatReply(subscription_changed=not complete))
-        changes = broker.client_table.beat(data, client, beat_ms)
+        changes = broker.client_table.beat(data, client, heartbeat_ms)
         if not is_proxied:  # A proxy's connection also carries other consumers' requests.
             self._end_unsubscribed(connection, data, changes)
-            if not changes.left_out:
+            if not changes.limit_error:
                 self.sharing.record_heartbeat(client, data, user)
         notify_consumers(self.broker, changes.changed)
         _log(changes)
@@ -132,28 +136,32 @@ class HeartbeatHandler:
                     subscription.expression_type,
                     subscription.sub_string,
                 )
-        answer = Response(HeartbeatReply(subscription_changed=bool(changes.changed)))
-        if remark := changes.left_out or next((conflict.remark for conflict in changes.taken), ""):
-            answer.code, answer.remark = ResponseCode.SYSTEM_ERROR, remark
-        elif unsupported := next(filter(None, map(_unsupported, sent.consumer_data_set)), None):
-            answer.code, answer.remark = ResponseCode.REQUEST_CODE_NOT_SUPPORTED, unsupported
-        missing = missing_groups(
+        response = Response(HeartbeatReply(subscription_changed=bool(changes.changed)))
+        if remark := changes.limit_error or next(
+            (conflict.remark for conflict in changes.id_conflicts), ""
+        ):
+            response.code, response.remark = ResponseCode.SYSTEM_ERROR, remark
+        elif unsupported := next(
+            filter(None, map(_unsupported, full_heartbeat.consumer_data_set)), None
+        ):
+            response.code, response.remark = ResponseCode.REQUEST_CODE_NOT_SUPPORTED, unsupported
+        create_commands = missing_groups(
             broker, (consumer.group_name for consumer in data.consumer_data_set)
         )
-        if not missing and not (data.consumer_data_set and broker.leadership.leads):
-            return answer
+        if not create_commands and not (data.consumer_data_set and broker.leadership.leads):
+            return response
         deferred = context.deferred()
-        if not missing:  # Another consumer may have created the group a moment ago.
-            broker.registrar.when_registered(lambda: deferred.respond(answer))
+        if not create_commands:  # Another consumer may have created the group a moment ago.
+            broker.registrar.when_registered(lambda: deferred.respond(response))
             return deferred
-        *before, last = missing
-        for command in before:
+        *earlier_commands, last = create_commands
+        for command in earlier_commands:
             broker.proposer.propose(command)
         # Send the normal response even if a proposal failed. The client is already in the table,
         # and it will send more heartbeats.
 
         def respond(_outcome: object) -> None:
-            deferred.respond(answer)
+            deferred.respond(response)
 
         broker.proposer.propose(last, respond, respond)
         return deferred
@@ -222,23 +230,23 @@ class HeartbeatHandler:
 
     def _without_rejected_groups(self, heartbeat: HeartbeatData) -> HeartbeatData:
         consumers = heartbeat.consumer_data_set
-        kept = tuple(
+        accepted_consumers = tuple(
             data
             for data in consumers
             if names.group_name_error(data.group_name) is None
             and may_exist(self.broker, data.group_name)
             and _unsupported(data) is None
         )
-        if len(kept) == len(consumers):
+        if len(accepted_consumers) == len(consumers):
             return heartbeat
-        return evolve(heartbeat, consumer_data_set=kept)
+        return evolve(heartbeat, consumer_data_set=accepted_consumers)
 
     def _end_unsubscribed(
         self, connection: Connection, data: HeartbeatData, changes: HeartbeatChanges
     ) -> None:
-        changed = {group.name for group in changes.changed}
+        changed_groups = {group.name for group in changes.changed}
         for consumer in data.consumer_data_set:
-            if consumer.group_name in changed:
+            if consumer.group_name in changed_groups:
                 topics = {subscription.topic for subscription in consumer.subscription_data_set}
                 self._end_waits(connection, consumer.group_name, topics)
 
@@ -252,8 +260,8 @@ class HeartbeatHandler:
             broker.long_polls.resume_for_group(connection.id, group, kept_topics)
 
     def _watch(self, connection: Connection) -> None:
-        if WATCHED not in connection.attributes:
-            connection.attributes[WATCHED] = True
+        if CLOSE_CALLBACK_KEY not in connection.attributes:
+            connection.attributes[CLOSE_CALLBACK_KEY] = True
             connection.on_close(lambda: self._closed(connection))
 
     def _closed(self, connection: Connection) -> None:
@@ -274,7 +282,7 @@ def _unsupported(consumer: ConsumerData) -> str | None:
 
 def _log(changes: HeartbeatChanges) -> None:
     """Log the problems that an operator may need to fix."""
-    for conflict in changes.taken:
+    for conflict in changes.id_conflicts:
         if conflict.is_new:
             log.warning(
                 "client.id_taken",
@@ -289,7 +297,7 @@ def _log(changes: HeartbeatChanges) -> None:
             group=disagreement.group,
             topic=disagreement.topic,
             subscriptions={
-                expression or "(not subscribed)": [*ids[:SHOWN_MAX]]
+                expression or "(not subscribed)": [*ids[:LOGGED_IDS_MAX]]
                 for expression, ids in disagreement.expressions.items()
             },
             advice="the consumer group will miss messages; give all its consumers the same "

@@ -20,7 +20,7 @@ GROUP_LENGTH_MAX: Final = 255  # for producer groups; `Validators.CHARACTER_MAX_
 EXPRESSION_LENGTH_MAX: Final = 32_767  # The limit for properties, so no tag can be longer.
 SUBSCRIPTIONS_MAX: Final = 1_000  # topics per consumer group
 
-SHOWN_MAX: Final = 32  # characters of an overlong name to quote in the error
+QUOTED_CHARACTERS_MAX: Final = 32  # characters of an overlong name to quote in the error
 
 
 def body_size_error(size: int) -> str | None:
@@ -71,5 +71,6 @@ def _length_error(kind: str, name: str, length_max: int) -> str | None:
     if len(name) <= length_max:
         return None
     return (
-        f"{kind} {name[:SHOWN_MAX]!r}... has {len(name)} characters, but the limit is {length_max}"
+        f"{kind} {name[:QUOTED_CHARACTERS_MAX]!r}... has {len(name)} characters, but the limit "
+        f"is {length_max}"
     )

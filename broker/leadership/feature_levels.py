@@ -63,12 +63,12 @@ class FeatureLevelUpgrader(SupervisedTask):
         """Raise the level if all members support a higher one."""
         levels = [HIGHEST]
 
-        async def ask(member: str) -> None:
+        async def query_member(member: str) -> None:
             levels.append(await self._highest_level_of(member))
 
         async with trio.open_nursery() as nursery:
             for member in self.broker.other_members():
-                nursery.start_soon(ask, member)
+                nursery.start_soon(query_member, member)
         level = min(levels)
         if self.broker.state.feature_level.has(level) or not self.broker.leadership.leads:
             return

@@ -22,13 +22,15 @@ from dledger_py.ledger.errors import LedgerError
 
 log = structlog.get_logger()
 
-HANDOVER_S: Final = 2.5  # After this, the process stops anyway and the group elects a leader.
-SLACK_S: Final = 1.0  # Lets the task finish before the supervisor would cancel it.
+HANDOVER_TIMEOUT_S: Final = (
+    2.5  # After this, the process stops anyway and the group elects a leader.
+)
+SHUTDOWN_MARGIN_S: Final = 1.0  # Lets the task finish before the supervisor would cancel it.
 
 
 def handover_child(members: tuple[BrokerContext, ...]) -> Child[Never]:
     """Return the supervisor child that transfers leadership for the members of one process."""
-    grace_s = max(map(_drain_s, members)) + 2 * HANDOVER_S + SLACK_S
+    grace_s = max(map(_drain_s, members)) + 2 * HANDOVER_TIMEOUT_S + SHUTDOWN_MARGIN_S
     return Child("handover", lambda: LeadershipHandover(members), grace_s=grace_s)
 
 
@@ -68,7 +70,7 @@ async def _hand_over(member: BrokerContext) -> None:
         return
     group = member.config.broker_name
     try:
-        with trio.move_on_after(HANDOVER_S):
+        with trio.move_on_after(HANDOVER_TIMEOUT_S):
             await member.leadership.hand_over(successor)
             log.info("broker.handed_over", group=group, successor=successor)
     except LedgerError as error:

@@ -66,11 +66,15 @@ RESPONSE_TIMEOUT_S: Final = 3.0  # Measured from arrival. It equals the clients'
 # How long to wait for a deposed leader, which responds to all pending requests immediately.
 DEPOSED_GRACE_S: Final = 0.05
 DIAL_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
-REDIAL_S: Final = 0.05  # The pause after the leader was unreachable or rejected the request.
-TURN_S: Final = 1.5  # The minimum time that a write waits for earlier writes on its connection.
-PREPARE_S: Final = 1.0  # How long a handover waits for the successor to prepare.
-SETTLE_S: Final = 0.25  # How long a handover waits for the entries in flight.
-SETTLE_POLL_S: Final = 0.001
+RECONNECT_DELAY_S: Final = (
+    0.05  # The pause after the leader was unreachable or rejected the request.
+)
+ORDERING_TIMEOUT_S: Final = (
+    1.5  # The minimum time that a write waits for earlier writes on its connection.
+)
+PREPARE_TIMEOUT_S: Final = 1.0  # How long a handover waits for the successor to prepare.
+DRAIN_TIMEOUT_S: Final = 0.25  # How long a handover waits for the entries in flight.
+DRAIN_POLL_INTERVAL_S: Final = 0.001
 
 
 @frozen(kw_only=True)
@@ -112,11 +116,11 @@ class Leadership:
     _changed: trio.Event = field(factory=trio.Event)
     _nursery: trio.Nursery | None = None
     _connections: dict[str, Connection] = field(factory=dict)
-    _dialling: dict[str, trio.Lock] = field(factory=dict)
+    _dial_locks: dict[str, trio.Lock] = field(factory=dict)
     # The member that each request in flight was sent to.
     _leader_calls: dict[trio.CancelScope, str] = field(factory=dict)
     _orders: dict[int, ConnectionOrder] = field(factory=dict)  # By client connection id.
-    _unstarted: deque[ForwardedWrite] = field(factory=deque)
+    _unstarted_writes: deque[ForwardedWrite] = field(factory=deque)
     _numbers: Iterator[int] = field(factory=count)
     _pending: int = 0
     _pending_bytes: int = 0
@@ -152,7 +156,7 @@ class Leadership:
         if context.connection.id not in self._orders:
             self._orders[context.connection.id] = ConnectionOrder()
         self._orders[context.connection.id].add(write)
-        self._unstarted.append(write)
+        self._unstarted_writes.append(write)
         self._nursery.start_soon(self._forward_next)
         return write.deferred
 
@@ -198,9 +202,9 @@ class Leadership:
         self.broker.flush()
         self._count_handovers(+1)
         try:
-            with trio.move_on_after(SETTLE_S):
+            with trio.move_on_after(DRAIN_TIMEOUT_S):
                 while ledger.has_pending_proposals:  # noqa: ASYNC110 - no event on the hot path
-                    await trio.sleep(SETTLE_POLL_S)
+                    await trio.sleep(DRAIN_POLL_INTERVAL_S)
             await ledger.transfer_leadership(successor)
         finally:
             self._count_handovers(-1)
@@ -214,9 +218,9 @@ class Leadership:
         address = self.broker.client_address_of(successor)
         if address is None or successor == self.node:
             return
-        with trio.move_on_after(PREPARE_S), suppress(ClientError):
-            opening = self.dialer.open_as_server(*split_address(address, of=successor))
-            async with opening as connection:
+        with trio.move_on_after(PREPARE_TIMEOUT_S), suppress(ClientError):
+            connection_manager = self.dialer.open_as_server(*split_address(address, of=successor))
+            async with connection_manager as connection:
                 await connection.call(PrepareToLead())
 
     def _count_handovers(self, change: int) -> None:
@@ -263,7 +267,7 @@ class Leadership:
 
         The write is not passed as an argument, because Trio may start tasks in any order.
         """
-        write = self._unstarted.popleft()
+        write = self._unstarted_writes.popleft()
         connection_id = write.context.connection.id
         try:
             response = await self._forward(write)
@@ -288,16 +292,18 @@ class Leadership:
         the write itself.
         """
         deadline = write.received_at + self.wait_ms / 1000
-        refused: Response[Any] = refusal(NoLeader())
+        rejection: Response[Any] = refusal(NoLeader())
         while write.is_open():
             order = self._orders[write.context.connection.id]
-            with trio.move_on_at(max(deadline, write.received_at + TURN_S)) as waiting:
+            with trio.move_on_at(
+                max(deadline, write.received_at + ORDERING_TIMEOUT_S)
+            ) as turn_scope:
                 await order.wait_turn(write)
             if not write.is_open():
                 break
-            changed, leader = self._changed, self.broker.view().leader
-            if waiting.cancelled_caught or (leader is None and self.broker.ledger.alone):
-                return self._give_up(write, refused)
+            role_change, leader = self._changed, self.broker.view().leader
+            if turn_scope.cancelled_caught or (leader is None and self.broker.ledger.alone):
+                return self._give_up(write, rejection)
             if self.leads and not write.may_be_stored:
                 self._end(write, order)
                 self.broker.redispatch(write.context.connection, write.context.frame)
@@ -310,20 +316,20 @@ class Leadership:
                     deadline = write.received_at + RESPONSE_TIMEOUT_S - DEPOSED_GRACE_S
                 elif response is not None and final:
                     return _account_for_unknown_outcome(write, response)
-                refused = response or refused
-                pause_until = min(trio.current_time() + REDIAL_S, deadline)
+                rejection = response or rejection
+                pause_until = min(trio.current_time() + RECONNECT_DELAY_S, deadline)
             if not write.is_open():
                 break
             order.must_wait(write)
             with trio.move_on_at(pause_until):
-                await changed.wait()
+                await role_change.wait()
             if trio.current_time() >= deadline and write.is_open():
-                return self._give_up(write, refused)
+                return self._give_up(write, rejection)
         return None
 
-    def _give_up(self, write: ForwardedWrite, refused: Response[Any]) -> Response[Any]:
+    def _give_up(self, write: ForwardedWrite, rejection: Response[Any]) -> Response[Any]:
         self._refused += 1
-        return _account_for_unknown_outcome(write, refused)
+        return _account_for_unknown_outcome(write, rejection)
 
     async def _send_to_leader(
         self, leader: str, write: ForwardedWrite, order: ConnectionOrder, deadline: float
@@ -348,26 +354,28 @@ class Leadership:
             return None, False
         self._forwarded += 1
         order.sent(write)
-        left_s = max(write.received_at + RESPONSE_TIMEOUT_S - trio.current_time(), DEPOSED_GRACE_S)
+        remaining_s = max(
+            write.received_at + RESPONSE_TIMEOUT_S - trio.current_time(), DEPOSED_GRACE_S
+        )
         reply = None
         try:
             with self._while_leading(leader):
                 reply = await connection.call_frame(
-                    self._forwarded_frame(write.context), timeout_s=left_s
+                    self._forwarded_frame(write.context), timeout_s=remaining_s
                 )
         except (Indefinite, ClientClosed):  # The request may have been written before the close.
             pass
         if reply is None:
             connection.abort(lambda: ConnectionLost(f"{leader} did not respond"))
             return refusal(OutcomeUnknown()), True
-        answer: Response[Any] = Response(
+        response: Response[Any] = Response(
             body=reply.body,
             code=reply.code,
             remark=reply.remark,
             rendered=render_fields(reply.fields),
         )
         return (
-            answer,
+            response,
             reply.code != ResponseCode.SERVICE_NOT_AVAILABLE or PERMANENT_FIELD in reply.fields,
         )
 
@@ -395,7 +403,7 @@ class Leadership:
         **Raises** Unreachable if it cannot be opened.
         """
         assert self._nursery is not None
-        async with self._dialling.setdefault(member, trio.Lock()):
+        async with self._dial_locks.setdefault(member, trio.Lock()):
             connection = self._connections.get(member)
             if connection is None or connection.closed:
                 connection = await self._nursery.start(self._keep_connection, member)
@@ -412,17 +420,17 @@ class Leadership:
             await connection.wait_closed()
 
 
-def _is_outcome_unknown(answer: Response[Any]) -> bool:
-    return answer.code == OutcomeUnknown.code and OUTCOME_UNKNOWN in (answer.remark or "")
+def _is_outcome_unknown(response: Response[Any]) -> bool:
+    return response.code == OutcomeUnknown.code and OUTCOME_UNKNOWN in (response.remark or "")
 
 
-def _account_for_unknown_outcome(write: ForwardedWrite, answer: Response[Any]) -> Response[Any]:
+def _account_for_unknown_outcome(write: ForwardedWrite, response: Response[Any]) -> Response[Any]:
     """Replace a rejection with `OutcomeUnknown` if an earlier attempt may have stored the write.
 
     A rejection tells the client that nothing was stored, which would be wrong in that case. Such a
     write is always sent over a connection, even if this member is the leader, so that its response
     passes through this function.
     """
-    if write.may_be_stored and answer.code != ResponseCode.SUCCESS:
+    if write.may_be_stored and response.code != ResponseCode.SUCCESS:
         return refusal(OutcomeUnknown())
-    return answer
+    return response

@@ -49,7 +49,7 @@ LOST_PAUSE_S: Final = 5.0
 PAUSE_FACTOR: Final = 4
 """The factor by which the waiting period grows after each further failure."""
 
-FACTORS_MAX: Final = 5
+EXPONENT_MAX: Final = 5
 """The maximum exponent of `PAUSE_FACTOR`, which is enough to reach `PAUSE_MAX_S`."""
 
 PAUSE_MAX_S: Final = 600.0
@@ -91,7 +91,7 @@ class HandoverPolicy:
         """How long the preferred member must be ready without interruption."""
         if not self.failures:
             return INITIAL_PAUSE_S
-        factor: int = PAUSE_FACTOR ** min(self.failures - 1, FACTORS_MAX)
+        factor: int = PAUSE_FACTOR ** min(self.failures - 1, EXPONENT_MAX)
         return min(LOST_PAUSE_S * factor, PAUSE_MAX_S)
 
     def update(self, observation: Observation, now_s: float) -> bool:

@@ -46,7 +46,7 @@ class Events:
     broker: BrokerContext
     counts: Counter[str] = field(factory=Counter, init=False)
     """The number of events since startup, by key."""
-    _kept: dict[str, deque[tuple[int, Event]]] = field(factory=dict, init=False)
+    _events_by_key: dict[str, deque[tuple[int, Event]]] = field(factory=dict, init=False)
 
     def report(self, key: str, subject: str, text: str, **details: object) -> None:
         """Store an event and log it. `details` are added to the log line as fields."""
@@ -68,11 +68,13 @@ class Events:
             term=broker.ledger.view.term,
         )
         self.counts[key] += 1
-        self._kept.setdefault(key, deque(maxlen=KEPT_MAX)).append((self.counts.total(), event))
+        self._events_by_key.setdefault(key, deque(maxlen=KEPT_MAX)).append(
+            (self.counts.total(), event)
+        )
 
     def all(self) -> tuple[Event, ...]:
         """Return all stored events, oldest first."""
-        numbered = sorted(entry for entries in self._kept.values() for entry in entries)
+        numbered = sorted(entry for entries in self._events_by_key.values() for entry in entries)
         return tuple(event for _number, event in numbered)
 
     @handles(GetEvents)

@@ -25,17 +25,17 @@ class GroupEvents:
     _down: set[str] = field(factory=set)
 
     def role_changed(self, view: RoleView) -> None:
-        before, self._view = self._view, view
+        old_view, self._view = self._view, view
         report, leader, term = self.events.report, view.leader, view.term
         if leader is None:
-            if before.leader is not None and term == before.term:
+            if old_view.leader is not None and term == old_view.term:
                 report(
                     "leader.lost",
-                    before.leader,
-                    f"contact with the leader {before.leader} was lost",
+                    old_view.leader,
+                    f"contact with the leader {old_view.leader} was lost",
                 )
-            elif before.leader is not None and view.role == "candidate":
-                self._handover = before.leader, term
+            elif old_view.leader is not None and view.role == "candidate":
+                self._handover = old_view.leader, term
         elif term != self._elected_term:
             self._elected_term = term
             old_leader, handover_term = self._handover
@@ -44,7 +44,7 @@ class GroupEvents:
                     "leader.handed_over", leader, f"{old_leader} handed leadership over to {leader}"
                 )
             report("leader.elected", leader, f"{leader} was elected for term {term}")
-        elif before.leader is None:
+        elif old_view.leader is None:
             report("member.came_back", leader, f"the leader {leader} is reachable again")
 
     def update_followers(self, up: Mapping[str, bool]) -> None:

@@ -81,27 +81,27 @@ class LagSurvey:
     lags: list[Lag] = field(factory=list, init=False)
     _backlogs: dict[tuple[str, str], tuple[QueueBacklog, ...]] = field(factory=dict, init=False)
     _reported: dict[str, None] = field(factory=dict, init=False)
-    _reused_until_ms: int = field(default=0, init=False)
+    _cached_until_ms: int = field(default=0, init=False)
     _queues_seen: int = field(default=0, init=False)
-    _surveying: trio.Lock = field(factory=trio.Lock, init=False)
+    _survey_lock: trio.Lock = field(factory=trio.Lock, init=False)
 
     async def refresh(self) -> None:
         """Update `lags`, unless the last survey is recent enough to be reused."""
         broker = self.broker
-        async with self._surveying:
+        async with self._survey_lock:
             if not broker.leadership.leads:
                 self.lags, self._backlogs, self._reported = [], {}, {}
-            elif broker.monotonic_ms() >= self._reused_until_ms:
+            elif broker.monotonic_ms() >= self._cached_until_ms:
                 self._queues_seen = 0
                 await self._survey()
-                reused_ms = int(self._queues_seen * REUSED_MS_PER_QUEUE)
-                self._reused_until_ms = broker.monotonic_ms() + reused_ms
+                cache_ms = int(self._queues_seen * REUSED_MS_PER_QUEUE)
+                self._cached_until_ms = broker.monotonic_ms() + cache_ms
 
     async def _survey(self) -> None:
         broker, pacer = self.broker, Pacer()
-        worst: list[_RankedLag] = []
+        top_lags: list[_RankedLag] = []
         others: Lag | None = None
-        backlogs, stuck = {}, {}
+        backlogs, stuck_groups = {}, {}
         for group in consumer_groups(broker):
             await pacer.step()
             for topic in consumed_topics(broker, group):
@@ -109,42 +109,46 @@ class LagSurvey:
                 if lag.queues:
                     backlogs[group, topic] = lag.queues
                 if lag.stuck:
-                    stuck[group] = topic
-                ranked = _RankedLag(lag.stuck, lag.ready + lag.in_flight, group, topic, lag)
-                if len(worst) < broker.config.metrics.names_max:
-                    heappush(worst, ranked)
+                    stuck_groups[group] = topic
+                ranked_lag = _RankedLag(lag.stuck, lag.ready + lag.in_flight, group, topic, lag)
+                if len(top_lags) < broker.config.metrics.names_max:
+                    heappush(top_lags, ranked_lag)
                     continue
-                least = heappushpop(worst, ranked).lag
+                dropped_lag = heappushpop(top_lags, ranked_lag).lag
                 others = others or Lag(OTHER, OTHER)
-                others.ready += least.ready
-                others.in_flight += least.in_flight
-                others.stuck |= least.stuck
-        self.lags = [entry.lag for entry in worst] + ([others] if others else [])
+                others.ready += dropped_lag.ready
+                others.in_flight += dropped_lag.in_flight
+                others.stuck |= dropped_lag.stuck
+        self.lags = [entry.lag for entry in top_lags] + ([others] if others else [])
         self._backlogs = backlogs
-        self._report(stuck)
+        self._report(stuck_groups)
 
     async def _measure(self, group: str, topic: str, pacer: Pacer) -> Lag:
         broker, state = self.broker, self.broker.state
-        now_ms, online = broker.monotonic_ms(), broker.client_table.consumer_group(group)
-        before = {queue.queue_id: queue for queue in self._backlogs.get((group, topic), ())}
+        now_ms, online_group = broker.monotonic_ms(), broker.client_table.consumer_group(group)
+        old_backlogs = {queue.queue_id: queue for queue in self._backlogs.get((group, topic), ())}
         offsets, ends = state.offsets.of_topic(group, topic), state.queues.ends(topic)
         lag, queues = Lag(group, topic), []
         for queue_id, end in ends.items():
-            committed = offsets.get(queue_id, 0)
-            offset = max(committed, state.queues.min_offset(topic, queue_id))
+            committed_offset = offsets.get(queue_id, 0)
+            offset = max(committed_offset, state.queues.min_offset(topic, queue_id))
             if offset >= end:
                 continue
-            if (popped := state.pops.get((group, topic, queue_id))) is not None:
-                next_offset = popped.next_offset
-                lag.in_flight += popped.in_flight
+            if (pop_queue := state.pops.get((group, topic, queue_id))) is not None:
+                next_offset = pop_queue.next_offset
+                lag.in_flight += pop_queue.in_flight
             else:
-                pulled = online.pulled.get((topic, queue_id), 0) if online else 0
-                next_offset = min(max(pulled, offset), end)
+                pull_offset = online_group.pulled.get((topic, queue_id), 0) if online_group else 0
+                next_offset = min(max(pull_offset, offset), end)
                 lag.in_flight += next_offset - offset
             lag.ready += end - next_offset
-            known = before.get(queue_id)
-            since_ms = known.since_ms if known and known.committed_offset == committed else now_ms
-            queues.append(QueueBacklog(since_ms, committed, next_offset, queue_id))
+            old_backlog = old_backlogs.get(queue_id)
+            since_ms = (
+                old_backlog.since_ms
+                if old_backlog and old_backlog.committed_offset == committed_offset
+                else now_ms
+            )
+            queues.append(QueueBacklog(since_ms, committed_offset, next_offset, queue_id))
         if queues:
             lag.queues = tuple(sorted(queues))
             lag.stuck = (
@@ -154,17 +158,19 @@ class LagSurvey:
         await pacer.step(2 + len(ends))
         return lag
 
-    def _report(self, stuck: dict[str, str]) -> None:
-        reported, after_s = self._reported, self.broker.config.metrics.consumer_stuck_s
-        for group in islice((name for name in stuck if name not in reported), EVENTS_MAX):
-            reported[group] = None
+    def _report(self, stuck_groups: dict[str, str]) -> None:
+        reported_groups, after_s = self._reported, self.broker.config.metrics.consumer_stuck_s
+        for group in islice(
+            (name for name in stuck_groups if name not in reported_groups), EVENTS_MAX
+        ):
+            reported_groups[group] = None
             text = (
-                f"consumer group {group} has made no progress in a queue of topic {stuck[group]} "
-                f"for {after_s} s"
+                f"consumer group {group} has made no progress in a queue of topic "
+                f"{stuck_groups[group]} for {after_s} s"
             )
             self.events.report("consumer.stuck", group, text)
-        for group in [name for name in reported if name not in stuck][:EVENTS_MAX]:
-            del reported[group]
+        for group in [name for name in reported_groups if name not in stuck_groups][:EVENTS_MAX]:
+            del reported_groups[group]
             self.events.report(
                 "consumer.resumed", group, f"consumer group {group} is no longer stuck"
             )
@@ -172,19 +178,22 @@ class LagSurvey:
 
 def consumer_groups(broker: BrokerContext) -> list[str]:
     """Return the consumer groups that have a committed offset or a connected consumer."""
-    online = (group.name for group in broker.client_table.consumer_groups())
-    return list(dict.fromkeys((*broker.state.offsets.groups(), *online)))
+    online_group = (group.name for group in broker.client_table.consumer_groups())
+    return list(dict.fromkeys((*broker.state.offsets.groups(), *online_group)))
 
 
 def consumed_topics(broker: BrokerContext, group: str) -> list[str]:
     """Return the topics that a consumer group reads, including its retry topics."""
-    state, online = broker.state, broker.client_table.consumer_group(group)
-    if online is not None and online.message_model is MessageModel.BROADCASTING:
+    state, online_group = broker.state, broker.client_table.consumer_group(group)
+    if online_group is not None and online_group.message_model is MessageModel.BROADCASTING:
         return []  # Broadcasting consumers store their offsets locally.
-    topics = [*state.offsets.topics_of(group), *(online.subscriptions if online else ())]
+    topics = [
+        *state.offsets.topics_of(group),
+        *(online_group.subscriptions if online_group else ()),
+    ]
     topics += [names.pop_retry_topic_name(group, topic) for topic in topics]
     return [
         topic
         for topic in dict.fromkeys((*topics, names.retry_topic_name(group)))
-        if topic in state.topics and not has_left(online, topic)
+        if topic in state.topics and not has_left(online_group, topic)
     ]

@@ -39,7 +39,7 @@ def collect_consensus(out: Samples, broker: BrokerContext, ledger: LedgerStatist
     up = followers_up(broker, ledger)
     for follower in raft.peers:
         gauge = out.labelled(peer=follower.peer).gauge
-        behind = max(0, raft.commit_index - follower.match)
+        lag_entries = max(0, raft.commit_index - follower.match)
         gauge(
             "dledger_follower_up",
             "1 if the follower is responding to the leader.",
@@ -48,7 +48,7 @@ def collect_consensus(out: Samples, broker: BrokerContext, ledger: LedgerStatist
         gauge(
             "dledger_replication_lag_entries",
             "The number of committed entries that the follower does not have.",
-            behind,
+            lag_entries,
         )
     for link in ledger.links:
         peer = out.labelled(peer=link.peer)
@@ -81,18 +81,20 @@ def collect_storage(
     """
     log, disk = ledger.log, broker.disk.statistics()
     gauge = out.labelled(storage_type="local", storage_medium="disk").gauge
-    unsynced = max(0, log.end_position - log.durable_position)
-    unapplied = max(0, log.end_position - ledger.applied_position)
+    unsynced_bytes = max(0, log.end_position - log.durable_position)
+    unapplied_bytes = max(0, log.end_position - ledger.applied_position)
     gauge(
         "rocketmq_storage_size_bytes", "The size of the log.", log.end_position - log.first_position
     )
     gauge(
         "rocketmq_storage_flush_behind_bytes",
         "Log bytes that are not yet synced to disk.",
-        unsynced,
+        unsynced_bytes,
     )
     gauge(
-        "rocketmq_storage_dispatch_behind_bytes", "Log bytes that are not yet applied.", unapplied
+        "rocketmq_storage_dispatch_behind_bytes",
+        "Log bytes that are not yet applied.",
+        unapplied_bytes,
     )
     if oldest_ms >= 0:
         name = "rocketmq_storage_message_reserve_time_milliseconds"
@@ -127,11 +129,11 @@ def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatisti
     gauge(
         "rocketmq_consumer_group_number", "The number of consumer groups.", len(broker.state.groups)
     )
-    waiting = ledger.proposals_waiting
+    pending_proposals = ledger.proposals_waiting
     gauge(
         "rocketmq_processor_watermark",
         "The number of pending proposals.",
-        waiting,
+        pending_proposals,
         processor="send",
     )
     sends = out.labelled(
@@ -152,10 +154,12 @@ def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatisti
         "Duplicate sends that were detected.",
         rates.put_duplicates.total,
     )
-    remembered = len(broker.deduplication_cache or ())
-    gauge("dledger_deduplication_messages", "Messages in the deduplication cache.", remembered)
-    forwarded = broker.leadership.statistics().forwarded
-    counter("dledger_forwarded_requests_total", "Requests forwarded to the leader.", forwarded)
+    cached_messages = len(broker.deduplication_cache or ())
+    gauge("dledger_deduplication_messages", "Messages in the deduplication cache.", cached_messages)
+    forwarded_count = broker.leadership.statistics().forwarded
+    counter(
+        "dledger_forwarded_requests_total", "Requests forwarded to the leader.", forwarded_count
+    )
     gauge(
         "dledger_held_pulls",
         "Pull requests that are waiting for messages.",
@@ -181,23 +185,25 @@ def collect_timers(out: Samples, deliveries: Deliveries, pops: RedeliveryStatist
     """Add the metrics of delayed messages, popped messages and transactions."""
     broker, state, delays = deliveries.broker, deliveries.broker.state, deliveries.statistics()
     gauge, counter = out.gauge, out.counter
-    expired = broker.rates.transactions_expired.total
+    expired_count = broker.rates.transactions_expired.total
     counter("rocketmq_timer_dequeue_total", "Delayed messages delivered.", delays.delivered)
     counter("dledger_timer_dropped_total", "Delayed messages dropped.", delays.dropped)
     counter("rocketmq_pop_revive_retry_messages_total", "Popped messages retried.", pops.retried)
     counter(
         "dledger_transactions_expired_total",
         "Transactions that expired without a commit or rollback.",
-        expired,
+        expired_count,
     )
     if not broker.leadership.leads:
         return
-    waiting = sum(
+    delayed_count = sum(
         state.queues.next_offset(*queue) - state.moves.cursor(*queue)
         for queue in deliveries.all_keys()
     )
     late_ms = max(0, broker.now_ms() - deliveries.due.first()[0]) if deliveries.due else 0
-    gauge("rocketmq_timing_messages", "Delayed messages that are waiting for delivery.", waiting)
+    gauge(
+        "rocketmq_timing_messages", "Delayed messages that are waiting for delivery.", delayed_count
+    )
     gauge(
         "rocketmq_timer_dequeue_latency_milliseconds",
         "How overdue the earliest delayed message is.",

@@ -30,7 +30,7 @@ CHECK_INTERVAL_S: Final = 1.0
 # they may still be starting.
 STARTUP_CHECKS: Final = 10
 # The number of lag surveys per `metrics.consumer_stuck_s`. Scrapes can trigger more.
-SURVEYS: Final = 5
+SURVEYS_PER_STUCK_PERIOD: Final = 5
 FAILURE_PAUSE_S: Final = 60.0
 SCRAPE_STEP_TIMEOUT_S: Final = 2.0
 """The timeout for each slow step of a scrape: the lag survey, and reading the message ages.
@@ -63,7 +63,7 @@ class BrokerMonitor(SupervisedTask):
         self._survey = LagSurvey(broker, self.events)
         self._oldest = OldestMessage(broker.ledger, broker.reader)
         self._running = False
-        self._reading = trio.CancelScope()
+        self._scrape_scope = trio.CancelScope()
         self._disk_low = False
         self._expiring: set[Expiry] = set()
 
@@ -100,9 +100,9 @@ class BrokerMonitor(SupervisedTask):
         member_metrics.collect_storage(out, broker, ledger, self._oldest.stored_ms())
         member_metrics.collect_requests(out, broker, ledger)
         member_metrics.collect_timers(out, self._deliveries, self._redelivery.statistics())
-        for used_for, expiry in self._expiries().items():
-            collect_expiry(out, used_for, expiry.at.timestamp())
-        with trio.CancelScope() as self._reading:
+        for purpose, expiry in self._expiries().items():
+            collect_expiry(out, purpose, expiry.at.timestamp())
+        with trio.CancelScope() as self._scrape_scope:
             await self._collect_names(NameMetrics(broker, out))
 
     async def work(self) -> None:
@@ -119,7 +119,7 @@ class BrokerMonitor(SupervisedTask):
         finally:
             self._running = False
             # Cancel any scrape, because the files that it reads are about to be closed.
-            self._reading.cancel()
+            self._scrape_scope.cancel()
 
     async def _collect_names(self, metrics: NameMetrics) -> None:
         await metrics.add_topics()
@@ -145,7 +145,11 @@ class BrokerMonitor(SupervisedTask):
         self._check_disk()
         self.clock_events.check()
         self._check_certificates()
-        if second % max(1, self._broker.config.metrics.consumer_stuck_s // SURVEYS) == 0:
+        if (
+            second
+            % max(1, self._broker.config.metrics.consumer_stuck_s // SURVEYS_PER_STUCK_PERIOD)
+            == 0
+        ):
             await self._survey.refresh()
 
     def _check_disk(self) -> None:
@@ -157,13 +161,13 @@ class BrokerMonitor(SupervisedTask):
             self.events.keep("disk.ran_low" if disk.refusing else "disk.recovered", node, text)
 
     def _check_certificates(self) -> None:
-        soon_s = self._broker.now_ms() / 1000 + WARNING_DAYS * DAY_S
+        warn_before_s = self._broker.now_ms() / 1000 + WARNING_DAYS * DAY_S
         expiries = self._expiries()
         self._expiring.intersection_update(expiries.values())
-        for used_for, expiry in expiries.items():
-            if expiry.at.timestamp() < soon_s and expiry not in self._expiring:
+        for purpose, expiry in expiries.items():
+            if expiry.at.timestamp() < warn_before_s and expiry not in self._expiring:
                 self._expiring.add(expiry)
-                text = f"the certificate for {used_for} expires at {expiry.at:%Y-%m-%d %H:%M} UTC"
+                text = f"the certificate for {purpose} expires at {expiry.at:%Y-%m-%d %H:%M} UTC"
                 self.events.keep("tls.certificate_expiring", expiry.file, text)
 
     def _expiries(self) -> dict[str, Expiry]:

@@ -25,7 +25,7 @@ from dledger_py.remoting.wire.codes import LanguageCode
 
 KeyT = TypeVar("KeyT")
 
-AGED_QUEUES_MAX: Final = 1000
+QUEUES_PER_SCRAPE_MAX: Final = 1000
 """The maximum number of queues from which a scrape reads message timestamps.
 
 A scrape always reads at least one queue for each consumer group.
@@ -122,12 +122,14 @@ class NameMetrics:
 
     async def add_ages(self, lags: Sequence[Lag]) -> None:
         """Add the age of the oldest unconsumed messages. **Blocks** on disk reads."""
-        share = max(1, AGED_QUEUES_MAX // max(1, sum(bool(lag.queues) for lag in lags)))
+        queues_per_group = max(
+            1, QUEUES_PER_SCRAPE_MAX // max(1, sum(bool(lag.queues) for lag in lags))
+        )
         for lag in lags:
             if lag.group == OTHER:
                 continue
             lag_ms = queueing_ms = 0
-            for queue in lag.queues[:share]:
+            for queue in lag.queues[:queues_per_group]:
                 age_ms = await self._age_ms(lag.topic, queue.queue_id, queue.committed_offset)
                 lag_ms = max(lag_ms, age_ms)
                 if queue.next_offset != queue.committed_offset:
@@ -177,9 +179,9 @@ class NameMetrics:
             await self._pacer.step()
 
     async def _totals(self, tally: Tally[KeyT]) -> list[tuple[KeyT | None, int]]:
-        busy = tuple(tally.meters)
-        for start in range(0, len(busy), STEPS_MAX):
-            tally.update_totals(busy[start : start + STEPS_MAX])
+        active_keys = tuple(tally.meters)
+        for start in range(0, len(active_keys), STEPS_MAX):
+            tally.update_totals(active_keys[start : start + STEPS_MAX])
             await self._pacer.step(STEPS_MAX)
         return list(tally.totals.counts.items())
 

@@ -82,14 +82,14 @@ class AckHandler:
     def _propose_ack(
         self, request: AckMessage, handle: Handle, deferred: DeferredResponse[Any]
     ) -> None:
-        def applied() -> None:
-            if renewed := self._renewed(request, handle):
-                self._propose_ack(request, renewed, deferred)
+        def on_applied() -> None:
+            if renewed_handle := self._renewed(request, handle):
+                self._propose_ack(request, renewed_handle, deferred)
             else:
                 deferred.respond(Response())
 
         ack = _ack(request.consumer_group, request.topic, request.queue_id, handle, request.offset)
-        self.broker.pop_batch.ack([ack], applied, deferred.refuse)
+        self.broker.pop_batch.ack([ack], on_applied, deferred.refuse)
 
     @handles(AckMessages)
     def ack_all(self, request: AckMessages, context: RequestContext) -> DeferredResponse[Any]:
@@ -140,10 +140,10 @@ class AckHandler:
         handle: Handle,
         deferred: DeferredResponse[InvisibleTimeReply],
     ) -> None:
-        def changed(outcome: Reason | int) -> None:
+        def on_changed(outcome: Reason | int) -> None:
             if isinstance(outcome, Reason):
-                if renewed := self._renewed(request, handle):
-                    self._propose_change(request, renewed, deferred)
+                if renewed_handle := self._renewed(request, handle):
+                    self._propose_change(request, renewed_handle, deferred)
                 else:
                     deferred.refuse(_change_error(outcome, request))
                 return
@@ -164,9 +164,9 @@ class AckHandler:
             request.invisible_time,
         )
         if request.suspend and self.broker.state.feature_level.has(EXACT_ATTEMPTS):
-            self.broker.pop_batch.suspend(change, changed, deferred.refuse)
+            self.broker.pop_batch.suspend(change, on_changed, deferred.refuse)
         else:
-            self.broker.pop_batch.change(change, changed, deferred.refuse)
+            self.broker.pop_batch.change(change, on_changed, deferred.refuse)
 
     def _renewed(self, request: AckMessage | ChangeInvisibleTime, handle: Handle) -> Handle | None:
         """Return the handle that has replaced a renewable handle, if any.

@@ -30,14 +30,14 @@ ACKS_MAX: Final = 1_024  # acknowledgements and invisible time changes per entry
 
 Outcomes = tuple[Reason | tuple[int, ...], ...]
 
-Taken = Callable[[int, Outcomes], None]
+PopCallback = Callable[[int, Outcomes], None]
 """A callback that receives the timestamp of a pop and the outcome of each of its claims."""
 
-Changed = Callable[[Reason | int], None]
+ChangeCallback = Callable[[Reason | int], None]
 """A callback that receives the pop time for the new handle, or the reason why the change failed."""
 
-Done = Callable[[], None]
-Failed = Callable[[Exception], None]
+AckCallback = Callable[[], None]
+ErrorCallback = Callable[[Exception], None]
 
 
 @define(eq=False)
@@ -49,47 +49,55 @@ class PopBatch:
     is_due: bool = field(default=False, init=False)
     """Whether any requests have been added since `propose_if_due` last proposed a batch."""
     _pipeline: Pipeline = field(init=False)
-    _pops: list[tuple[Pop, Taken, Failed]] = field(factory=list, init=False)
+    _pops: list[tuple[Pop, PopCallback, ErrorCallback]] = field(factory=list, init=False)
     _claims: int = field(default=0, init=False)
     """The total number of claims in the batched pops."""
     _acks: list[Ack] = field(factory=list, init=False)
-    _acked: list[tuple[Done, Failed]] = field(factory=list, init=False)
-    _changes: list[tuple[HandleChange, Changed, Failed]] = field(factory=list, init=False)
-    _suspensions: list[tuple[HandleChange, Changed, Failed]] = field(factory=list, init=False)
+    _ack_callbacks: list[tuple[AckCallback, ErrorCallback]] = field(factory=list, init=False)
+    _changes: list[tuple[HandleChange, ChangeCallback, ErrorCallback]] = field(
+        factory=list, init=False
+    )
+    _suspensions: list[tuple[HandleChange, ChangeCallback, ErrorCallback]] = field(
+        factory=list, init=False
+    )
 
     def __attrs_post_init__(self) -> None:
         self._pipeline = Pipeline(self._proposer)
 
-    def pop(self, pop: Pop, taken: Taken, failed: Failed) -> None:
-        """Add a pop to the batch. `failed` is called if it fails or its outcome is unknown."""
-        self._pops.append((pop, taken, failed))
+    def pop(self, pop: Pop, on_popped: PopCallback, on_error: ErrorCallback) -> None:
+        """Add a pop to the batch. `on_error` is called if it fails or its outcome is unknown."""
+        self._pops.append((pop, on_popped, on_error))
         self.is_due = True
         self._claims += len(pop.claims)
         if len(self._pops) >= POPS_MAX or self._claims >= CLAIMS_MAX:
             self._propose_pops()
 
-    def ack(self, acks: list[Ack], done: Done, failed: Failed) -> None:
+    def ack(self, acks: list[Ack], on_done: AckCallback, on_error: ErrorCallback) -> None:
         """Add acknowledgements to the batch.
 
-        `done` is called once they are applied, even if none of the messages was in flight.
+        `on_done` is called once they are applied, even if none of the messages was in flight.
         """
         self._acks += acks
-        self._acked.append((done, failed))
+        self._ack_callbacks.append((on_done, on_error))
         self.is_due = True
         self._propose_acks_if_many()
 
-    def change(self, change: HandleChange, changed: Changed, failed: Failed) -> None:
+    def change(
+        self, change: HandleChange, on_changed: ChangeCallback, on_error: ErrorCallback
+    ) -> None:
         """Add a change of a message's invisible time to the batch."""
-        self._changes.append((change, changed, failed))
+        self._changes.append((change, on_changed, on_error))
         self.is_due = True
         self._propose_acks_if_many()
 
-    def suspend(self, change: HandleChange, changed: Changed, failed: Failed) -> None:
+    def suspend(
+        self, change: HandleChange, on_changed: ChangeCallback, on_error: ErrorCallback
+    ) -> None:
         """Add a change like `change`, but do not count the delivery as an attempt.
 
         This requires feature level 3.
         """
-        self._suspensions.append((change, changed, failed))
+        self._suspensions.append((change, on_changed, on_error))
         self.is_due = True
         if len(self._suspensions) >= ACKS_MAX:
             self._propose_suspensions()
@@ -102,7 +110,7 @@ class PopBatch:
         if self._pipeline.is_full:
             return
         self.is_due = False
-        if self._acked or self._changes:
+        if self._ack_callbacks or self._changes:
             self._propose_acks()
         if self._suspensions:
             self._propose_suspensions()
@@ -117,27 +125,27 @@ class PopBatch:
         pops, self._pops, self._claims = self._pops, [], 0
         stamped_ms = self._now_ms()
 
-        def applied(reply: Popped) -> None:
-            for (_pop, taken, _failed), outcomes in zip(pops, reply.outcomes, strict=True):
-                taken(stamped_ms, outcomes)
+        def on_applied(reply: Popped) -> None:
+            for (_pop, on_popped, _on_error), outcomes in zip(pops, reply.outcomes, strict=True):
+                on_popped(stamped_ms, outcomes)
 
-        def failed(error: Exception) -> None:
-            for _pop, _taken, failed_pop in pops:
-                failed_pop(error)
+        def on_error(error: Exception) -> None:
+            for _pop, _on_popped, on_pop_error in pops:
+                on_pop_error(error)
 
         command = PopMessages(stamped_ms=stamped_ms, pops=tuple(pop for pop, *_ in pops))
-        self._pipeline.propose(encode_command(command), applied, failed)
+        self._pipeline.propose(encode_command(command), on_applied, on_error)
 
     def _propose_acks(self) -> None:
         acks, self._acks = self._acks, []
-        acked, self._acked = self._acked, []
+        ack_callbacks, self._ack_callbacks = self._ack_callbacks, []
         changes, self._changes = self._changes, []
         command = AcknowledgeMessages(
             stamped_ms=self._now_ms(),
             acks=tuple(acks),
             changes=tuple(change for change, *_ in changes),
         )
-        self._propose_changes(command, acked, changes)
+        self._propose_changes(command, ack_callbacks, changes)
 
     def _propose_suspensions(self) -> None:
         changes, self._suspensions = self._suspensions, []
@@ -149,19 +157,21 @@ class PopBatch:
     def _propose_changes(
         self,
         command: AcknowledgeMessages | SuspendMessages,
-        acked: list[tuple[Done, Failed]],
-        changes: list[tuple[HandleChange, Changed, Failed]],
+        ack_callbacks: list[tuple[AckCallback, ErrorCallback]],
+        changes: list[tuple[HandleChange, ChangeCallback, ErrorCallback]],
     ) -> None:
-        def applied(reply: Completed) -> None:
-            for done, _failed in acked:
-                done()
-            for (_change, changed, _failed), outcome in zip(changes, reply.changed, strict=True):
-                changed(outcome)
+        def on_applied(reply: Completed) -> None:
+            for on_done, _on_error in ack_callbacks:
+                on_done()
+            for (_change, on_changed, _on_error), outcome in zip(
+                changes, reply.changed, strict=True
+            ):
+                on_changed(outcome)
 
-        def failed(error: Exception) -> None:
-            for _done, failed_ack in acked:
-                failed_ack(error)
-            for _change, _changed, failed_change in changes:
-                failed_change(error)
+        def on_error(error: Exception) -> None:
+            for _on_done, on_ack_error in ack_callbacks:
+                on_ack_error(error)
+            for _change, _on_changed, on_change_error in changes:
+                on_change_error(error)
 
-        self._pipeline.propose(encode_command(command), applied, failed)
+        self._pipeline.propose(encode_command(command), on_applied, on_error)

@@ -30,8 +30,8 @@ class FuturePops(Scheduler[Pop]):
         if not state.feature_level.has(LIFECYCLES):
             return
         for key, queue in state.pops.queues():
-            in_order = dict.fromkeys((0, held.pop_ms) for held in queue.order.held.values())
-            for handle in (*queue.checkpoints, *in_order):
+            ordered_handles = dict.fromkeys((0, held.pop_ms) for held in queue.order.held.values())
+            for handle in (*queue.checkpoints, *ordered_handles):
                 if handle[1] > now_ms:
                     yield key, handle
 

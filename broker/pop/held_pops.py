@@ -20,8 +20,8 @@ from dledger_py.broker.state import names
 from dledger_py.remoting.commands.pop import Notification, PopMessage
 from dledger_py.remoting.router import Connection, RequestContext
 
-_WATCHED: Final = "held pops watch"
-_DEPARTURES: Final = "departures from groups"
+_CLOSE_CALLBACK_KEY: Final = "held pops watch"
+_DEPARTURES_KEY: Final = "departures from groups"
 """The key of a connection attribute that records which consumer groups the client has left.
 
 For each group, the attribute stores the value of `HeldPops.departures` at that time, and the topics
@@ -63,14 +63,17 @@ class HeldPops:
     def left(self, connection: Connection, group: str, kept_topics: Collection[str] = ()) -> None:
         """Complete a departing consumer's suspended requests, except those on `kept_topics`."""
         self.departures += 1
-        connection.attributes.setdefault(_DEPARTURES, {})[group] = (self.departures, kept_topics)
+        connection.attributes.setdefault(_DEPARTURES_KEY, {})[group] = (
+            self.departures,
+            kept_topics,
+        )
         self.polls.resume_for_group(connection.id, group, kept_topics)
 
     def has_left(self, connection: Connection, request: PopMessage, since: int) -> bool:
         """Check whether the pop's consumer has left since `departures` had the value `since`."""
         if since == self.departures:
             return False
-        departure = connection.attributes.get(_DEPARTURES, {}).get(request.consumer_group)
+        departure = connection.attributes.get(_DEPARTURES_KEY, {}).get(request.consumer_group)
         return departure is not None and departure[0] > since and request.topic not in departure[1]
 
     def hold(
@@ -86,12 +89,12 @@ class HeldPops:
         Return the list to pass to `release`.
         """
         connection = context.connection
-        if _WATCHED not in connection.attributes:
-            connection.attributes[_WATCHED] = True
+        if _CLOSE_CALLBACK_KEY not in connection.attributes:
+            connection.attributes[_CLOSE_CALLBACK_KEY] = True
             connection.on_close(lambda: self.polls.drop(connection.id))
         group, topic, queue_id = request.consumer_group, request.topic, request.queue_id
         keys = [(topic, queue_id), (_retry_wait_key(group, topic), ANY_QUEUE)]
-        held = [
+        held_pulls = [
             HeldPull(
                 topic=wait_topic,
                 queue_id=wait_queue_id,
@@ -105,15 +108,15 @@ class HeldPops:
             )
             for wait_topic, wait_queue_id in keys
         ]
-        for pull in held:
+        for pull in held_pulls:
             self.polls.hold(pull)
-        return held
+        return held_pulls
 
-    def release(self, held: list[HeldPull]) -> None:
+    def release(self, held_pulls: list[HeldPull]) -> None:
         """Stop waiting on all keys."""
-        for pull in held:
+        for pull in held_pulls:
             self.polls.release(pull)
-        held.clear()
+        held_pulls.clear()
 
     def end_all(self) -> None:
         """Respond to all suspended requests because the member is shutting down."""

@@ -24,7 +24,7 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from dledger_py.broker.clients.client_table import RETURN_MS, WATCHED
+from dledger_py.broker.clients.client_table import CLOSE_CALLBACK_KEY, RETURN_MS
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.commands.pops import (
@@ -37,20 +37,20 @@ from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LIFECYCLES
 from dledger_py.broker.state.pops import Handle, PopKey
 from dledger_py.remoting.router import Connection
 
-EXPIRED_MAX: Final = 1_000
+POPS_PER_ENTRY_MAX: Final = 1_000
 """The maximum number of pops per log entry. A full entry has at most about 200 KB."""
 
 PRUNE_THRESHOLD: Final = 64  # Finished pops are pruned once a consumer has this many.
 
-Taken = tuple[PopKey, Handle]
+OwnedPop = tuple[PopKey, Handle]
 
 
 @define(eq=False)
 class _OwnedPops:
     """The pops that one connection has made for one consumer group."""
 
-    pruned_at: int
-    taken: list[Taken] = field(factory=list)
+    prune_threshold: int
+    pops: list[OwnedPop] = field(factory=list)
 
 
 @frozen
@@ -60,7 +60,7 @@ class _OrphanedPops:
     due_ms: int
     client_id: str
     group: str
-    taken: list[Taken]
+    pops: list[OwnedPop]
 
 
 @define(eq=False)
@@ -73,21 +73,21 @@ class PopOwners:
     _orphaned: list[_OrphanedPops] = field(factory=list, init=False)
     """The pops of disconnected clients, ordered by `due_ms`."""
 
-    def record_pops(self, connection: Connection, group: str, taken: Iterable[Taken]) -> None:
+    def record_pops(self, connection: Connection, group: str, pops: Iterable[OwnedPop]) -> None:
         """Record that a connection has popped messages."""
-        if WATCHED not in connection.attributes:  # No client sends heartbeats on it.
+        if CLOSE_CALLBACK_KEY not in connection.attributes:  # No client sends heartbeats on it.
             return
         owned = self._owned.setdefault((connection.id, group), _OwnedPops(PRUNE_THRESHOLD))
-        owned.taken += taken
-        if len(owned.taken) >= owned.pruned_at:
-            owned.taken = [pop for pop in owned.taken if self._in_flight(pop)]
-            owned.pruned_at = max(PRUNE_THRESHOLD, 2 * len(owned.taken))
+        owned.pops += pops
+        if len(owned.pops) >= owned.prune_threshold:
+            owned.pops = [pop for pop in owned.pops if self._in_flight(pop)]
+            owned.prune_threshold = max(PRUNE_THRESHOLD, 2 * len(owned.pops))
 
     def left(self, connection: Connection, group: str) -> None:
         """Release the messages of a consumer that is leaving its group."""
         owned = self._owned.pop((connection.id, group), None)
         if owned is not None:
-            self.release(owned.taken)
+            self.release(owned.pops)
 
     def closed(self, connection: Connection) -> None:
         """Schedule the release of the messages of a connection that has closed.
@@ -96,11 +96,11 @@ class PopOwners:
         """
         due_ms = self.broker.monotonic_ms() + RETURN_MS
         for key in self._owned.keys_with(0, connection.id):
-            taken = self._owned.pop(key).taken
+            pops = self._owned.pop(key).pops
             group = self.broker.client_table.consumer_group(key[1])
             client_id = group.consumer_id_on(connection) if group is not None else None
             if client_id is not None:
-                self._orphaned.append(_OrphanedPops(due_ms, client_id, key[1], taken))
+                self._orphaned.append(_OrphanedPops(due_ms, client_id, key[1], pops))
 
     def release_expired(self) -> None:
         """Release the messages of clients that have not reconnected in time."""
@@ -109,35 +109,33 @@ class PopOwners:
             orphaned = self._orphaned.pop(0)
             group = self.broker.client_table.consumer_group(orphaned.group)
             if group is None or orphaned.client_id not in group.clients:
-                self.release(orphaned.taken)
+                self.release(orphaned.pops)
 
-    def release(self, taken: Iterable[Taken]) -> None:
+    def release(self, pops: Iterable[OwnedPop]) -> None:
         """Expire the invisible time of these messages, if they are still in flight."""
         broker = self.broker
         if not broker.leadership.leads or not broker.state.feature_level.has(LIFECYCLES):
             return
-        rows = [
-            ExpiredPop(*key, *handle) for key, handle in taken if self._in_flight((key, handle))
-        ]
-        for start in range(0, len(rows), EXPIRED_MAX):
-            chunk = tuple(rows[start : start + EXPIRED_MAX])
+        rows = [ExpiredPop(*key, *handle) for key, handle in pops if self._in_flight((key, handle))]
+        for start in range(0, len(rows), POPS_PER_ENTRY_MAX):
+            chunk = tuple(rows[start : start + POPS_PER_ENTRY_MAX])
             broker.proposer.propose(ExpirePops(stamped_ms=broker.now_ms(), pops=chunk))
 
-    def release_undelivered(self, taken: Iterable[Taken]) -> None:
+    def release_undelivered(self, pops: Iterable[OwnedPop]) -> None:
         """Release popped messages that never reached a consumer, without counting an attempt."""
         broker = self.broker
         if not broker.leadership.leads or not broker.state.feature_level.has(EXACT_ATTEMPTS):
-            self.release(taken)
+            self.release(pops)
             return
         changes = tuple(
             HandleChange(*key, *handle, offset, 0)
-            for key, handle in taken
+            for key, handle in pops
             if (queue := broker.state.pops.get(key)) is not None
             for offset in queue.offsets_in_flight(handle)
         )
         broker.proposer.propose(SuspendMessages(stamped_ms=broker.now_ms(), changes=changes))
 
-    def _in_flight(self, taken: Taken) -> bool:
-        key, handle = taken
+    def _in_flight(self, pop: OwnedPop) -> bool:
+        key, handle = pop
         queue = self.broker.state.pops.get(key)
         return queue is not None and queue.has(handle)

@@ -17,7 +17,7 @@ from dledger_py.access.permissions import SUB
 from dledger_py.broker.consume.long_polls import HeldPull
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_access import MessageAccess
-from dledger_py.broker.pop.queues import COUNTED_MAX, PopQueues
+from dledger_py.broker.pop.queues import COUNTED_QUEUES_MAX, PopQueues
 from dledger_py.broker.pop.responses import PopResponse
 from dledger_py.broker.pop.selection import Full, Selected
 from dledger_py.broker.store.message_reader import BYTES_MAX
@@ -59,11 +59,11 @@ class PeekHandler:
         if not broker.held_pops.polls.has_room():
             return Response(NotificationReply(has_msg=False, polling_full=True))
         deferred = context.deferred()
-        held: list[HeldPull] = []
+        held_pulls: list[HeldPull] = []
 
-        def end() -> None:
+        def respond() -> None:
             if not deferred.completed:
-                broker.held_pops.release(held)
+                broker.held_pops.release(held_pulls)
                 deferred.respond(
                     Response(NotificationReply(has_msg=self.pop_queues.available(request)))
                 )
@@ -75,7 +75,7 @@ class PeekHandler:
         now_ms = broker.now_ms()
         until_ms = int(min(now_ms + wait_ms, self.pop_queues.blocked_until_ms(request)))
         deadline_ms = broker.monotonic_ms() + until_ms - now_ms
-        held += broker.held_pops.hold(request, context, deadline_ms, should_wake, end)
+        held_pulls += broker.held_pops.hold(request, context, deadline_ms, should_wake, respond)
         return deferred
 
     @handles(PollingInfo)
@@ -103,14 +103,14 @@ class PeekHandler:
             ]
             return b"".join(bodies)
 
-        def found(body: bytes) -> None:
+        def on_read(body: bytes) -> None:
             # Even a peek at an ordinary topic includes messages from retry topics.
             if requester := self.broker.guard.restricted_requester(context):
                 body = MessageAccess(self.broker, context, requester, SUB).visible_records(body)
             code = ResponseCode.SUCCESS if body else ResponseCode.PULL_NOT_FOUND
             deferred.respond(Response(PopReply(rest_num=remaining), body=body, code=code))
 
-        self.broker.cold_reads.read(read, found, deferred.refuse)
+        self.broker.cold_reads.read(read, on_read, deferred.refuse)
         return deferred
 
     def _next(self, request: PeekMessage) -> tuple[list[Selected], int]:
@@ -118,7 +118,7 @@ class PeekHandler:
         messages_left, bytes_left = max(1, request.max_msg_nums), BYTES_MAX
         parts: list[Selected] = []
         remaining = 0
-        for query in islice(self.pop_queues.queries(request, None), COUNTED_MAX):
+        for query in islice(self.pop_queues.queries(request, None), COUNTED_QUEUES_MAX):
             remaining += self.pop_queues.selection.count_left(query)
             if messages_left <= 0 or bytes_left <= 0:
                 continue

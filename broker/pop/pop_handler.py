@@ -27,7 +27,7 @@ from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound
 from dledger_py.broker.message_access import filter_for_pop, require_popped
-from dledger_py.broker.pop.batch import Failed, Outcomes, Taken
+from dledger_py.broker.pop.batch import ErrorCallback, Outcomes, PopCallback
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
@@ -58,9 +58,10 @@ SEARCH_MS_MAX: Final = 10
 thousands of queues, or with hundreds of queues and a filter that rarely matches.
 """
 
-EMPTY_MAX: Final = 10_000
-"""The maximum size of `PopHandler._empty_after`. When it is full, it is cleared, and suspended pops
-search once more.
+EMPTY_SEARCHES_MAX: Final = 10_000
+"""The maximum size of `PopHandler._empty_searches`.
+
+When that cache is full, it is cleared, and the suspended pops search once more.
 """
 
 
@@ -105,7 +106,7 @@ class _Pop:
 
 
 @frozen
-class _NothingFound:
+class _EmptyResult:
     """The result of a search that found no messages.
 
     If any queues are blocked, `blocked_until_ms` is the time at which the first one is unblocked.
@@ -121,7 +122,7 @@ class PopHandler:
     broker: BrokerContext
     pop_queues: PopQueues
     owners: PopOwners
-    _empty_after: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
+    _empty_searches: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
     """The value of `HeldPops.arrivals` when a search last found nothing.
 
     The key is (consumer group, topic, queue id). Pops skip the search until more messages arrive.
@@ -197,7 +198,7 @@ class PopHandler:
             broker.held_pops.release(pop.held)
             self._relay(pop)
             return True
-        if self._empty_after.get(pop.key) == broker.held_pops.arrivals:
+        if self._empty_searches.get(pop.key) == broker.held_pops.arrivals:
             return False
         if self._try_claim(pop) is not None:
             return False
@@ -240,14 +241,14 @@ class PopHandler:
         if self._has_left(pop):
             self._respond_empty(pop, ResponseCode.POLLING_TIMEOUT, "the consumer has left")
             return
-        nothing = self._try_claim(pop)
-        if nothing is not None:
-            self._wait_or_respond_empty(pop, nothing.blocked_until_ms)
+        empty_result = self._try_claim(pop)
+        if empty_result is not None:
+            self._wait_or_respond_empty(pop, empty_result.blocked_until_ms)
 
     def _has_left(self, pop: _Pop) -> bool:
         return self.broker.held_pops.has_left(pop.context.connection, pop.request, pop.departures)
 
-    def _try_claim(self, pop: _Pop) -> _NothingFound | None:
+    def _try_claim(self, pop: _Pop) -> _EmptyResult | None:
         """Search for messages and claim them.
 
         Return None if the pop needs no further action from the caller, because it will either get a
@@ -258,8 +259,8 @@ class PopHandler:
         )
         pop.search = None
         parts: list[Selected] = []
-        wanted = max(1, pop.request.max_msg_nums)
-        messages_left, bytes_left = wanted, BYTES_MAX
+        requested_count = max(1, pop.request.max_msg_nums)
+        messages_left, bytes_left = requested_count, BYTES_MAX
         until_ms = self.broker.monotonic_ms() + SEARCH_MS_MAX
         for query in search.queues:
             try:
@@ -274,7 +275,9 @@ class PopHandler:
                 break
             if isinstance(part, Blocked):
                 search.blocked_ms.append(part.until_ms)
-            elif part is not None and not (part.follows_failure and messages_left < wanted):
+            elif part is not None and not (
+                part.follows_failure and messages_left < requested_count
+            ):
                 parts.append(part)
                 messages_left -= len(part.chosen)
                 bytes_left -= part.size
@@ -300,7 +303,7 @@ class PopHandler:
             _no_read, lambda _nothing: self._search_again(pop), pop.deferred.refuse
         )
 
-    def _end_search(self, pop: _Pop, search: _Search) -> _NothingFound | None:
+    def _end_search(self, pop: _Pop, search: _Search) -> _EmptyResult | None:
         if search.full:
             self._respond_empty(pop, ResponseCode.POLLING_FULL, "too many messages are in flight")
             return None
@@ -310,10 +313,10 @@ class PopHandler:
             # A message may have arrived in a queue that the search has already checked.
             search.blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
         elif pop.message_filter is None and not pop.request.order:
-            if len(self._empty_after) >= EMPTY_MAX:
-                self._empty_after.clear()
-            self._empty_after[pop.key] = self.broker.held_pops.arrivals
-        return _NothingFound(min(search.blocked_ms, default=None))
+            if len(self._empty_searches) >= EMPTY_SEARCHES_MAX:
+                self._empty_searches.clear()
+            self._empty_searches[pop.key] = self.broker.held_pops.arrivals
+        return _EmptyResult(min(search.blocked_ms, default=None))
 
     def _messages_total(self) -> int:
         return self.broker.state.queues.messages_total
@@ -321,15 +324,15 @@ class PopHandler:
     def _claim_selected(self, pop: _Pop, parts: Sequence[Selected]) -> None:
         """Propose a pop of the selected messages, and respond once it is applied."""
 
-        def decided(stamped_ms: int, outcomes: Outcomes) -> None:
+        def on_result(stamped_ms: int, outcomes: Outcomes) -> None:
             lost_races = any(isinstance(outcome, Reason) for outcome in outcomes)
-            popped = [
+            results = [
                 PopResponse(part=part, counts=outcome)
                 for part, outcome in zip(parts, outcomes, strict=True)
                 if part.chosen and not isinstance(outcome, Reason)
             ]
-            if popped:
-                self._read(pop, stamped_ms, popped)
+            if results:
+                self._read(pop, stamped_ms, results)
             elif pop.deferred.abandoned:
                 return
             elif Reason.TABLE_FULL in outcomes:
@@ -347,26 +350,30 @@ class PopHandler:
                 pop.lost_races += lost_races
                 self._search_again(pop)
 
-        self._propose(pop.request, parts, decided, pop.deferred.refuse)
+        self._propose(pop.request, parts, on_result, pop.deferred.refuse)
 
     def _propose(
-        self, request: PopMessage, parts: Sequence[Selected], decided: Taken, failed: Failed
+        self,
+        request: PopMessage,
+        parts: Sequence[Selected],
+        on_result: PopCallback,
+        on_error: ErrorCallback,
     ) -> None:
         cursors = [self.pop_queues.selection.mark_proposed(part) for part in parts]
 
         def complete(outcomes: Outcomes) -> None:
             for part, cursor, outcome in zip(parts, cursors, outcomes, strict=True):
                 self.pop_queues.selection.mark_completed(
-                    part, cursor, taken=not isinstance(outcome, Reason)
+                    part, cursor, succeeded=not isinstance(outcome, Reason)
                 )
 
-        def taken(stamped_ms: int, outcomes: Outcomes) -> None:
+        def on_applied(stamped_ms: int, outcomes: Outcomes) -> None:
             complete(outcomes)
-            decided(stamped_ms, outcomes)
+            on_result(stamped_ms, outcomes)
 
-        def lost(error: Exception) -> None:
+        def on_lost(error: Exception) -> None:
             complete((Reason.OUTDATED,) * len(parts))
-            failed(error)
+            on_error(error)
 
         command = Pop(
             group=request.consumer_group,
@@ -375,7 +382,7 @@ class PopHandler:
             attempt_id=(request.attempt_id or "") if request.order else "",
             claims=tuple(part.claim for part in parts),
         )
-        self.broker.pop_batch.pop(command, taken, lost)
+        self.broker.pop_batch.pop(command, on_applied, on_lost)
 
     def _search_again(self, pop: _Pop) -> None:
         """Restart the search for a pop that received no messages."""
@@ -393,11 +400,11 @@ class PopHandler:
 
     def _skip_unmatched(self, pop: _Pop) -> None:
         """Propose to advance the consumer group past messages that did not match the filter."""
-        skipped = map(
+        skips = map(
             self.pop_queues.selection.skipped,
             self.pop_queues.queries(pop.request, pop.message_filter),
         )
-        parts = [*islice((part for part in skipped if part is not None), CLAIMS_MAX)]
+        parts = [*islice((part for part in skips if part is not None), CLAIMS_MAX)]
         if parts:
             self._propose(pop.request, parts, lambda _stamped_ms, _outcomes: None, _ignore)
 
@@ -414,25 +421,25 @@ class PopHandler:
     def _read(self, pop: _Pop, stamped_ms: int, results: Sequence[PopResponse]) -> None:
         """Read the claimed messages and send the response."""
         broker = self.broker
-        taken = [
+        pops = [
             (result.part.key, (next(iter(result.part.claim.runs))[0], stamped_ms))
             for result in results
         ]
         if pop.deferred.abandoned or self._has_left(pop):
-            self.owners.release_undelivered(taken)
+            self.owners.release_undelivered(pops)
             if not pop.deferred.abandoned:
                 self._respond_empty(pop, ResponseCode.POLLING_TIMEOUT, "the consumer has left")
             return
-        self.owners.record_pops(pop.context.connection, pop.request.consumer_group, taken)
+        self.owners.record_pops(pop.context.connection, pop.request.consumer_group, pops)
 
         def read(*, nowait: bool) -> list[bytes]:
             return [result.read(broker.reader, nowait=nowait) for result in results]
 
-        def found(bodies: list[bytes]) -> None:
+        def on_read(bodies: list[bytes]) -> None:
             request = pop.request
             if broker.guard.checks:
-                for popped, body in zip(results, bodies, strict=True):
-                    require_popped(broker, pop.context, popped.part.key[1], body)
+                for result, body in zip(results, bodies, strict=True):
+                    require_popped(broker, pop.context, result.part.key[1], body)
             remaining = self.pop_queues.count_left(request, pop.message_filter)
             response = build_response(
                 request, broker.config.broker_name, stamped_ms, results, bodies, remaining
@@ -440,7 +447,7 @@ class PopHandler:
             self._count_popped(pop, results, len(response.body))
             pop.deferred.respond(response)
 
-        broker.cold_reads.read(read, found, pop.deferred.refuse)
+        broker.cold_reads.read(read, on_read, pop.deferred.refuse)
 
     def _count_popped(self, pop: _Pop, results: Sequence[PopResponse], size: int) -> None:
         """Update the statistics for a successful pop."""

@@ -41,7 +41,7 @@ MESSAGES_MAX: Final = 32
 """The maximum number of messages per pop, as in RocketMQ."""
 
 
-COUNTED_MAX: Final = 4_096
+COUNTED_QUEUES_MAX: Final = 4_096
 """The maximum number of queues whose remaining messages are counted for a response. Counting this
 many takes a few milliseconds, and a topic can have 65,536 queues.
 """
@@ -49,13 +49,13 @@ many takes a few milliseconds, and a topic can have 65,536 queues.
 ATTEMPT_ID_MAX: Final = 256
 """The maximum length of an attempt id in characters. The id is stored with the queue."""
 
-RETRIES_FIRST: Final = 5
+RETRIES_FIRST_RATIO: Final = 5
 """One in this many pops searches the retry topic before the main topic.
 
 This ensures that neither topic starves the other.
 """
 
-WARNED_MAX: Final = 10_000
+REMEMBERED_WARNINGS_MAX: Final = 10_000
 """The maximum number of (consumer group, topic) pairs to remember after logging a warning. Beyond
 this limit, warnings may be repeated.
 """
@@ -91,7 +91,7 @@ class PopQueues:
         """Log a warning, once, if a consumer group makes unordered pops on a FIFO topic."""
         if not is_fifo(self.broker.state.topics.get(topic)) or (group, topic) in self._warned:
             return
-        if len(self._warned) >= WARNED_MAX:
+        if len(self._warned) >= REMEMBERED_WARNINGS_MAX:
             self._warned.clear()
         self._warned.add((group, topic))
         log.warning(
@@ -145,11 +145,13 @@ class PopQueues:
             message_filter = own_retries(self.broker.state, group, topic) or message_filter
         else:
             retries = self._retry_queries(group, topic, attempt_id, ordered=ordered)
-        draw = random.randrange(RETRIES_FIRST) if retries else -1
+        draw = random.randrange(RETRIES_FIRST_RATIO) if retries else -1
         if draw == 0:
             yield from retries
         is_single_queue = request.queue_id >= 0
-        for queue_id in (request.queue_id,) if is_single_queue else self._unfinished(group, topic):
+        for queue_id in (
+            (request.queue_id,) if is_single_queue else self._unconsumed_queue_ids(group, topic)
+        ):
             yield QueueQuery(
                 key=(group, topic, queue_id),
                 origin=origin,
@@ -182,7 +184,7 @@ class PopQueues:
             )
             for stored_in, origin in ((legacy_name, Origin.RETRY), (name, Origin.RETRY_V2))
             if stored_in in state.topics
-            for queue_id in self._unfinished(group, stored_in)
+            for queue_id in self._unconsumed_queue_ids(group, stored_in)
         ]
 
     def available(self, request: PopMessage | Notification) -> bool:
@@ -199,11 +201,11 @@ class PopQueues:
         )
 
     def count_left(self, request: PopMessage | PeekMessage, message_filter: MessageFilter) -> int:
-        """Count the messages not yet delivered to the group, in the first `COUNTED_MAX` queues."""
-        queues = islice(self.queries(request, message_filter), COUNTED_MAX)
+        """Count the group's undelivered messages, in at most `COUNTED_QUEUES_MAX` queues."""
+        queues = islice(self.queries(request, message_filter), COUNTED_QUEUES_MAX)
         return sum(self.selection.count_left(query) for query in queues)
 
-    def _unfinished(self, group: str, topic: str) -> Iterator[int]:
+    def _unconsumed_queue_ids(self, group: str, topic: str) -> Iterator[int]:
         """Yield the ids of the queues with unconsumed messages, starting at a random queue.
 
         Messages in flight count as unconsumed, because the group's offset stays at the first of

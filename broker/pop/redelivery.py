@@ -89,7 +89,7 @@ class _Delivery:
 
 
 @frozen(kw_only=True)
-class _Due:
+class _DueBatch:
     """The messages of one queue that are due for redelivery."""
 
     key: PopKey
@@ -143,7 +143,7 @@ class Redelivery(Scheduler[PopKey]):
             lambda _error: self._finish(key, pause_ms=PAUSE_MS),
         )
 
-    def _due(self, key: PopKey, now_ms: int) -> _Due | None:
+    def _due(self, key: PopKey, now_ms: int) -> _DueBatch | None:
         """Return the oldest pops whose invisible time has expired, with their pending messages."""
         queue = self.broker.state.pops.get(key)
         if queue is None:
@@ -155,26 +155,26 @@ class Redelivery(Scheduler[PopKey]):
         deliveries: list[_Delivery] = []
         size = 0
         for handle, checkpoint in queue.due(now_ms):
-            found = [
+            pop_units = [
                 self.broker.queues.range(topic, queue_id, offset, 1)
                 for offset in checkpoint.in_flight()
             ]
-            found = [unit for unit in found if unit]
-            size += sum(UNIT_PLACE.unpack(unit)[1] for unit in found)
-            if checkpoints and (size > BYTES_MAX or len(units) + len(found) > MESSAGES_MAX):
+            pop_units = [unit for unit in pop_units if unit]
+            size += sum(UNIT_PLACE.unpack(unit)[1] for unit in pop_units)
+            if checkpoints and (size > BYTES_MAX or len(units) + len(pop_units) > MESSAGES_MAX):
                 break
             checkpoints.append((*handle, checkpoint.pending))
-            units += found
+            units += pop_units
             delivery = _Delivery(pop_ms=_popped_ms(handle), was_attempted=not checkpoint.suspended)
-            later = evolve(delivery, was_attempted=False) if stops_at_failure else delivery
-            deliveries += [delivery, *[later] * (len(found) - 1)]
+            later_delivery = evolve(delivery, was_attempted=False) if stops_at_failure else delivery
+            deliveries += [delivery, *[later_delivery] * (len(pop_units) - 1)]
         if not checkpoints:
             return None
-        return _Due(
+        return _DueBatch(
             key=key, checkpoints=tuple(checkpoints), units=b"".join(units), deliveries=deliveries
         )
 
-    def _read(self, due: _Due, *, nowait: bool) -> list[Record]:
+    def _read(self, due: _DueBatch, *, nowait: bool) -> list[Record]:
         """Read the records of the due messages.
 
         This method blocks unless `nowait` is set, and it can run in any thread.
@@ -182,13 +182,13 @@ class Redelivery(Scheduler[PopKey]):
         **Raises** `FailStop` if the log is corrupt or cannot be read, or `MessagesGone` if the
         messages have been trimmed.
         """
-        chosen = range(len(due.deliveries))
+        indexes = range(len(due.deliveries))
         fetched = self.broker.reader.read(
-            due.units, 0, chosen, messages_max=len(chosen), bytes_max=1 << 62, nowait=nowait
+            due.units, 0, indexes, messages_max=len(indexes), bytes_max=1 << 62, nowait=nowait
         )
         return decode_records(fetched.body)
 
-    def _propose(self, due: _Due, records: Sequence[Record]) -> None:
+    def _propose(self, due: _DueBatch, records: Sequence[Record]) -> None:
         broker = self.broker
         if not broker.leadership.leads:
             self._finish(due.key)
@@ -196,13 +196,13 @@ class Redelivery(Scheduler[PopKey]):
         group, topic, queue_id = due.key
         now_ms = broker.now_ms()
         settings = broker.state.groups.get(group) or GroupConfig(name=group)
-        consumed = names.popped_topic(group, topic)
-        retries = pop_retry_topic(group, consumed, broker.state.feature_level).name
-        if names.is_retry_topic(consumed):  # The group pops a retry topic directly.
-            retries = consumed
+        original_topic = names.popped_topic(group, topic)
+        retry_topic = pop_retry_topic(group, original_topic, broker.state.feature_level).name
+        if names.is_retry_topic(original_topic):  # The group pops a retry topic directly.
+            retry_topic = original_topic
         retry_filter = own_retries(broker.state, group, topic)
         messages: list[Message] = []
-        given_up = 0
+        dead_letter_count = 0
         for record, delivery in zip(records, due.deliveries, strict=True):
             if retry_filter is not None and not retry_filter.matches(
                 props.decode(record.properties)
@@ -212,18 +212,20 @@ class Redelivery(Scheduler[PopKey]):
                 continue
             pop_ms = delivery.pop_ms
             if not delivery.was_attempted:
-                uncounted = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)
+                decremented_record = evolve(
+                    record, reconsume_times=max(0, record.reconsume_times) - 1
+                )
                 # `_copy` increments the count again.
-                messages.append(self._copy(uncounted, retries, pop_ms, now_ms))
+                messages.append(self._copy(decremented_record, retry_topic, pop_ms, now_ms))
             elif record.reconsume_times >= settings.retry_max_times:
-                dead_letters = names.dead_letter_topic_name(group)
-                given_up += 1
+                dead_letter_topic_name = names.dead_letter_topic_name(group)
+                dead_letter_count += 1
                 messages.append(
-                    self._copy(record, dead_letters, pop_ms, now_ms, is_dead_letter=True)
+                    self._copy(record, dead_letter_topic_name, pop_ms, now_ms, is_dead_letter=True)
                 )
             else:
-                messages.append(self._copy(record, retries, pop_ms, now_ms))
-        if not self._ensure({target for target, *_ in messages}, group, now_ms):
+                messages.append(self._copy(record, retry_topic, pop_ms, now_ms))
+        if not self._ensure_topics({target for target, *_ in messages}, group, now_ms):
             self._finish(due.key, pause_ms=LONG_PAUSE_MS)
             return
         due_messages = DueMessages(
@@ -239,18 +241,20 @@ class Redelivery(Scheduler[PopKey]):
                 log.debug("redelivery.declined", queue=due.key, reason=outcome.detail)
                 self._finish(due.key, pause_ms=PAUSE_MS)
             else:
-                self.given_up += given_up
-                if given_up:
-                    broker.rates.dead_letters_by_group.of((consumed, group)).total += given_up
-                self.retried += len(messages) - given_up
+                self.given_up += dead_letter_count
+                if dead_letter_count:
+                    broker.rates.dead_letters_by_group.of(
+                        (original_topic, group)
+                    ).total += dead_letter_count
+                self.retried += len(messages) - dead_letter_count
                 self._finish(due.key)
 
-        def failed(_error: Exception) -> None:
+        def on_error(_error: Exception) -> None:
             self._finish(due.key, pause_ms=PAUSE_MS)
 
-        broker.proposer.submit(encode_redelivery(due_messages, messages), complete, failed)
+        broker.proposer.submit(encode_redelivery(due_messages, messages), complete, on_error)
 
-    def _ensure(self, topics: set[str], group: str, now_ms: int) -> bool:
+    def _ensure_topics(self, topics: set[str], group: str, now_ms: int) -> bool:
         """Propose any missing topics, so that they are created before the messages are stored.
 
         Return False if a topic cannot be created or has no queues.
@@ -264,15 +268,15 @@ class Redelivery(Scheduler[PopKey]):
             if not is_usable:
                 log.warning("redelivery.no_queue", topic=name, group=group)
                 return False
-        missing = tuple(
+        missing_topics = tuple(
             dead_letter_topic(group)
             if names.is_dead_letter_topic(name)
             else TopicConfig(name=name, read_queues=1, write_queues=1, perm=PERM_READ | PERM_WRITE)
             for name in sorted(topics)
             if name not in broker.state.topics
         )
-        if missing:
-            broker.proposer.propose(EnsureTopics(stamped_ms=now_ms, topics=missing))
+        if missing_topics:
+            broker.proposer.propose(EnsureTopics(stamped_ms=now_ms, topics=missing_topics))
         return True
 
     def _finish(self, key: PopKey, *, pause_ms: int = 0) -> None:
@@ -285,18 +289,18 @@ class Redelivery(Scheduler[PopKey]):
         self, record: Record, topic: str, pop_ms: int, now_ms: int, *, is_dead_letter: bool = False
     ) -> Message:
         """Return the copy of the message to store in `topic`."""
-        parsed = props.decode(record.properties)
-        tag = parsed.get(props.TAGS)
+        property_map = props.decode(record.properties)
+        tag = property_map.get(props.TAGS)
         if is_dead_letter:
             for key in DELAY_PROPERTIES:
-                parsed.pop(key, None)
-            parsed[props.DELAY] = "0"
-            parsed.setdefault(props.REAL_TOPIC, record.topic)
-            parsed.setdefault(props.REAL_QUEUE_ID, str(record.queue_id))
-        parsed.setdefault(props.FIRST_POP_TIME, str(pop_ms))
-        parsed[props.RETRY_TOPIC] = retried_topic(record)
-        parsed.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
-        properties = fit_stored_properties(parsed)
+                property_map.pop(key, None)
+            property_map[props.DELAY] = "0"
+            property_map.setdefault(props.REAL_TOPIC, record.topic)
+            property_map.setdefault(props.REAL_QUEUE_ID, str(record.queue_id))
+        property_map.setdefault(props.FIRST_POP_TIME, str(pop_ms))
+        property_map[props.RETRY_TOPIC] = retried_topic(record)
+        property_map.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
+        properties = fit_stored_properties(property_map)
         copy = copy_for_retry(
             record,
             topic,

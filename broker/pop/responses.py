@@ -37,9 +37,9 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import decode_records
 
-_EVERYTHING = 1 << 62  # The limits were applied when the messages were selected.
+_NO_BYTE_LIMIT = 1 << 62  # The limits were applied when the messages were selected.
 
-_NEEDED_BY_CLIENTS: Final = (props.POP_CK, props.UNIQ_KEY)
+_REQUIRED_PROPERTIES: Final = (props.POP_CK, props.UNIQ_KEY)
 
 
 @frozen(kw_only=True)
@@ -57,10 +57,10 @@ class PopResponse:
             return part.fetched.body
         fetched = reader.read(
             part.units,
-            part.units_at,
+            part.first_unit_offset,
             part.chosen,
             messages_max=len(part.chosen),
-            bytes_max=_EVERYTHING,
+            bytes_max=_NO_BYTE_LIMIT,
             nowait=nowait,
         )
         return fetched.body
@@ -95,14 +95,18 @@ def build_response(
             )
             text = props.append(record.properties, props.POP_CK, handle.encode())
             if len(text.encode()) > props.PROPERTIES_SIZE_MAX:
-                fitted = fit_properties(props.decode(text), required=_NEEDED_BY_CLIENTS)
-                if fitted is None:
+                fitted_properties = fit_properties(
+                    props.decode(text), required=_REQUIRED_PROPERTIES
+                )
+                if fitted_properties is None:
                     return body  # The client builds the handle from the offsets instead.
-                text = fitted.decode()
+                text = fitted_properties.decode()
             # If a message has a handle, clients ignore the attempt counts in the header.
-            times = result.counts[index] if result.counts else record.reconsume_times
-            rewritten = evolve(record, topic=request.topic, properties=text, reconsume_times=times)
-            encoded.append(encode_for_client(rewritten))
+            attempts = result.counts[index] if result.counts else record.reconsume_times
+            client_record = evolve(
+                record, topic=request.topic, properties=text, reconsume_times=attempts
+            )
+            encoded.append(encode_for_client(client_record))
         return b"".join(encoded)
 
     header = PopReply(

@@ -38,7 +38,7 @@ SCANNED_MAX: Final = 4_000
 Pulls read fewer entries, because the broker does not remember how far a pull has scanned.
 """
 
-SKIPPED_MAX: Final = 2_000
+SKIPPED_MESSAGES_MAX: Final = 2_000
 """The number of consecutive non-matching messages after which the skip is proposed."""
 
 FILTERING_MS_MAX: Final = 5
@@ -71,7 +71,7 @@ class Selected:
     origin: Origin
     claim: Claim
     units: bytes
-    units_at: int
+    first_unit_offset: int
     """The queue offset of the first unit."""
     chosen: Sequence[int]
     """The indexes of the selected units."""
@@ -84,7 +84,7 @@ class Selected:
     @property
     def offsets(self) -> list[int]:
         """The queue offsets of the selected messages."""
-        return [self.units_at + index for index in self.chosen]
+        return [self.first_unit_offset + index for index in self.chosen]
 
 
 @frozen
@@ -201,10 +201,10 @@ class PopSelection:
         cursor.scanned_to = 0
         return cursor
 
-    def mark_completed(self, part: Selected, cursor: Cursor, *, taken: bool) -> None:
+    def mark_completed(self, part: Selected, cursor: Cursor, *, succeeded: bool) -> None:
         """Record that a proposal has finished, and drop the cursor if it was declined or lost."""
         cursor.in_flight -= 1
-        is_obsolete = not taken or (cursor.in_flight <= 0 and not cursor.scanned_to)
+        is_obsolete = not succeeded or (cursor.in_flight <= 0 and not cursor.scanned_to)
         if is_obsolete and self._cursors.get(part.key) is cursor:
             del self._cursors[part.key]
 
@@ -255,7 +255,7 @@ class PopSelection:
             origin=query.origin,
             claim=claim,
             units=b"",
-            units_at=first,
+            first_unit_offset=first,
             chosen=(),
             size=0,
         )
@@ -277,19 +277,19 @@ class PopSelection:
             return None
         scan_count = limit if query.message_filter is None else SCANNED_MAX
         units = self.broker.queues.range(topic, queue_id, scanned_to, scan_count)
-        chosen, next_offset, fetched = self._matching(
+        selected_indexes, next_offset, fetched = self._matching(
             query.message_filter, units, scanned_to, limit, bytes_max
         )
-        if not chosen:
+        if not selected_indexes:
             # Skip non-matching retries immediately, because no skip is proposed for them when the
             # pop finishes waiting.
             is_retry = query.origin is not Origin.TOPIC
-            if next_offset < end or next_offset - offset >= SKIPPED_MAX or is_retry:
+            if next_offset < end or next_offset - offset >= SKIPPED_MESSAGES_MAX or is_retry:
                 return self._skip_to(query, offset, next_offset)
             cursor = self._cursor(query.key)
             cursor.scanned_to, cursor.message_filter = next_offset, query.message_filter
             return None
-        offsets = [scanned_to + index for index in chosen]
+        offsets = [scanned_to + index for index in selected_indexes]
         claim = Claim(
             topic=topic,
             queue_id=queue_id,
@@ -302,9 +302,9 @@ class PopSelection:
             origin=query.origin,
             claim=claim,
             units=units,
-            units_at=scanned_to,
-            chosen=chosen,
-            size=_size(units, chosen),
+            first_unit_offset=scanned_to,
+            chosen=selected_indexes,
+            size=_size(units, selected_indexes),
             fetched=fetched,
         )
 
@@ -331,10 +331,10 @@ class PopSelection:
             indexes = [record.queue_offset - offset for record in decode_records(fetched.body)]
             return indexes, fetched.next_offset, fetched
         indexes = list(matching(units, message_filter))
-        chosen = _within_limits(units, indexes, limit, bytes_max)
-        if len(chosen) < len(indexes):
-            return chosen, offset + chosen[-1] + 1, None
-        return chosen, offset + len(units) // UNIT.size, None
+        selected_indexes = _within_limits(units, indexes, limit, bytes_max)
+        if len(selected_indexes) < len(indexes):
+            return selected_indexes, offset + selected_indexes[-1] + 1, None
+        return selected_indexes, offset + len(units) // UNIT.size, None
 
     def _select_released(
         self, query: QueueQuery, queue: PopQueue, limit: int, bytes_max: int
@@ -347,26 +347,28 @@ class PopSelection:
         if until_ms > broker.now_ms():
             return Blocked(until_ms)
         _group, topic, queue_id = query.key
-        held = tuple(queue.order.held)[:limit]
-        first = held[0]
-        units = broker.queues.range(topic, queue_id, first, held[-1] - first + 1)
-        chosen = _within_limits(units, [offset - first for offset in held], limit, bytes_max)
-        taken = [first + index for index in chosen]
+        held_offsets = tuple(queue.order.held)[:limit]
+        first = held_offsets[0]
+        units = broker.queues.range(topic, queue_id, first, held_offsets[-1] - first + 1)
+        selected_indexes = _within_limits(
+            units, [offset - first for offset in held_offsets], limit, bytes_max
+        )
+        offsets = [first + index for index in selected_indexes]
         claim = Claim(
             topic=topic,
             queue_id=queue_id,
             first_offset=first,
-            next_offset=taken[-1] + 1,
-            runs=runs_of(taken),
+            next_offset=offsets[-1] + 1,
+            runs=runs_of(offsets),
         )
         return Selected(
             key=query.key,
             origin=query.origin,
             claim=claim,
             units=units,
-            units_at=first,
-            chosen=chosen,
-            size=_size(units, chosen),
+            first_unit_offset=first,
+            chosen=selected_indexes,
+            size=_size(units, selected_indexes),
             follows_failure=until_ms > 0,  # `until_ms` is 0 if the pop reuses the attempt id.
         )
 
@@ -380,15 +382,15 @@ def _within_limits(
     units: bytes, indexes: Sequence[int], limit: int, bytes_max: int
 ) -> Sequence[int]:
     """Return the leading indexes whose messages fit the limits. The first is always included."""
-    chosen: list[int] = []
+    selected_indexes: list[int] = []
     total = 0
     for index in indexes[:limit]:
         total += UNIT_PLACE.unpack_from(units, index * UNIT.size)[1]
-        if chosen and total > bytes_max:
+        if selected_indexes and total > bytes_max:
             break
-        chosen.append(index)
-    return chosen
+        selected_indexes.append(index)
+    return selected_indexes
 
 
-def _size(units: bytes, chosen: Sequence[int]) -> int:
-    return sum(UNIT_PLACE.unpack_from(units, index * UNIT.size)[1] for index in chosen)
+def _size(units: bytes, selected_indexes: Sequence[int]) -> int:
+    return sum(UNIT_PLACE.unpack_from(units, index * UNIT.size)[1] for index in selected_indexes)

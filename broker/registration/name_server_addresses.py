@@ -49,7 +49,7 @@ class NameServerName:
     host: str = field(init=False)
     port: int = field(init=False)
     _failing: bool = False
-    _suspected: trio.Event = field(factory=trio.Event)
+    _refresh_requested: trio.Event = field(factory=trio.Event)
 
     def __attrs_post_init__(self) -> None:
         self.host, self.port = split_address(self.entry, of="namesrv")
@@ -59,9 +59,11 @@ class NameServerName:
         if is_ip(self.host):
             self.addresses = (NameServerAddress(self.entry, self.host),)
             return
-        self._suspected = trio.Event()
+        self._refresh_requested = trio.Event()
         try:
-            found = await trio.socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
+            address_infos = await trio.socket.getaddrinfo(
+                self.host, self.port, type=socket.SOCK_STREAM
+            )
         except (OSError, UnicodeError) as error:
             if not self._failing:
                 reason = (
@@ -70,15 +72,15 @@ class NameServerName:
                 log.warning("registrar.failed", name_server=self.entry, reason=f"{reason}: {error}")
             self._failing = True
             return
-        ips = sorted({str(address[0]) for *_, address in found})
+        ips = sorted({str(address[0]) for *_, address in address_infos})
         addresses = tuple(NameServerAddress(self.entry, ip) for ip in ips)
         if addresses != self.addresses:
             log.info("registrar.resolved", name_server=self.entry, addresses=ips)
         self.addresses, self._failing = addresses, False
 
-    def suspect_change(self) -> None:
+    def request_refresh(self) -> None:
         """Resolve the name again soon, because an unreachable name server may have moved."""
-        self._suspected.set()
+        self._refresh_requested.set()
 
     async def wait_stale(self) -> None:
         """Wait until the name should be resolved again."""
@@ -87,7 +89,7 @@ class NameServerName:
         await trio.sleep(RESOLVE_MIN_S)
         if not self._failing:
             with trio.move_on_after(RESOLVE_S - RESOLVE_MIN_S):
-                await self._suspected.wait()
+                await self._refresh_requested.wait()
 
     def is_alternative(self, address: NameServerAddress) -> bool:
         """Check whether this is an IPv6 address of a name that also has IPv4 addresses.

@@ -48,7 +48,7 @@ from dledger_py.remoting.wire.schema import Request
 log = structlog.get_logger()
 
 LEADER_ID: Final = 0
-REDIAL_S: Final = 0.2  # Five connection attempts per second while a name server is down.
+RECONNECT_DELAY_S: Final = 0.2  # Five connection attempts per second while a name server is down.
 # Requests are made on behalf of a consumer, which times out after three seconds.
 REQUEST_TIMEOUT_S: Final = 1.0
 PROPAGATION_TIMEOUT_S: Final = 1.0
@@ -57,7 +57,7 @@ PROPAGATION_TIMEOUT_S: Final = 1.0
 Clients time out after three seconds.
 """
 # The retry interval after a rejection, or while the data directory ids are unknown.
-RETRY_S: Final = 1.0
+RETRY_INTERVAL_S: Final = 1.0
 EXPIRY_PERIODS: Final = 4  # Registration periods after which a name server removes a silent broker.
 
 
@@ -79,7 +79,7 @@ class _Waiter:
 
     change: int
     deadline: float
-    then: Callable[[], None]
+    callback: Callable[[], None]
 
 
 @define(eq=False, kw_only=True)
@@ -103,7 +103,7 @@ class Registrar:
     _any_registered: trio.Event = field(factory=trio.Event)
     _connections: dict[NameServerAddress, Connection] = field(factory=dict)
     _waiting: list[_Waiter] = field(factory=list)  # Ordered by deadline.
-    _waits: trio.Event = field(factory=trio.Event)
+    _waiter_added: trio.Event = field(factory=trio.Event)
     # The name servers that did not respond in time.
     _late: set[NameServerAddress] = field(factory=set)
     _updates: dict[NameServerAddress, TopicUpdates] = field(factory=dict)  # One per connection.
@@ -119,7 +119,7 @@ class Registrar:
         self._changed.set()
         self._changed = trio.Event()
 
-    def when_registered(self, then: Callable[[], None]) -> None:
+    def when_registered(self, callback: Callable[[], None]) -> None:
         """Call `callback` once the name servers know all topics, or after `PROPAGATION_TIMEOUT_S`.
 
         If they are already up to date, `callback` is called immediately. A name server is ignored
@@ -127,12 +127,12 @@ class Registrar:
         it.
         """
         if self._known_change() >= self._changes:
-            then()
+            callback()
             return
         self._waiting.append(
-            _Waiter(self._changes, trio.current_time() + PROPAGATION_TIMEOUT_S, then)
+            _Waiter(self._changes, trio.current_time() + PROPAGATION_TIMEOUT_S, callback)
         )
-        self._waits.set()
+        self._waiter_added.set()
 
     @property
     def has_registered(self) -> bool:
@@ -175,14 +175,14 @@ class Registrar:
             async with trio.open_nursery() as nursery:
                 for entry in self.config.namesrv:
                     nursery.start_soon(self._follow, NameServerName(entry), nursery)
-                nursery.start_soon(self._limit_waits)
+                nursery.start_soon(self._expire_waiters)
                 inbox.ready()
                 await inbox.wait_closed()
                 nursery.cancel_scope.cancel()
         finally:
             self._served.clear()
             self._connections.clear()
-            self._call_waiting()
+            self._run_waiters()
 
     def _known_change(self) -> int:
         """Return the latest change that every responsive name server has accepted."""
@@ -193,7 +193,7 @@ class Registrar:
         )
         return min(accepted, default=self._changes)
 
-    def _call_waiting(self) -> None:
+    def _run_waiters(self) -> None:
         """Run the callbacks whose change has been accepted or whose deadline has passed."""
         accepted, now = self._known_change(), trio.current_time()
         count = 0  # Waiters are ordered by both change and deadline.
@@ -204,13 +204,13 @@ class Registrar:
         if count:
             finished, self._waiting = self._waiting[:count], self._waiting[count:]
             for finished_waiter in finished:
-                finished_waiter.then()
+                finished_waiter.callback()
             self.broker.flush()
 
-    async def _limit_waits(self) -> None:
+    async def _expire_waiters(self) -> None:
         while True:
-            await self._waits.wait()
-            self._waits = trio.Event()
+            await self._waiter_added.wait()
+            self._waiter_added = trio.Event()
             while self._waiting:
                 first = self._waiting[0]
                 await trio.sleep_until(first.deadline)
@@ -220,7 +220,7 @@ class Registrar:
                         for name_server in self._connections
                         if self._registered.get(name_server, -1) < first.change
                     }
-                self._call_waiting()
+                self._run_waiters()
 
     async def _follow(self, name: NameServerName, nursery: trio.Nursery) -> None:
         """Keep a task running for each address of this name."""
@@ -240,8 +240,10 @@ class Registrar:
         """
         while name_server in name.addresses:
             try:
-                opening = self.dialer.open_as_server(name.host, name.port, ip=name_server.ip)
-                async with opening as connection:
+                connection_manager = self.dialer.open_as_server(
+                    name.host, name.port, ip=name_server.ip
+                )
+                async with connection_manager as connection:
                     self._connections[name_server] = connection
                     await self._keep_registered(name_server, connection)
             except ClientError as error:
@@ -249,15 +251,15 @@ class Registrar:
                     level = log.debug if name.is_alternative(name_server) else log.warning
                     level("registrar.failed", name_server=str(name_server), reason=str(error))
                 self._unreachable.add(name_server)
-                name.suspect_change()
+                name.request_refresh()
             if self._registered.pop(name_server, None) is not None and len(name.addresses) > 1:
                 # Another address may belong to the same name server, which has just removed this
                 # member from its routes.
                 self.changed()
             self._connections.pop(name_server, None)
             self._updates.pop(name_server, None)
-            self._call_waiting()
-            await trio.sleep(REDIAL_S)
+            self._run_waiters()
+            await trio.sleep(RECONNECT_DELAY_S)
         self._served.discard(name_server)
         self._unreachable.discard(name_server)
         self._late.discard(name_server)
@@ -269,7 +271,7 @@ class Registrar:
         if name_server in self._refused:
             # The name server may have restarted. Let the members that it accepted before register
             # first.
-            await trio.sleep(RETRY_S)
+            await trio.sleep(RETRY_INTERVAL_S)
         sent_users: list[User] | None = None
         updates = TopicUpdates(self.topics, self.config.register_period_s)
         self._updates[name_server] = updates
@@ -281,7 +283,7 @@ class Registrar:
                 reply = await self._register(name_server, connection, request, body)
                 if reply is None:
                     updates.changed(None)
-                    await trio.sleep(RETRY_S)
+                    await trio.sleep(RETRY_INTERVAL_S)
                     continue
                 if not updates.responded(has_all_topics=bool(reply.ledger_has_all_topics)):
                     continue
@@ -299,13 +301,15 @@ class Registrar:
                 self._registered[name_server] = changes
                 self._unreachable.discard(name_server)
                 self._late.discard(name_server)
-                self._call_waiting()
+                self._run_waiters()
                 self._any_registered.set()
-                wait_s = self.config.register_period_s if request.ledger_folders else RETRY_S
+                wait_s = (
+                    self.config.register_period_s if request.ledger_folders else RETRY_INTERVAL_S
+                )
             with trio.move_on_after(wait_s):
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(_then_cancel, nursery, connection.wait_closed)
-                    nursery.start_soon(_then_cancel, nursery, changed.wait)
+                    nursery.start_soon(_wait_and_cancel, nursery, connection.wait_closed)
+                    nursery.start_soon(_wait_and_cancel, nursery, changed.wait)
 
     async def _register_users(self, connection: Connection, users: list[User]) -> None:
         """Register the users.
@@ -346,7 +350,7 @@ class Registrar:
             if self._refused.get(name_server) != reason:
                 log.warning("registrar.refused", name_server=str(name_server), reason=reason)
             self._refused[name_server] = reason
-            self._call_waiting()
+            self._run_waiters()
             return None
         self._refused.pop(name_server, None)
         return reply.header
@@ -374,6 +378,6 @@ class Registrar:
         return request, body
 
 
-async def _then_cancel(nursery: trio.Nursery, wait: Callable[[], Awaitable[None]]) -> None:
+async def _wait_and_cancel(nursery: trio.Nursery, wait: Callable[[], Awaitable[None]]) -> None:
     await wait()
     nursery.cancel_scope.cancel()

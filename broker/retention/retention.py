@@ -84,7 +84,7 @@ def choose(
     than its timestamp. A timestamp in the future came from a wrong clock and says nothing about the
     age, so the next boundary is used instead.
     """
-    chosen = None
+    trim_point = None
     expired_so_far = limits.age_ms > 0
     for boundary in boundaries:
         too_long = limits.bytes > 0 and end_position - boundary.position >= limits.bytes
@@ -93,18 +93,20 @@ def choose(
         if timestamp_ms is not None and timestamp_ms <= now_ms + SKEW_MAX_MS:
             too_old = expired_so_far = expired_so_far and now_ms - timestamp_ms >= limits.age_ms
         if too_long or too_old:
-            chosen = boundary
-    return chosen
+            trim_point = boundary
+    return trim_point
 
 
-def last_safe_boundary(boundaries: tuple[End, ...], chosen: End, needed_index: int) -> End | None:
+def last_safe_boundary(
+    boundaries: tuple[End, ...], trim_point: End, needed_index: int
+) -> End | None:
     """Return the latest boundary at which trimming keeps every entry that a member still needs.
 
     The result is not later than `trim_point`, and is None if there is no such boundary.
     `needed_index` is the index of the last entry on the member that is furthest behind.
     """
     candidates = [
-        boundary for boundary in boundaries if boundary.index <= min(chosen.index, needed_index)
+        boundary for boundary in boundaries if boundary.index <= min(trim_point.index, needed_index)
     ]
     return candidates[-1] if candidates else None
 
@@ -145,28 +147,32 @@ class Retention(SupervisedTask):
         """Trim the log at the latest boundary that the limits allow, if there is one."""
         entry_log = self.broker.ledger.log
         now_ms = self.broker.now_ms()
-        chosen = choose(boundaries, entry_log.end_position, timestamps, self.limits, now_ms)
-        if chosen is not None:
-            chosen = self._keep_needed_messages(boundaries, chosen)
-        if chosen is not None:
-            chosen = self._limit_for_lagging_members(entry_log, boundaries, chosen)
-        if chosen is None:
+        trim_point = choose(boundaries, entry_log.end_position, timestamps, self.limits, now_ms)
+        if trim_point is not None:
+            trim_point = self._keep_needed_messages(boundaries, trim_point)
+        if trim_point is not None:
+            trim_point = self._limit_for_lagging_members(entry_log, boundaries, trim_point)
+        if trim_point is None:
             return None
         try:
-            await self._trim(chosen)
+            await self._trim(trim_point)
         except LedgerError as error:
             log.info("retention.put_off", reason=str(error))  # The next check tries again.
             return None
-        log.info("retention.trimmed", index=chosen.index, position=chosen.position)
-        return chosen
+        log.info("retention.trimmed", index=trim_point.index, position=trim_point.position)
+        return trim_point
 
     async def _read_timestamps(self, entry_log: Boundaries, boundaries: tuple[End, ...]) -> None:
         if not self.limits.age_ms:
             return
-        known = self._stamps
-        self._stamps = {end.index: known[end.index] for end in boundaries if end.index in known}
+        cached_timestamps = self._stamps
+        self._stamps = {
+            end.index: cached_timestamps[end.index]
+            for end in boundaries
+            if end.index in cached_timestamps
+        }
         for boundary in boundaries:
-            if boundary.index in known:
+            if boundary.index in cached_timestamps:
                 continue
             timestamp_ms = await self.broker.run_in_thread(
                 timestamp_after, entry_log, boundary.index
@@ -177,12 +183,12 @@ class Retention(SupervisedTask):
             if -SKEW_MAX_MS <= self.broker.now_ms() - timestamp_ms < self.limits.age_ms:
                 return
 
-    def _keep_needed_messages(self, boundaries: tuple[End, ...], chosen: End) -> End | None:
-        needed = self._first_needed_position()
-        if needed is None or needed >= chosen.position:
-            return chosen
-        log.info("retention.waits_for_messages", needs_from=needed)
-        candidates = [boundary for boundary in boundaries if boundary.position <= needed]
+    def _keep_needed_messages(self, boundaries: tuple[End, ...], trim_point: End) -> End | None:
+        needed_position = self._first_needed_position()
+        if needed_position is None or needed_position >= trim_point.position:
+            return trim_point
+        log.info("retention.waits_for_messages", needs_from=needed_position)
+        candidates = [boundary for boundary in boundaries if boundary.position <= needed_position]
         return candidates[-1] if candidates else None
 
     def _first_needed_position(self) -> int | None:
@@ -208,31 +214,31 @@ class Retention(SupervisedTask):
         )
 
     def _limit_for_lagging_members(
-        self, entry_log: Boundaries, boundaries: tuple[End, ...], chosen: End
+        self, entry_log: Boundaries, boundaries: tuple[End, ...], trim_point: End
     ) -> End | None:
         name, needed_index = self.broker.ledger.furthest_behind()
-        if needed_index >= chosen.index:
-            return chosen
-        if chosen.position - entry_log.start.position > HELD_BYTES_MAX:
+        if needed_index >= trim_point.index:
+            return trim_point
+        if trim_point.position - entry_log.start.position > HELD_BYTES_MAX:
             log.warning("retention.passed_a_member", member=name, needs_from=needed_index + 1)
-            return chosen
+            return trim_point
         log.info("retention.waits_for_a_member", member=name, needs_from=needed_index + 1)
-        return last_safe_boundary(boundaries, chosen, needed_index)
+        return last_safe_boundary(boundaries, trim_point, needed_index)
 
-    async def _trim(self, chosen: End) -> None:
+    async def _trim(self, trim_point: End) -> None:
         """Commit the new first offsets of the queues. The last command also drops the entries."""
-        readers, lost = await self.losses.find_readers(), Losses()
+        readers, losses = await self.losses.find_readers(), Losses()
         starts: list[QueueStart] = []
 
         async def commit(index: int) -> None:
-            unread = self.losses.count(readers, starts)
-            await self._commit(index, chosen, starts)
-            lost.update(unread)
+            batch_losses = self.losses.count(readers, starts)
+            await self._commit(index, trim_point, starts)
+            losses.update(batch_losses)
             starts.clear()
 
         try:
             for number, (topic, queue_id) in enumerate(self.broker.state.queues.all(), 1):
-                first = self.broker.queues.first_at(topic, queue_id, chosen.position)
+                first = self.broker.queues.first_at(topic, queue_id, trim_point.position)
                 if first > self.broker.state.queues.min_offset(topic, queue_id):
                     starts.append((topic, queue_id, first))
                 if number % QUEUES_MAX == 0:
@@ -240,15 +246,15 @@ class Retention(SupervisedTask):
                     if starts:
                         await commit(0)
                     await trio.lowlevel.checkpoint()
-            await commit(chosen.index)
+            await commit(trim_point.index)
         finally:
-            self.losses.report(lost)
+            self.losses.report(losses)
 
-    async def _commit(self, index: int, chosen: End, starts: list[QueueStart]) -> None:
+    async def _commit(self, index: int, trim_point: End, starts: list[QueueStart]) -> None:
         command = TrimLog(
             stamped_ms=self.broker.now_ms(),
             index=index,
-            position=chosen.position,
+            position=trim_point.position,
             queues=tuple(starts),
         )
         await self.broker.proposer.commit(command)

@@ -41,7 +41,7 @@ GROUP_EXAMPLE: Final = (
     " dLegerPeers=n0-10.0.0.1:40911;n1-10.0.0.2:40911;n2-10.0.0.3:40911"
 )
 
-STORE_OF_ROCKETMQ: Final = ("commitlog", "config/topics.json")
+ROCKETMQ_STORE_FILES: Final = ("commitlog", "config/topics.json")
 """The files that identify a directory as the store of a RocketMQ broker."""
 
 LOCAL_HOSTS: Final = ("localhost", "0.0.0.0", "::", "[::]", "::1", "[::1]")
@@ -49,10 +49,10 @@ _PEER: Final = re.compile(r"([^-\s]+)-(\S+:\d+)")
 
 
 def _flush(text: str) -> str:
-    found = {"SYNC_FLUSH": "sync", "ASYNC_FLUSH": "async"}.get(text.strip().upper())
-    if found is None:
+    flush_mode = {"SYNC_FLUSH": "sync", "ASYNC_FLUSH": "async"}.get(text.strip().upper())
+    if flush_mode is None:
         raise ValueError("expected SYNC_FLUSH or ASYNC_FLUSH")
-    return found
+    return flush_mode
 
 
 def _register_period(text: str) -> int:
@@ -254,124 +254,135 @@ def broker_conf(
     )
 
 
-def _combine(given: Properties, *, environ: Mapping[str, str], address: Callable[[], str]) -> None:
-    _refuse_unsupported(given)
+def _combine(
+    properties: Properties, *, environ: Mapping[str, str], address: Callable[[], str]
+) -> None:
+    _refuse_unsupported(properties)
     for key in ("aclEnable", "authenticationEnabled", "authorizationEnabled"):
-        if given.read(key, flag, False):
-            given.give("access.mode", "enforcing", key)
-    roles = [key for key in ("brokerId", "brokerRole") if key in given.entries]
+        if properties.read(key, flag, False):
+            properties.give("access.mode", "enforcing", key)
+    roles = [key for key in ("brokerId", "brokerRole") if key in properties.entries]
     if roles:
-        given.notes.append(f"{', '.join(roles)}: the members of a broker group elect their leader")
-    _name_servers(given, environ)
-    _data_directory(given)
-    peers = _peers(given)
-    node = given.text("dLegerSelfId", "n0") if peers else "n0"
+        properties.notes.append(
+            f"{', '.join(roles)}: the members of a broker group elect their leader"
+        )
+    _name_servers(properties, environ)
+    _data_directory(properties)
+    peers = _peers(properties)
+    node = properties.text("dLegerSelfId", "n0") if peers else "n0"
     if peers:
         if node not in peers:
-            listed = ", ".join(peers)
-            raise ValueError(f"dLegerSelfId = {node!r} is not in dLegerPeers, which lists {listed}")
-        given.give("node", node, "dLegerSelfId")
-        given.give("ledger.peers", peers, "dLegerPeers")
-        given.give("learn_members", len(peers) > 1, "dLegerPeers")
-    _group_name(given, with_peers=bool(peers))
-    port = str(given.read("listenPort", number, LISTEN_PORT))
-    host = given.text("brokerIP1")
+            peer_names = ", ".join(peers)
+            raise ValueError(
+                f"dLegerSelfId = {node!r} is not in dLegerPeers, which lists {peer_names}"
+            )
+        properties.give("node", node, "dLegerSelfId")
+        properties.give("ledger.peers", peers, "dLegerPeers")
+        properties.give("learn_members", len(peers) > 1, "dLegerPeers")
+    _group_name(properties, with_peers=bool(peers))
+    port = str(properties.read("listenPort", number, LISTEN_PORT))
+    host = properties.text("brokerIP1")
     if not host:
         host = peers.get(node, "").rpartition(":")[0]
         if not host or host in LOCAL_HOSTS or host.startswith("127."):
             host = address()
-        given.notes.append(
+        properties.notes.append(
             f"the broker advertises {host}:{port} to clients and name servers; set brokerIP1 to "
             "use another address"
         )
-    given.give("members", {node: f"{host}:{port}"}, "brokerIP1", "listenPort")
-    bind_host = given.text("bindAddress", "0.0.0.0")
+    properties.give("members", {node: f"{host}:{port}"}, "brokerIP1", "listenPort")
+    bind_host = properties.text("bindAddress", "0.0.0.0")
     if bind_host == "0.0.0.0":  # In Java, this address includes IPv6.
         bind_host = any_address(host if ":" in host or is_ip(host) else address())
-    given.give("listen", f"{bind_host}:{port}", "listenPort")
-    _metrics(given, bind_host)
+    properties.give("listen", f"{bind_host}:{port}", "listenPort")
+    _metrics(properties, bind_host)
 
 
-def _metrics(given: Properties, bind_host: str) -> None:
-    kind = given.text("metricsExporterType").upper()
+def _metrics(properties: Properties, bind_host: str) -> None:
+    kind = properties.text("metricsExporterType").upper()
     if kind == "DISABLE":
-        given.give("metrics.enabled", False, "metricsExporterType")
+        properties.give("metrics.enabled", False, "metricsExporterType")
     elif kind not in ("", "PROM"):
-        given.notes.append("metricsExporterType: metrics are served for Prometheus only")
+        properties.notes.append("metricsExporterType: metrics are served for Prometheus only")
     keys = ("metricsPromExporterHost", "metricsPromExporterPort")
     if kind == "PROM":
-        host = given.text(keys[0]) or bind_host
-        given.give("metrics.listen", f"{host}:{given.read(keys[1], number, 5557)}", *keys)
+        host = properties.text(keys[0]) or bind_host
+        properties.give("metrics.listen", f"{host}:{properties.read(keys[1], number, 5557)}", *keys)
 
 
-def _refuse_unsupported(given: Properties) -> None:
+def _refuse_unsupported(properties: Properties) -> None:
     """Raise ValueError if a setting needs a feature that this broker does not have."""
-    if given.read("enableControllerMode", flag, False):
+    if properties.read("enableControllerMode", flag, False):
         raise ValueError(
             "enableControllerMode = true: controllers are not supported, because a broker group "
             f"elects its own leader; list the members instead, for example {GROUP_EXAMPLE}"
         )
-    if given.text("brokerConfigPaths"):
+    if properties.text("brokerConfigPaths"):
         raise ValueError(
             "brokerConfigPaths: running brokers from several files in one process is not "
             "supported; start one process for each file, or list several groups in a TOML file "
             "(groups)"
         )
-    if given.read("enableDLegerCommitLog", flag, False):
+    if properties.read("enableDLegerCommitLog", flag, False):
         return
-    if given.text("brokerRole").upper() == "SLAVE" or given.read("brokerId", number, 0) > 0:
+    if (
+        properties.text("brokerRole").upper() == "SLAVE"
+        or properties.read("brokerId", number, 0) > 0
+    ):
         raise ValueError(
             "brokerRole = SLAVE: slaves are not supported, because the members of a broker "
             "group replicate to each other; list all members in each member's file, for example "
             f"{GROUP_EXAMPLE}"
         )
-    if len(words(given.text("dLegerPeers"))) > 1:
+    if len(words(properties.text("dLegerPeers"))) > 1:
         raise ValueError(
             "dLegerPeers lists several members, but enableDLegerCommitLog is not true; set it "
             "to true, or remove dLegerPeers to run a single broker"
         )
 
 
-def _name_servers(given: Properties, environ: Mapping[str, str]) -> None:
-    addresses = words(given.text("namesrvAddr"))
+def _name_servers(properties: Properties, environ: Mapping[str, str]) -> None:
+    addresses = words(properties.text("namesrvAddr"))
     if addresses:
-        given.give("namesrv", addresses, "namesrvAddr")
+        properties.give("namesrv", addresses, "namesrvAddr")
     elif NAMESRV_VARIABLE in environ:
-        given.give("namesrv", words(environ[NAMESRV_VARIABLE]), NAMESRV_VARIABLE)
+        properties.give("namesrv", words(environ[NAMESRV_VARIABLE]), NAMESRV_VARIABLE)
 
 
-def _data_directory(given: Properties) -> None:
-    root = given.read("storePathRootDir", path, "")
-    log = given.read("storePathCommitLog", path, "")
+def _data_directory(properties: Properties) -> None:
+    root = properties.read("storePathRootDir", path, "")
+    log = properties.read("storePathCommitLog", path, "")
     if root:
-        given.give("data_dir", root, "storePathRootDir")
+        properties.give("data_dir", root, "storePathRootDir")
         if log and not log.startswith(root):
-            given.notes.append(
+            properties.notes.append(
                 "storePathCommitLog: the log is stored with all other files in "
                 f"storePathRootDir, {root}"
             )
     elif log:
-        given.give("data_dir", log, "storePathCommitLog")
+        properties.give("data_dir", log, "storePathCommitLog")
     directory = Path(root or log)
     if (root or log) and not (directory / "hard-state").exists():
-        found = next((name for name in STORE_OF_ROCKETMQ if (directory / name).exists()), None)
-        if found is not None:
+        store_file = next(
+            (name for name in ROCKETMQ_STORE_FILES if (directory / name).exists()), None
+        )
+        if store_file is not None:
             raise ValueError(
-                f"{directory} contains {found}, so it is the store of a RocketMQ broker; this "
+                f"{directory} contains {store_file}, so it is the store of a RocketMQ broker; this "
                 "broker cannot read its messages and must not share the directory, so use an "
                 "empty directory"
             )
 
 
-def _peers(given: Properties) -> dict[str, str]:
+def _peers(properties: Properties) -> dict[str, str]:
     """Return the replication address of each member, or an empty dict for a single broker."""
-    if not given.read("enableDLegerCommitLog", flag, False):
+    if not properties.read("enableDLegerCommitLog", flag, False):
         return {}
     for key in ("dLegerPeers", "dLegerSelfId"):
-        if not given.text(key):
+        if not properties.text(key):
             raise ValueError(f"enableDLegerCommitLog needs {key}, for example {GROUP_EXAMPLE}")
     peers: dict[str, str] = {}
-    for word in words(given.text("dLegerPeers")):
+    for word in words(properties.text("dLegerPeers")):
         match = _PEER.fullmatch(word)
         if not match or match[1] in peers:
             raise ValueError(
@@ -382,9 +393,9 @@ def _peers(given: Properties) -> dict[str, str]:
     return peers
 
 
-def _group_name(given: Properties, *, with_peers: bool) -> None:
-    name, group = given.text("brokerName"), given.text("dLegerGroup")
+def _group_name(properties: Properties, *, with_peers: bool) -> None:
+    name, group = properties.text("brokerName"), properties.text("dLegerGroup")
     if name or (group and with_peers):
-        given.give("broker_name", name or group, "brokerName" if name else "dLegerGroup")
+        properties.give("broker_name", name or group, "brokerName" if name else "dLegerGroup")
     if with_peers and name and group and name != group:
-        given.notes.append(f"dLegerGroup: the broker group is named after brokerName, {name}")
+        properties.notes.append(f"dLegerGroup: the broker group is named after brokerName, {name}")

@@ -6,7 +6,7 @@ from typing import Final
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.ledger.config import split_address
 
-FIXED: Final = {
+FIXED_SETTINGS: Final = {
     "clientCallbackExecutorThreads": str(os.cpu_count() or 1),  # `cpuNum` in exportMetrics.
     "enableDLegerCommitLog": "true",
     "enablePropertyFilter": "true",
@@ -58,7 +58,7 @@ def shown_settings(config: BrokerConfig, *, leads: bool) -> dict[str, str]:
         "transactionCheckInterval": config.transaction_check_interval_ms,
         "transactionCheckMax": config.transaction_check_max,
     }
-    return FIXED | {name: _text(value) for name, value in values.items()}
+    return FIXED_SETTINGS | {name: _text(value) for name, value in values.items()}
 
 
 def _text(value: object) -> str:

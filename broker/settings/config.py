@@ -337,8 +337,8 @@ class BrokerConfig:
         if self.groups:
             self._check_groups()
         self._fill_in_addresses()
-        known = self.ledger.peers if self.learn_members else self.members
-        if self.preferred_leader and self.preferred_leader not in {self.node, *known}:
+        known_nodes = self.ledger.peers if self.learn_members else self.members
+        if self.preferred_leader and self.preferred_leader not in {self.node, *known_nodes}:
             raise ValueError(
                 f"preferred_leader = {self.preferred_leader!r} is not one of the members"
             )
@@ -405,13 +405,13 @@ class BrokerConfig:
             vip=self.vip,
         )
         ledger = evolve(self.ledger, peers=dict(addresses.peers), listen=addresses.peer_listen)
-        listening = tuple(
+        resolved_groups = tuple(
             evolve(group, listen=addresses.listen.get(group.broker_name, group.listen))
             for group in self.groups
         )
         # The record is frozen, but it is still being initialised.
         object.__setattr__(self, "ledger", ledger)
-        object.__setattr__(self, "groups", listening)
+        object.__setattr__(self, "groups", resolved_groups)
         object.__setattr__(self, "listen", addresses.listen.get("", self.listen or LISTEN))
 
     def by_group(self) -> tuple["BrokerConfig", ...]:
@@ -421,8 +421,8 @@ class BrokerConfig:
         return tuple(self._config_for(group) for group in self.groups if self.node in group.members)
 
     def _config_for(self, group: GroupSettings) -> "BrokerConfig":
-        known = self.ledger.peers
-        peers = {node: known[node] for node in group.members if node in known}
+        known_nodes = self.ledger.peers
+        peers = {node: known_nodes[node] for node in group.members if node in known_nodes}
         try:
             return evolve(
                 self,

@@ -44,10 +44,10 @@ def check_founders(config: BrokerConfig) -> None:
     single-member group.
     """
     directory, peers = config.data_dir, config.ledger.peers
-    if len(peers) < 2 or config.ledger.join or len(_read_founders(directory)) > 1:
+    if len(peers) < 2 or config.ledger.join or len(_read_initial_members(directory)) > 1:
         return
     node = config.node
-    if not _founded_alone(directory, node):
+    if not _bootstrapped_alone(directory, node):
         return
     raise WrongSettings(
         f"members lists {', '.join(peers)}, but {node} was created as a single-member group, so the"
@@ -64,12 +64,12 @@ def record_founders(config: BrokerConfig) -> None:
     **Durability**: the file is durable on return. **Raises** OSError if it cannot be written.
     """
     members = tuple(sorted(config.ledger.peers or {config.node}))
-    if not config.ledger.join and _read_founders(config.data_dir) != members:
+    if not config.ledger.join and _read_initial_members(config.data_dir) != members:
         content = json.dumps({"founders": members}).encode()
         replace_file(RealFiles(), str(config.data_dir), FILE_NAME, content)
 
 
-def _read_founders(directory: Path) -> tuple[str, ...]:
+def _read_initial_members(directory: Path) -> tuple[str, ...]:
     """Return the members listed in `founders.json`, or an empty tuple if it cannot be read."""
     try:
         return tuple(json.loads((directory / FILE_NAME).read_bytes())["founders"])
@@ -77,7 +77,7 @@ def _read_founders(directory: Path) -> tuple[str, ...]:
         return ()
 
 
-def _founded_alone(data_dir: Path, node: str) -> bool:
+def _bootstrapped_alone(data_dir: Path, node: str) -> bool:
     """Check whether the member created a single-member group, in which it voted for itself.
 
     A member that voted for another member belongs to a larger group, even if that group was killed

@@ -42,27 +42,27 @@ def _number(text: str) -> int:
 
 
 @frozen
-class Changeable:
+class RuntimeSetting:
     """The `BrokerConfig` field that corresponds to a RocketMQ setting, and its parser."""
 
     field: str
     read: Callable[[str], Any]
 
 
-CHANGEABLE: Final[Mapping[str, Changeable]] = {
-    "autoCreateSubscriptionGroup": Changeable("auto_create_groups", _flag),
-    "autoCreateTopicEnable": Changeable("auto_create_topics", _flag),
-    "defaultTopicQueueNums": Changeable("default_topic_queues", _number),
-    "diskFloorBytes": Changeable("disk_floor_bytes", _number),
-    "enableMixedMessageType": Changeable("mixed_topics", _flag),
-    "enableTopicMessageTypeCheck": Changeable("check_message_types", _flag),
-    "fileReservedTime": Changeable("retention_hours", _number),
-    "maxMessageSize": Changeable("max_message_bytes", _number),
-    "retentionBytes": Changeable("retention_bytes", _number),
-    "transactionCheckInterval": Changeable("transaction_check_interval_ms", _number),
-    "transactionCheckMax": Changeable("transaction_check_max", _number),
-    "transactionTimeOut": Changeable("transaction_timeout_ms", _number),
-    "useServerSideResetOffset": Changeable("server_side_reset", _flag),
+CHANGEABLE: Final[Mapping[str, RuntimeSetting]] = {
+    "autoCreateSubscriptionGroup": RuntimeSetting("auto_create_groups", _flag),
+    "autoCreateTopicEnable": RuntimeSetting("auto_create_topics", _flag),
+    "defaultTopicQueueNums": RuntimeSetting("default_topic_queues", _number),
+    "diskFloorBytes": RuntimeSetting("disk_floor_bytes", _number),
+    "enableMixedMessageType": RuntimeSetting("mixed_topics", _flag),
+    "enableTopicMessageTypeCheck": RuntimeSetting("check_message_types", _flag),
+    "fileReservedTime": RuntimeSetting("retention_hours", _number),
+    "maxMessageSize": RuntimeSetting("max_message_bytes", _number),
+    "retentionBytes": RuntimeSetting("retention_bytes", _number),
+    "transactionCheckInterval": RuntimeSetting("transaction_check_interval_ms", _number),
+    "transactionCheckMax": RuntimeSetting("transaction_check_max", _number),
+    "transactionTimeOut": RuntimeSetting("transaction_timeout_ms", _number),
+    "useServerSideResetOffset": RuntimeSetting("server_side_reset", _flag),
 }
 
 HINTS: Final[Mapping[str, str]] = {
@@ -78,8 +78,8 @@ def _advice_for(name: str) -> str:
     """Explain why a setting cannot be changed at runtime, or what to do instead."""
     if name in HINTS:
         return HINTS[name]
-    meaning = MEANINGS.get(name)
-    setting = meaning.setting if meaning is not None else COMBINED.get(name)
+    mapping = MEANINGS.get(name)
+    setting = mapping.setting if mapping is not None else COMBINED.get(name)
     if setting:
         return f"change {setting} in the configuration file, and restart the members one by one"
     for unsupported in INSTEAD:
@@ -147,14 +147,14 @@ class LiveSettings:
         """
         values: dict[str, Any] = {}
         for name, text in changed.items():
-            known = CHANGEABLE.get(name)
-            if known is None:
+            setting = CHANGEABLE.get(name)
+            if setting is None:
                 raise NotPermitted(
                     f"{name!r:.80} cannot be changed while the broker is running; "
                     f"{_advice_for(name)}"
                 )
             try:
-                values[known.field] = known.read(text)
+                values[setting.field] = setting.read(text)
             except ValueError as error:
                 raise InvalidParameter(f"{name} = {text!r:.40}: {error}") from error
         try:

@@ -51,7 +51,7 @@ class GroupAddresses:
     """The configured listen address, or an empty string if there is none."""
 
     @property
-    def place(self) -> str:
+    def error_prefix(self) -> str:
         """The prefix for error messages about this group's settings."""
         return f"group {self.name!r}: " if self.name else ""
 
@@ -93,13 +93,13 @@ def resolve(
     """
     for group in groups:
         _check_members(node, group)
-    own = [group for group in groups if node in group.members or not group.name]
-    if not own:
+    own_groups = [group for group in groups if node in group.members or not group.name]
+    if not own_groups:
         raise ValueError(f"groups: this node, {node!r}, is not a member of any group")
-    listen = {group.name: _listen(node, group) for group in own}
+    listen = {group.name: _listen(node, group) for group in own_groups}
     if learn_members and node not in peers:
         raise ValueError(f"learn_members: ledger.peers must list every node, including {node!r}")
-    _check_peers(node, groups, peers, partly=join or learn_members)
+    _check_peers(node, groups, peers, allow_missing=join or learn_members)
     derived = _derived_peers(groups) if not peers else {}
     if join and len(peers or derived) < 2:
         raise ValueError(
@@ -107,7 +107,7 @@ def resolve(
             f"example {EXAMPLE}"
         )
     if derived and not peer_listen:
-        peer_listen = _peer_listen(node, own, listen)
+        peer_listen = _peer_listen(node, own_groups, listen)
     addresses = Addresses(listen=listen, peers=peers or derived, peer_listen=peer_listen)
     if peer_listen:
         parse_address(peer_listen, of="ledger.listen")
@@ -170,19 +170,19 @@ def _listen(node: str, group: GroupAddresses) -> str:
 
 
 def _derived_peers(groups: Sequence[GroupAddresses]) -> dict[str, str]:
-    lowest: dict[str, str] = {}
+    lowest_addresses: dict[str, str] = {}
     for group in groups:
         for node, address in group.members.items():
-            if node not in lowest or _port(address) < _port(lowest[node]):
-                lowest[node] = address
-    if len(lowest) < 2:  # A single member does not open a peer port.
+            if node not in lowest_addresses or _port(address) < _port(lowest_addresses[node]):
+                lowest_addresses[node] = address
+    if len(lowest_addresses) < 2:  # A single member does not open a peer port.
         return {}
-    return {node: _port_after(address) for node, address in lowest.items()}
+    return {node: _port_after(address) for node, address in lowest_addresses.items()}
 
 
-def _peer_listen(node: str, own: Sequence[GroupAddresses], listen: Mapping[str, str]) -> str:
+def _peer_listen(node: str, own_groups: Sequence[GroupAddresses], listen: Mapping[str, str]) -> str:
     """Return the peer listener's address if `listen` differs from the entry in `members`."""
-    first = min(own, key=lambda group: _port(group.members[node]))
+    first = min(own_groups, key=lambda group: _port(group.members[node]))
     address = listen[first.name]
     return (
         ""
@@ -227,11 +227,12 @@ def _check_members(node: str, group: GroupAddresses) -> None:
 
 
 def _check_peers(
-    node: str, groups: Sequence[GroupAddresses], peers: Mapping[str, str], *, partly: bool
+    node: str, groups: Sequence[GroupAddresses], peers: Mapping[str, str], *, allow_missing: bool
 ) -> None:
     """Check `ledger.peers` against `members`.
 
-    If `partly` is true, `members` may omit peers whose addresses are learned or read from the log.
+    If `allow_missing` is true, `members` may omit peers whose addresses are learned or read from
+    the log.
     """
     if not peers:
         return
@@ -246,7 +247,7 @@ def _check_peers(
             f"ledger.peers does not list this node, {node!r}, only {', '.join(peers)}. "
             f"{_peers_advice(groups)}"
         )
-    if members and members != set(peers) and not partly:
+    if members and members != set(peers) and not allow_missing:
         missing = [
             f"{setting} does not list {', '.join(map(repr, sorted(names)))}"
             for setting, names in (
@@ -289,10 +290,10 @@ def _check_own_ports(node: str, addresses: Addresses, *, vip: bool) -> None:
     for name, address in addresses.listen.items():
         host, port = parse_address(address, of="listen")
         owner = f"group {name!r}" if name else "listen"
-        below = vip_port(port) if vip else None
+        vip_port_number = vip_port(port) if vip else None
         listeners.append((owner, host, port))
-        if below is not None:
-            listeners.append((owner, host, below))
+        if vip_port_number is not None:
+            listeners.append((owner, host, vip_port_number))
     if addresses.peers:
         address = addresses.peer_listen or addresses.peers[node]
         listeners.append(("ledger.peers", *parse_address(address, of="ledger.listen")))
@@ -308,36 +309,36 @@ def _check_own_ports(node: str, addresses: Addresses, *, vip: bool) -> None:
 def _claims(
     node: str,
     groups: Sequence[GroupAddresses],
-    found: Addresses,
+    addresses: Addresses,
     *,
     derived: bool,
     vip: bool,
 ) -> Iterator[_Claim]:
     for group in groups:
         for name, address in group.members.items():
-            yield _Claim(setting=f"{group.place}members.{name}", address=address)
-        own = group.members.get(node)
-        below = vip_port(_port(own)) if own is not None and vip else None
+            yield _Claim(setting=f"{group.error_prefix}members.{name}", address=address)
+        own_address = group.members.get(node)
+        vip_port_number = vip_port(_port(own_address)) if own_address is not None and vip else None
         # Behind a NAT, the VIP port of the advertised address is on another machine, so skip it.
         if (
-            own is not None
-            and below
-            and normalise_address(found.listen[group.name]) == normalise_address(own)
+            own_address is not None
+            and vip_port_number
+            and normalise_address(addresses.listen[group.name]) == normalise_address(own_address)
         ):
             yield _Claim(
-                setting=f"{group.place}the vip port of members.{node} (port - 2)",
-                address=f"{own.rpartition(':')[0]}:{below}",
+                setting=f"{group.error_prefix}the vip port of members.{node} (port - 2)",
+                address=f"{own_address.rpartition(':')[0]}:{vip_port_number}",
             )
     origin = " (derived from members as port + 1)" if derived else ""
-    for name, address in found.peers.items():
+    for name, address in addresses.peers.items():
         yield _Claim(setting=f"ledger.peers.{name}{origin}", address=address)
 
 
 def _check_distinct(claims: Iterator[_Claim]) -> None:
-    taken: dict[tuple[str, int], _Claim] = {}
+    claims_by_endpoint: dict[tuple[str, int], _Claim] = {}
     for claim in claims:
         endpoint = normalise_address(claim.address)
-        other = taken.setdefault(endpoint, claim)
+        other = claims_by_endpoint.setdefault(endpoint, claim)
         if other is not claim and endpoint[1]:  # With port 0, the system chooses a free port.
             raise ValueError(
                 f"{other.setting} = {other.address!r} and {claim.setting} = {claim.address!r} "
@@ -351,7 +352,7 @@ def _group_errors(group: GroupAddresses) -> Iterator[None]:
     try:
         yield
     except ValueError as error:
-        raise ValueError(f"{group.place}{error}") from error
+        raise ValueError(f"{group.error_prefix}{error}") from error
 
 
 def _overlap(host: str, other: str) -> bool:

@@ -106,8 +106,10 @@ def check_identity(setting: str, name: str, *, example: str) -> None:
     The id may contain separators, because clients never see it and `dledger cluster up` uses the
     form "cluster/group".
     """
-    plain = "".join("-" if character in FORBIDDEN_IN_NAMES else character for character in name)
-    check_name(setting, plain, example=example, blanks=True)
+    sanitised_name = "".join(
+        "-" if character in FORBIDDEN_IN_NAMES else character for character in name
+    )
+    check_name(setting, sanitised_name, example=example, blanks=True)
 
 
 def check_topic(setting: str, topic: str) -> None:

@@ -56,11 +56,15 @@ async def wait_for_names(config: BrokerConfig) -> None:
                 )
             if await trio.to_thread.run_sync(_other_node_here, group, abandon_on_cancel=True):
                 return  # `check_start` reports the wrong node name.
-        clients = [address for group in groups for address in _for_clients(group)]
-        others = [*_for_peers(config), *_for_grpc(config), *config.metrics.given_addresses()]
+        clients = [address for group in groups for address in _client_addresses(group)]
+        others = [
+            *_peer_addresses(config),
+            *_grpc_addresses(config),
+            *config.metrics.given_addresses(),
+        ]
         first_by_host = {address.host: address for address in reversed([*clients, *others])}
-        for wanted in first_by_host.values():
-            await names.wait_local(wanted)
+        for listen_address in first_by_host.values():
+            await names.wait_local(listen_address)
 
 
 def check_start(config: BrokerConfig) -> None:
@@ -71,20 +75,20 @@ def check_start(config: BrokerConfig) -> None:
     groups = config.by_group()
     for group in groups:
         _check_node(group)
-    client_addresses = [address for group in groups for address in _for_clients(group)]
+    client_addresses = [address for group in groups for address in _client_addresses(group)]
     try:
-        check_listening([*client_addresses, *_for_peers(config), *_for_grpc(config)])
+        check_listening([*client_addresses, *_peer_addresses(config), *_grpc_addresses(config)])
     except CannotListen as error:
-        advice = f"; {_NAT}" if error.absent else ""
+        advice = f"; {_NAT_ADVICE}" if error.absent else ""
         raise FailStop(f"{config.node} {error}{advice}") from error
     _report_open_peer_port(config)
     for group in groups:
         config.access.check_start(*group.listen_addresses()[0])
         _check_directory(group.data_dir)
         check_founders(group)
-        _report_registered(group)
-        _report_families(group)
-        _report_pair(group)
+        _warn_if_loopback_advertised(group)
+        _warn_if_ipv6_unreachable(group)
+        _warn_if_two_members(group)
         _report_certificate(group)
 
 
@@ -95,8 +99,8 @@ def reason_against_proxy(config: BrokerConfig) -> str | None:
             "the proxy connects to this broker as a client, and the broker enforces TLS; set "
             "tls.connect = true"
         )
-    clients = (address for group in config.by_group() for address in _for_clients(group))
-    for listener in (*clients, *_for_peers(config)):
+    clients = (address for group in config.by_group() for address in _client_addresses(group))
+    for listener in (*clients, *_peer_addresses(config)):
         if listener.port == DEFAULT_PORT and not config.grpc.listen:
             return (
                 f"port {listener.port} is already used by {listener.setting}; set grpc.listen to "
@@ -107,20 +111,21 @@ def reason_against_proxy(config: BrokerConfig) -> str | None:
 
 def open_metrics_port(config: BrokerConfig) -> socket.socket | None:
     """Open the broker's metrics port with `MetricsSettings.open_port`."""
-    clients = [address for group in config.by_group() for address in _for_clients(group)]
+    clients = [address for group in config.by_group() for address in _client_addresses(group)]
     return config.metrics.open_port(
         clients[0].host,
         METRICS_PORT,
         protected=config.access.mode != "disabled" or config.tls.mode == "enforcing",
         own_ports=[
-            listener.port for listener in (*clients, *_for_peers(config), *_for_grpc(config))
+            listener.port
+            for listener in (*clients, *_peer_addresses(config), *_grpc_addresses(config))
         ],
     )
 
 
 # --- addresses -----------------------------------------------------------------------------------
 
-_NAT = (
+_NAT_ADVICE = (
     "if this broker is behind a NAT or in a container, so that clients reach it at a different "
     'address, set listen = "0.0.0.0:10911"'
 )
@@ -132,14 +137,14 @@ def _advertised(config: BrokerConfig) -> ListenAddress:
     return ListenAddress(setting=setting, host=host, port=port)
 
 
-def _for_clients(config: BrokerConfig) -> Iterator[ListenAddress]:
+def _client_addresses(config: BrokerConfig) -> Iterator[ListenAddress]:
     is_derived = config.listen == config.members.get(config.node)
     settings = (f"members.{config.node}" if is_derived else "listen", "vip, the listen port - 2")
     for setting, (host, port) in zip(settings, config.listen_addresses(), strict=False):
         yield ListenAddress(setting=setting, host=host, port=port)
 
 
-def _for_peers(config: BrokerConfig) -> Iterator[ListenAddress]:
+def _peer_addresses(config: BrokerConfig) -> Iterator[ListenAddress]:
     ledger = config.ledger
     setting = "ledger.listen" if ledger.listen else f"ledger.peers.{config.node}"
     address = ledger.listen or ledger.peers.get(config.node)
@@ -148,7 +153,7 @@ def _for_peers(config: BrokerConfig) -> Iterator[ListenAddress]:
         yield ListenAddress(setting=setting, host=host, port=port)
 
 
-def _for_grpc(config: BrokerConfig) -> Iterator[ListenAddress]:
+def _grpc_addresses(config: BrokerConfig) -> Iterator[ListenAddress]:
     """Yield the gRPC address only if it was set explicitly.
 
     The broker starts even if the default gRPC port is unavailable.
@@ -161,7 +166,7 @@ def _for_grpc(config: BrokerConfig) -> Iterator[ListenAddress]:
 def _report_open_peer_port(config: BrokerConfig) -> None:
     if not config.access.enforces or config.ledger.tls is not None:
         return
-    for port in _for_peers(config):
+    for port in _peer_addresses(config):
         if not is_loopback(port.host):
             log.warning(
                 "access.peer_port_unprotected",
@@ -182,17 +187,17 @@ def _check_node(config: BrokerConfig) -> None:
 
 def _other_node_here(config: BrokerConfig) -> str | None:
     """Return the member whose address belongs to this machine, unless it is `config.node`."""
-    own = _advertised(config).host
-    if is_local_host(own):
+    own_host = _advertised(config).host
+    if is_local_host(own_host):
         return None
     for node, address in config.members.items():
         host, _ = split_address(address, of=node)
-        if normalise_host(host) != normalise_host(own) and is_local_host(host):
+        if normalise_host(host) != normalise_host(own_host) and is_local_host(host):
             return node
     return None
 
 
-def _report_families(config: BrokerConfig) -> None:
+def _warn_if_ipv6_unreachable(config: BrokerConfig) -> None:
     """Warn if the broker advertises an IPv6 address but listens only on IPv4."""
     host, (listen_host, port) = _advertised(config).host, config.listen_addresses()[0]
     if listen_host != "0.0.0.0" or not is_local_host(host):
@@ -206,7 +211,7 @@ def _report_families(config: BrokerConfig) -> None:
         )
 
 
-def _report_registered(config: BrokerConfig) -> None:
+def _warn_if_loopback_advertised(config: BrokerConfig) -> None:
     """Warn if this member advertises a loopback address to other machines."""
     host, _ = split_address(config.advertised, of=config.node)
     if not is_loopback(host):
@@ -223,7 +228,7 @@ def _report_registered(config: BrokerConfig) -> None:
         )
 
 
-def _report_pair(config: BrokerConfig) -> None:
+def _warn_if_two_members(config: BrokerConfig) -> None:
     """Warn if the broker group has two members, because it cannot tolerate any failure."""
     if len(config.ledger.peers) == 2 and not config.ledger.join:
         log.warning(
