@@ -53,7 +53,7 @@ class LedgerSettings:
     peers: dict[str, str] = setting(
         Factory(dict),
         doc="the replication address (host:port) of every node, including this one; defaults to "
-        "the port after the one in members",
+        "each node's client address with the port increased by 1",
     )
     listen: str = setting(
         "",
@@ -62,8 +62,8 @@ class LedgerSettings:
     )
     join: bool = setting(
         False,
-        doc="wait to be added to an existing broker group; members must list this node and at "
-        "least one existing member",
+        doc="wait to be added to an existing broker group; the members setting must list this "
+        "node and at least one existing member",
     )
     tick_ms: int = setting(20, doc="the length of one Raft tick, in ms")
     heartbeat_ms: int = setting(100, doc="the interval between a leader's heartbeats, in ms")
@@ -79,11 +79,12 @@ class LedgerSettings:
         "must be the same on all members",
     )
     segment_size_bytes: int = setting(
-        64 * 1024 * 1024, doc="the size at which a log segment is closed (RocketMQ: 1 GiB)"
+        64 * 1024 * 1024,
+        doc="the size at which a log segment is closed, in bytes (RocketMQ: 1 GiB)",
     )
     snapshot_every_bytes: int = setting(
         256 * 1024 * 1024,
-        doc="how much the log grows between snapshots, which limits how much is replayed at "
+        doc="the number of log bytes between snapshots, which limits how much is replayed at "
         "startup",
     )
     scrub_max_bytes_per_s: int = setting(
@@ -120,8 +121,8 @@ class BrokerMetricsSettings(MetricsSettings):
 
     names_max: int = setting(
         1000,
-        doc="the maximum number of topics, or pairs of topic and consumer group, with their own "
-        "series in a metric; the rest share one series",
+        doc="the maximum number of topics (or topic and consumer group pairs) that each metric "
+        "reports separately; the rest are combined into one series",
     )
     consumer_stuck_s: int = setting(
         300,
@@ -174,7 +175,9 @@ class BrokerConfig:
         f"or to {LISTEN} if members is empty",
     )
     vip: bool = setting(
-        True, doc="also listen on port - 2, to which old clients and dashboards connect"
+        True,
+        doc="also listen on the VIP port (the client port minus 2), which old clients and "
+        "dashboards use",
     )
     data_dir: Path = setting(
         Path("data/broker"), doc="the directory for the log and the files derived from it"
@@ -190,9 +193,9 @@ class BrokerConfig:
     )
     learn_members: bool = setting(
         False,
-        doc="learn the other members' client addresses from those members, so that members "
-        "lists only this node and ledger.peers lists all nodes; enabled by RocketMQ's "
-        "dLegerPeers",
+        doc="get the other members' client addresses from the members themselves; the members "
+        "setting then lists only this node, and ledger.peers lists all nodes; enabled by "
+        "RocketMQ's dLegerPeers",
     )
     preferred_leader: str = setting(
         "",
@@ -207,8 +210,8 @@ class BrokerConfig:
     )
     drain_ms: int = setting(
         1000,
-        doc="with a stable address, how long a member keeps serving after SIGTERM, so that the"
-        " load balancer can notice that its probes fail, in ms",
+        doc="how long a member with a stable address keeps serving after SIGTERM, in ms; this "
+        "gives the load balancer time to notice the shutdown",
     )
     groups: tuple[GroupSettings, ...] = setting(
         (),
@@ -268,7 +271,7 @@ class BrokerConfig:
         "to connected consumers, as before RocketMQ 5 (useServerSideResetOffset)",
     )
     max_message_bytes: int = setting(
-        4 * 1024 * 1024, doc="the maximum size of a message body or a batch"
+        4 * 1024 * 1024, doc="the maximum size of a message body or a batch, in bytes"
     )
     client_memory_bytes: int = setting(
         0,
