@@ -3,18 +3,18 @@
 Clients send a heartbeat to every member of the broker group every 30 seconds. Every member
 therefore knows all clients, and nothing has to be transferred to a new leader. (With a stable
 address, the members share the heartbeats; see `sharing`.) A client is removed when it unregisters,
-when its connection closes (Go clients never unregister), or when it has been silent for two
+when its connection closes (Go clients never unregister), or when it has sent no heartbeat for two
 minutes.
 
-A consumer group is described by the latest heartbeat from any of its consumers. Consumers with
-different subscriptions therefore overwrite each other's subscriptions, which loses messages. The
+A consumer group's subscriptions come from the latest heartbeat of any of its consumers. Consumers
+that disagree therefore overwrite each other's subscriptions, and the group misses messages. The
 `subscriptions` module detects such differences.
 
 Two clients can have the same id, for example in containers with the same address and process id.
-Each then believes that it is the only one, and every message is consumed twice. Heartbeats
-distinguish this case from a client that has reconnected, because an abandoned connection carries no
-further heartbeats. If both connections have carried a heartbeat since the later one was opened,
-both clients are alive.
+Both are then assigned the same queues, and their messages are consumed twice. A client that has
+reconnected also appears on two connections, but it sends no further heartbeats on the old one. The
+table therefore reports a duplicate id only if both connections have carried a heartbeat since the
+later one was opened.
 
 Source: docs/development/protocol/consuming.md; ConsumerManager.java, ProducerManager.java.
 """
@@ -46,22 +46,23 @@ SILENCE_MS: Final = 120_000  # As in Java. Clients send four heartbeats in this 
 RETURN_MS: Final = 40_000
 """How long to wait for a client that lost its connection. Its next heartbeat is due within 30 s."""
 CLIENTS_MAX: Final = 100_000
-"""The maximum number of clients per member. It limits the memory that made-up client ids can use.
-"""
+"""The maximum number of clients per member. It bounds memory use if a client invents many ids."""
 KEPT_BYTES_MAX: Final = 64 * 1024 * 1024
 """The memory limit for subscriptions. It is enough for 100,000 groups with one topic each."""
 DISCONNECTED_BYTES_MAX: Final = KEPT_BYTES_MAX // 4
 """The memory limit for the subscriptions of groups whose consumers have all disconnected."""
 
 OVERLAP_MS: Final = 1_000
-"""How long two connections with the same client id must overlap to count as two clients.
+"""The minimum overlap between two connections with one client id that indicates two clients.
 
-Each must carry a heartbeat at least this long after the other was opened. The margin is needed
-because a heartbeat sent just before a connection was abandoned may be read slightly later.
+Each connection must carry a heartbeat at least this long after the other was opened. The margin is
+needed because a heartbeat sent just before a connection was abandoned may be read slightly later.
 """
 
-WATCHED: Final = "client table watches"
-"""The attribute that marks a connection whose closing is reported to the client table."""
+CLOSE_CALLBACK_KEY: Final = "client table watches"
+"""The key of a connection attribute. It is set once the connection has a close callback that
+updates the client table.
+"""
 
 _TAG_BYTES: Final = 100  # Memory per tag: a string, its hash, and references to them.
 _SUBSCRIPTION_BYTES: Final = 600  # Memory per subscription, excluding its tags and characters.
@@ -69,24 +70,24 @@ _SUBSCRIPTION_BYTES: Final = 600  # Memory per subscription, excluding its tags 
 
 @define(eq=False)
 class ConnectedClient:
-    """A client, as described by its latest heartbeat. `beat_ms` is a monotonic time."""
+    """A client, as described by its latest heartbeat. `heartbeat_ms` is a monotonic time."""
 
     client_id: str
     connection: Connection
     language: str
     version: int
-    beat_ms: int
+    heartbeat_ms: int
     behind_proxy: tuple[str, int] | None = None
     """The client's own host and port, if the connection belongs to a proxy."""
     is_remote: bool = False
-    """Whether the client is connected to another member, which has reported it."""
+    """Whether the client is connected to another member rather than to this one."""
     since_ms: int = field(init=False)
     """The time of the first heartbeat on this connection."""
     reported: bool = field(default=False, init=False)
     """Whether a conflict with another client that has this id has been logged."""
 
     def __attrs_post_init__(self) -> None:
-        self.since_ms = self.beat_ms
+        self.since_ms = self.heartbeat_ms
 
     @property
     def address(self) -> str:
@@ -96,7 +97,7 @@ class ConnectedClient:
 
 
 @frozen(kw_only=True)
-class IdTaken:
+class ClientIdConflict:
     """A conflict between two clients in a consumer group that have the same id."""
 
     group: str
@@ -122,10 +123,10 @@ class HeartbeatChanges:
 
     changed: tuple["ConsumerGroup", ...] = ()
     """The consumer groups whose consumers or subscriptions changed."""
-    taken: tuple[IdTaken, ...] = ()
+    id_conflicts: tuple[ClientIdConflict, ...] = ()
     disagreements: tuple[Disagreement, ...] = ()
     """The subscription conflicts that have persisted and have not been reported before."""
-    left_out: str = ""
+    limit_error: str = ""
     """The reason why part of the heartbeat was not recorded, or an empty string."""
 
 
@@ -181,8 +182,9 @@ class ConsumerGroup:
         return next((other.client_id for other in others if other.connection is connection), None)
 
     def make_current(self, client: ConnectedClient) -> int:
-        """Make `client` the current connection for its id, and return the connection count's
-        change.
+        """Make `client` the current connection for its id.
+
+        Return the change in the number of connections.
         """
         client_id = client.client_id
         current = self.clients.get(client_id)
@@ -190,13 +192,13 @@ class ConsumerGroup:
         if current is client:
             return 0
         others = self._others.pop(client_id, [])
-        before = len(others) + (current is not None)
+        old_count = len(others) + (current is not None)
         others = [other for other in others if other is not client]
         if current is not None and not current.connection.closed:
             others.append(current)
         if others:
             self._others[client_id] = others
-        return len(others) + 1 - before
+        return len(others) + 1 - old_count
 
     def conflicting_client(self, client: ConnectedClient) -> ConnectedClient | None:
         """Return another live client with the same id. Call this after a heartbeat from `client`.
@@ -206,7 +208,9 @@ class ConsumerGroup:
         for other in self._others.get(client.client_id, ()):
             if client.is_remote or other.is_remote:
                 continue
-            overlap_ms = min(other.beat_ms - client.since_ms, client.beat_ms - other.since_ms)
+            overlap_ms = min(
+                other.heartbeat_ms - client.since_ms, client.heartbeat_ms - other.since_ms
+            )
             if overlap_ms >= OVERLAP_MS and not other.connection.closed:
                 return other
         return None
@@ -233,7 +237,10 @@ class ConsumerGroup:
         return removed_count + len(removed_ids), client_left
 
     def unregister(self, client_id: str, connection: Connection | None) -> bool:
-        """Remove a client, whichever connection it unregisters on. Return False if unknown."""
+        """Remove a client, even if it unregisters on a different connection.
+
+        Return False if the client is unknown.
+        """
         others = self._others.get(client_id, ())
         if any(other.connection is connection for other in others):
             self.remove(
@@ -263,19 +270,20 @@ class ConsumerGroup:
         self.message_model = data.message_model
         self.consume_from_where = data.consume_from_where
         self.by_consumer.record(client_id, data, now_ms)
-        before = self.subscriptions
+        old_subscriptions = self.subscriptions
         self.subscriptions = {
-            item.topic: self._newer(before.get(item.topic), item)
+            item.topic: self._newer(old_subscriptions.get(item.topic), item)
             for item in data.subscription_data_set
         }
         self._bytes = size_of(self.subscriptions.values())
-        return _filters(self.subscriptions) != _filters(before)
+        return _filters(self.subscriptions) != _filters(old_subscriptions)
 
     def _newer(self, old: SubscriptionData | None, new: SubscriptionData) -> SubscriptionData:
         """Choose between the stored subscription and the one in a new heartbeat.
 
         Versions are timestamps from the clients' clocks, so a higher version wins only while some
-        consumer still uses its filter. Otherwise, one fast clock would freeze the group's filter.
+        consumer still uses its filter. Otherwise, a subscription from a client with a fast clock
+        could never be replaced.
         """
         if old is None or old.sub_version < new.sub_version:
             return new
@@ -285,11 +293,11 @@ class ConsumerGroup:
 
 
 @frozen
-class _Disconnected:
+class _DisconnectedGroup:
     """The retained subscriptions of a group whose consumers have all disconnected."""
 
     group: ConsumerGroup
-    beat_ms: int
+    heartbeat_ms: int
     size_bytes: int
 
 
@@ -300,12 +308,14 @@ class ClientTable:
     _consumers: dict[str, ConsumerGroup] = field(factory=dict)
     _producers: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
     _producers_by_id: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
-    """The producers keyed by client id and then group, because replies are addressed by client id.
-    """
+    """The producers, keyed by client id and then by group. Replies are addressed by client id."""
     _consumer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
     _producer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
-    """The groups that each connection has joined, until it closes or the group becomes empty."""
-    _disconnected: dict[str, _Disconnected] = field(factory=dict)
+    """The groups that each connection has joined.
+
+    An entry is removed when the connection closes or the group becomes empty.
+    """
+    _disconnected: dict[str, _DisconnectedGroup] = field(factory=dict)
     """The groups whose last consumer disconnected, oldest first."""
     _disconnected_bytes: int = 0
     _clients: int = 0
@@ -320,68 +330,71 @@ class ClientTable:
 
         New clients beyond `CLIENTS_MAX` and subscriptions beyond `KEPT_BYTES_MAX` are not recorded.
         """
-        changed: list[ConsumerGroup] = []
-        taken: list[IdTaken] = []
+        changed_groups: list[ConsumerGroup] = []
+        id_conflicts: list[ClientIdConflict] = []
         disagreements: list[Disagreement] = []
-        left_out = ""
+        limit_error = ""
         for data in heartbeat.consumer_data_set:
             group = self._consumers.get(data.group_name) or ConsumerGroup(data.group_name)
-            member = group.known(client)
-            before = group.size
-            if self._bytes - before + size_of(data.subscription_data_set) > KEPT_BYTES_MAX:
-                left_out = (
+            existing_client = group.known(client)
+            old_size_bytes = group.size
+            if self._bytes - old_size_bytes + size_of(data.subscription_data_set) > KEPT_BYTES_MAX:
+                limit_error = (
                     "no room for more subscriptions: the limit for all groups is "
                     f"{KEPT_BYTES_MAX} bytes"
                 )
                 continue
-            if member is None and self._clients >= CLIENTS_MAX:
-                left_out = f"no room for more clients: the limit is {CLIENTS_MAX}"
+            if existing_client is None and self._clients >= CLIENTS_MAX:
+                limit_error = f"no room for more clients: the limit is {CLIENTS_MAX}"
                 continue
             self._consumers[data.group_name] = group
             self._forget_disconnected(data.group_name)
             self._consumer_names[client.connection.id, data.group_name] = None
-            consumer = member or client
-            consumer.beat_ms = now_ms
+            consumer = existing_client or client
+            consumer.heartbeat_ms = now_ms
             self._clients += group.make_current(consumer)
-            if group.describe(client.client_id, data, now_ms) or member is None:
-                changed.append(group)
-            self._bytes += group.size - before
+            if group.describe(client.client_id, data, now_ms) or existing_client is None:
+                changed_groups.append(group)
+            self._bytes += group.size - old_size_bytes
             if group.by_consumer.due(now_ms):
                 disagreements += group.disagreements
             if data.message_model is not MessageModel.BROADCASTING:
-                taken += _id_conflicts(group, consumer)
-        left_out = self._record_producers(heartbeat, client, now_ms) or left_out
+                id_conflicts += _id_conflicts(group, consumer)
+        limit_error = self._record_producers(heartbeat, client, now_ms) or limit_error
         return HeartbeatChanges(
-            changed=tuple(changed),
-            taken=tuple(taken),
+            changed=tuple(changed_groups),
+            id_conflicts=tuple(id_conflicts),
             disagreements=tuple(disagreements),
-            left_out=left_out,
+            limit_error=limit_error,
         )
 
     def refresh(self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int) -> bool:
         """Record a heartbeat without subscriptions. Return False if a full heartbeat is needed."""
         complete = True
         for data in heartbeat.consumer_data_set:
-            known = self._consumers.get(data.group_name)
-            member = known.known(client) if known else None
-            if member is None:
+            group = self._consumers.get(data.group_name)
+            existing_client = group.known(client) if group else None
+            if existing_client is None:
                 complete = False
             else:
-                member.beat_ms = now_ms
+                existing_client.heartbeat_ms = now_ms
         self._record_producers(heartbeat, client, now_ms)
         return complete
 
     def _record_producers(
         self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int
     ) -> str:
-        """Record a heartbeat's producers. Return the reason if some were skipped, or else ""."""
+        """Record a heartbeat's producers.
+
+        Return the reason why some were skipped, or an empty string if all were recorded.
+        """
         for producer in heartbeat.producer_data_set:
             clients = self._producers.get(producer.group_name, {})
-            known = clients.get(client.client_id)
-            if known is not None and known.connection is client.connection:
-                known.beat_ms = now_ms
+            existing_client = clients.get(client.client_id)
+            if existing_client is not None and existing_client.connection is client.connection:
+                existing_client.heartbeat_ms = now_ms
                 continue
-            if known is None:
+            if existing_client is None:
                 if self._clients >= CLIENTS_MAX:
                     return f"no room for more clients: the limit is {CLIENTS_MAX}"
                 self._clients += 1
@@ -406,11 +419,11 @@ class ClientTable:
         group = self._consumers.get(consumer_group or "")
         if group is None:
             return ()
-        before = group.size
+        old_size_bytes = group.size
         if not group.unregister(client_id, connection):
             return ()
         self._clients -= 1
-        self._after_removal(group, before)
+        self._after_removal(group, old_size_bytes)
         return (group,)
 
     def connection_closed(self, connection: Connection) -> tuple[ConsumerGroup, ...]:
@@ -425,26 +438,26 @@ class ClientTable:
     def _keep_disconnected(self, group: ConsumerGroup) -> None:
         self._forget_disconnected(group.name)
         size = _SUBSCRIPTION_BYTES + size_of(group.subscriptions.values())
-        kept = ConsumerGroup(
+        disconnected = ConsumerGroup(
             group.name, group.consume_type, group.message_model, subscriptions=group.subscriptions
         )
         (client,) = group.clients.values()
-        self._disconnected[group.name] = _Disconnected(kept, client.beat_ms, size)
+        self._disconnected[group.name] = _DisconnectedGroup(disconnected, client.heartbeat_ms, size)
         self._disconnected_bytes += size
         while self._disconnected_bytes > DISCONNECTED_BYTES_MAX:
             self._forget_disconnected(next(iter(self._disconnected)))
 
     def _forget_disconnected(self, name: str) -> None:
-        if (kept := self._disconnected.pop(name, None)) is not None:
-            self._disconnected_bytes -= kept.size_bytes
+        if (disconnected := self._disconnected.pop(name, None)) is not None:
+            self._disconnected_bytes -= disconnected.size_bytes
 
     def expire(self, now_ms: int) -> tuple[ConsumerGroup, ...]:
-        """Remove clients that have been silent too long, and return the groups that they left."""
-        for name, kept in list(self._disconnected.items()):
-            if now_ms - kept.beat_ms > SILENCE_MS:
+        """Remove clients whose heartbeats have timed out, and return the groups that they left."""
+        for name, disconnected in list(self._disconnected.items()):
+            if now_ms - disconnected.heartbeat_ms > SILENCE_MS:
                 self._forget_disconnected(name)
         return self._remove(
-            lambda client: now_ms - client.beat_ms > SILENCE_MS,
+            lambda client: now_ms - client.heartbeat_ms > SILENCE_MS,
             [*self._consumers],
             [*self._producers],
         )
@@ -455,20 +468,20 @@ class ClientTable:
         consumer_groups: list[str],
         producer_groups: list[str],
     ) -> tuple[ConsumerGroup, ...]:
-        changed = []
+        changed_groups = []
         for group in map(self._consumers.__getitem__, consumer_groups):
-            before = group.size
+            old_size_bytes = group.size
             removed_count, client_left = group.remove(should_remove)
             if removed_count:
                 self._clients -= removed_count
-                self._after_removal(group, before)
+                self._after_removal(group, old_size_bytes)
             if client_left:
-                changed.append(group)
+                changed_groups.append(group)
         for name in producer_groups:
             clients = self._producers[name]
             for client in [client for client in clients.values() if should_remove(client)]:
                 self._remove_producer(name, client.client_id)
-        return tuple(changed)
+        return tuple(changed_groups)
 
     def _remove_producer(self, producer_group: str, client_id: str) -> None:
         clients = self._producers.get(producer_group)
@@ -502,8 +515,8 @@ class ClientTable:
         Most clients pull on a new connection long before they send their next heartbeat.
         """
         group = self._consumers.get(name)
-        if group is None and (kept := self._disconnected.get(name)) is not None:
-            return kept.group
+        if group is None and (disconnected := self._disconnected.get(name)) is not None:
+            return disconnected.group
         return group
 
     def producers(self, group: str) -> tuple[ConnectedClient, ...]:
@@ -513,7 +526,7 @@ class ClientTable:
     def producer(self, client_id: str) -> ConnectedClient | None:
         """Return the producer with this id, in any group, that sent the most recent heartbeat."""
         clients = self._producers_by_id.get(client_id)
-        return max(clients.values(), key=lambda client: client.beat_ms) if clients else None
+        return max(clients.values(), key=lambda client: client.heartbeat_ms) if clients else None
 
     def producer_groups(self) -> Mapping[str, Mapping[str, ConnectedClient]]:
         """Return the connected producers, keyed by producer group and then by client id."""
@@ -546,12 +559,12 @@ def size_of(subscriptions: Iterable[SubscriptionData]) -> int:
     )
 
 
-def _id_conflicts(group: ConsumerGroup, client: ConnectedClient) -> Iterable[IdTaken]:
+def _id_conflicts(group: ConsumerGroup, client: ConnectedClient) -> Iterable[ClientIdConflict]:
     other = group.conflicting_client(client)
     if other is not None:
         is_new = not (client.reported and other.reported)
         client.reported = other.reported = True
-        yield IdTaken(group=group.name, client=client, other=other, is_new=is_new)
+        yield ClientIdConflict(group=group.name, client=client, other=other, is_new=is_new)
 
 
 def _filters(subscriptions: dict[str, SubscriptionData]) -> dict[str, tuple[str, str]]:
@@ -560,11 +573,12 @@ def _filters(subscriptions: dict[str, SubscriptionData]) -> dict[str, tuple[str,
 
 
 def has_left(group: ConsumerGroup | None, topic: str) -> bool:
-    """Check whether a group's connected consumers subscribe to other topics but not to `topic`.
+    """Check whether a consumer group has unsubscribed from `topic`.
 
-    The result is False if no consumer is connected (`group` is None), and for the group's own retry
-    topics. Messages in a topic that the group has left do not count as lag
-    (AdminBrokerProcessor.java, getTopicsForCollectingConsumeStats).
+    This is the case if its connected consumers subscribe only to other topics. The result is False
+    if no consumer is connected (`group` is None), and for the group's own retry topics. Messages in
+    such a topic do not count as lag (AdminBrokerProcessor.java,
+    getTopicsForCollectingConsumeStats).
     """
     if group is None or not group.subscriptions or topic in group.subscriptions:
         return False

@@ -7,11 +7,12 @@ wait again, so the response is always decided by the same code. When a connectio
 are dropped.
 
 Pops use a separate `LongPolls` instance. A pop can wait for any queue of a topic (`ANY_QUEUE`). It
-can also wait on several keys at the same time: it then has one `HeldPull` per key, and the first to
-be resumed releases the others.
+can also wait on several (topic, queue id) keys at the same time, with one `HeldPull` per key. When
+one of these is resumed, the others are removed.
 
-If one event wakes many pulls, only `RESUME_BATCH_MAX` of them run immediately. The rest are left to
-the `run` task, so that the event loop can serve other requests in between.
+If one event wakes many pulls, only `RESUME_BATCH_MAX` of them run immediately. The rest are
+*postponed*: the `run` task resumes them in batches, so that the event loop can serve other requests
+in between.
 
 Deadlines use a monotonic clock.
 
@@ -31,12 +32,13 @@ HELD_MAX: Final = 100_000  # enough for 2,000 clients with 50 queues each
 HOLD_MS_MAX: Final = 100_000  # Clients request 15 to 20 s. Idle connections close at 120 s.
 ANY_QUEUE: Final = -1  # the queue id of a pop that accepts messages from any queue
 RESUME_BATCH_MAX: Final = 64  # A few milliseconds of work, as each pull reads up to 256 KB.
-ENDED_MAX: Final = 1_024  # slack for finished pulls before the deadline heap is compacted
+# The number of extra finished pulls that the deadline heap may contain before it is compacted.
+FINISHED_PULLS_MAX: Final = 1_024
 
 
 @frozen(kw_only=True)
 class LongPollStatistics:
-    """Counts of the pulls that are suspended, and of those woken or timed out since startup."""
+    """The number of suspended pulls, and the numbers woken and timed out since startup."""
 
     held: int
     woken: int
@@ -48,8 +50,8 @@ class HeldPull:
     """A suspended pull. Calling `resume` runs it a second time.
 
     `tag_codes` is the pull's tag filter, or None if any tag matches. A pull with another kind of
-    filter sets `has_match`, which checks the messages that have arrived since its last call.
-    `has_match` may return True when it is unsure.
+    filter sets `has_match`, a callback that checks the messages that have arrived since the
+    previous call. `has_match` may return false positives.
     """
 
     topic: str
@@ -76,7 +78,7 @@ class LongPolls:
     _by_queue: dict[tuple[str, int], dict[HeldPull, None]] = field(factory=dict)
     """The pulls waiting on each queue, in order of arrival. Postponed pulls are not included."""
     _queue_ids: defaultdict[str, set[int]] = field(factory=lambda: defaultdict(set))
-    """For each topic, the queues on which a pull has waited since the topic last changed."""
+    """For each topic, the queues that have had a waiting pull since the topic was last updated."""
     _by_deadline: list[tuple[int, int, HeldPull]] = field(factory=list)
     _by_owner: dict[int, dict[str, set[HeldPull]]] = field(factory=dict)
     """The pulls, keyed by connection id and then by consumer group."""
@@ -102,8 +104,8 @@ class LongPolls:
 
     def count(self, group: str, topic: str, queue_id: int) -> int:
         """Return the number of pops from a consumer group that are waiting on this queue."""
-        waiting = self._by_queue.get((topic, queue_id), ())
-        return sum(pull.group == group for pull in waiting)
+        waiters = self._by_queue.get((topic, queue_id), ())
+        return sum(pull.group == group for pull in waiters)
 
     def hold(self, pull: HeldPull) -> None:
         """Suspend the pull until it is woken, times out or is dropped."""
@@ -113,7 +115,7 @@ class LongPolls:
         self._sequence += 1
         heapq.heappush(self._by_deadline, (pull.deadline_ms, self._sequence, pull))
         self._held += 1
-        if len(self._by_deadline) > 2 * self._held + ENDED_MAX:
+        if len(self._by_deadline) > 2 * self._held + FINISHED_PULLS_MAX:
             # On a busy queue, pulls finish long before their deadlines, so remove them from the
             # heap early.
             self._by_deadline = [entry for entry in self._by_deadline if not entry[2].ended]
@@ -121,28 +123,28 @@ class LongPolls:
 
     def wake(self, topic: str, queue_id: int, tags_codes: Iterable[int]) -> None:
         """Resume the pulls that match new messages in a queue, given the messages' tag hashes."""
-        waiting = self._by_queue.pop((topic, queue_id), None)
-        if waiting is None:
+        waiters = self._by_queue.pop((topic, queue_id), None)
+        if waiters is None:
             return
         codes = frozenset(tags_codes)
-        matched = [
+        matching_pulls = [
             pull
-            for pull in waiting
+            for pull in waiters
             if pull.tag_codes is None or not pull.tag_codes.isdisjoint(codes)
         ]
-        for pull in matched[RESUME_BATCH_MAX:]:
-            del waiting[pull]
+        for pull in matching_pulls[RESUME_BATCH_MAX:]:
+            del waiters[pull]
             self._postpone(pull)
-        matched = [
+        matching_pulls = [
             pull
-            for pull in matched[:RESUME_BATCH_MAX]
+            for pull in matching_pulls[:RESUME_BATCH_MAX]
             if pull.has_match is None or pull.has_match()
         ]
-        for pull in matched:
-            del waiting[pull]
-        if waiting:
-            self._by_queue[topic, queue_id] = waiting
-        for pull in matched:
+        for pull in matching_pulls:
+            del waiters[pull]
+        if waiters:
+            self._by_queue[topic, queue_id] = waiters
+        for pull in matching_pulls:
             self._end_wait(pull)
 
     def wake_topics(self, topics: Collection[str]) -> None:
@@ -154,7 +156,7 @@ class LongPolls:
     def wake_all(self) -> None:
         """Resume all suspended pulls because the member's role has changed."""
         queues, self._by_queue = self._by_queue, {}
-        self._end_waits(pull for waiting in queues.values() for pull in waiting)
+        self._end_waits(pull for waiters in queues.values() for pull in waiters)
 
     def end_all(self) -> None:
         """Resume all suspended pulls immediately because the member is shutting down."""
@@ -255,10 +257,10 @@ class LongPolls:
     def _remove_from_queue(self, pull: HeldPull) -> None:
         """Remove the pull from its queue's waiters. This does nothing for a postponed pull."""
         key = (pull.topic, pull.queue_id)
-        waiting = self._by_queue.get(key)
-        if waiting is not None:
-            waiting.pop(pull, None)
-            if not waiting:
+        waiters = self._by_queue.get(key)
+        if waiters is not None:
+            waiters.pop(pull, None)
+            if not waiters:
                 del self._by_queue[key]
 
     def _forget(self, pull: HeldPull) -> None:

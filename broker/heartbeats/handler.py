@@ -1,7 +1,7 @@
 """Handles client heartbeats, notifies consumers of changes in their group, and lists consumers.
 
-Either consumers send heartbeats to every member, or the members share the heartbeats (see
-`sharing`), so each member can respond from its own client table. The leader also creates the
+Each member can respond from its own client table, because it receives all heartbeats, either
+directly from the consumers or from other members (see `sharing`). The leader also creates the
 consumer groups named in a heartbeat, along with their retry topics, because clients look up those
 topics immediately.
 
@@ -18,7 +18,11 @@ import structlog
 from attrs import define, evolve
 
 from dledger_py.access.forwarding import BORN_HOST
-from dledger_py.broker.clients.client_table import WATCHED, ConnectedClient, HeartbeatChanges
+from dledger_py.broker.clients.client_table import (
+    CLOSE_CALLBACK_KEY,
+    ConnectedClient,
+    HeartbeatChanges,
+)
 from dledger_py.broker.clients.group_creation import ensure_groups, may_exist, missing_groups
 from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.shared_table import ClientIdentity
@@ -59,12 +63,15 @@ from dledger_py.remoting.wire.message import unpack_host
 
 log = structlog.get_logger()
 
-SHOWN_MAX: Final = 10  # client ids logged per expression
+LOGGED_IDS_MAX: Final = 10  # client ids logged per expression
 
 
 @define(eq=False)
 class HeartbeatHandler:
-    """Handles heartbeats and related requests (codes 34, 35, 38 and 46), and sends code 40."""
+    """Handles heartbeats and related requests (codes 34, 35, 38 and 46).
+
+    It also notifies consumers of changes in their group (code 40).
+    """
 
     broker: BrokerContext
     pop_owners: PopOwners
@@ -89,34 +96,35 @@ class HeartbeatHandler:
         broker = self.broker
         if error := body_size_error(len(context.frame.body)):
             raise Refused(error)
-        sent = decode_heartbeat(context.frame.body)
-        data = self._without_rejected_groups(sent)
+        full_heartbeat = decode_heartbeat(context.frame.body)
+        data = self._without_rejected_groups(full_heartbeat)
         if error := heartbeat_error(data):
             raise Refused(error)
         connection = context.connection
-        beat_ms = broker.monotonic_ms()
+        heartbeat_ms = broker.monotonic_ms()
         is_proxied = BORN_HOST in context.frame.fields
         client = ConnectedClient(
             client_id=data.client_id,
             connection=connection,
             language=context.language,
             version=context.version,
-            beat_ms=beat_ms,
+            heartbeat_ms=heartbeat_ms,
             behind_proxy=unpack_host(client_host(context)) if is_proxied else None,
         )
         self._watch(connection)
         user = broker.guard.producer_user(context)
         if data.producer_data_set:
             broker.guard.record_producer(connection, data.client_id, user)
-        if data.without_sub:  # The client may have learnt this form from another broker.
-            complete = broker.client_table.refresh(data, client, beat_ms)
-            # Only full ones can be shared.
+        # A client may omit its subscriptions because another broker has accepted such heartbeats.
+        if data.without_sub:
+            complete = broker.client_table.refresh(data, client, heartbeat_ms)
+            # Only full heartbeats can be shared with other members.
             complete = complete and not broker.config.stable_address
             return Response(HeartbeatReply(subscription_changed=not complete))
-        changes = broker.client_table.beat(data, client, beat_ms)
+        changes = broker.client_table.beat(data, client, heartbeat_ms)
         if not is_proxied:  # A proxy's connection also carries other consumers' requests.
             self._end_unsubscribed(connection, data, changes)
-            if not changes.left_out:
+            if not changes.limit_error:
                 self.sharing.record_heartbeat(client, data, user)
         notify_consumers(self.broker, changes.changed)
         _log(changes)
@@ -128,28 +136,32 @@ class HeartbeatHandler:
                     subscription.expression_type,
                     subscription.sub_string,
                 )
-        answer = Response(HeartbeatReply(subscription_changed=bool(changes.changed)))
-        if remark := changes.left_out or next((conflict.remark for conflict in changes.taken), ""):
-            answer.code, answer.remark = ResponseCode.SYSTEM_ERROR, remark
-        elif unsupported := next(filter(None, map(_unsupported, sent.consumer_data_set)), None):
-            answer.code, answer.remark = ResponseCode.REQUEST_CODE_NOT_SUPPORTED, unsupported
-        missing = missing_groups(
+        response = Response(HeartbeatReply(subscription_changed=bool(changes.changed)))
+        if remark := changes.limit_error or next(
+            (conflict.remark for conflict in changes.id_conflicts), ""
+        ):
+            response.code, response.remark = ResponseCode.SYSTEM_ERROR, remark
+        elif unsupported := next(
+            filter(None, map(_unsupported, full_heartbeat.consumer_data_set)), None
+        ):
+            response.code, response.remark = ResponseCode.REQUEST_CODE_NOT_SUPPORTED, unsupported
+        create_commands = missing_groups(
             broker, (consumer.group_name for consumer in data.consumer_data_set)
         )
-        if not missing and not (data.consumer_data_set and broker.leadership.leads):
-            return answer
+        if not create_commands and not (data.consumer_data_set and broker.leadership.leads):
+            return response
         deferred = context.deferred()
-        if not missing:  # Another consumer may have created the group a moment ago.
-            broker.registrar.when_registered(lambda: deferred.respond(answer))
+        if not create_commands:  # Another consumer may have created the group a moment ago.
+            broker.registrar.when_registered(lambda: deferred.respond(response))
             return deferred
-        *before, last = missing
-        for command in before:
+        *earlier_commands, last = create_commands
+        for command in earlier_commands:
             broker.proposer.propose(command)
         # Send the normal response even if a proposal failed. The client is already in the table,
         # and it will send more heartbeats.
 
         def respond(_outcome: object) -> None:
-            deferred.respond(answer)
+            deferred.respond(response)
 
         broker.proposer.propose(last, respond, respond)
         return deferred
@@ -204,8 +216,9 @@ class HeartbeatHandler:
     # --- called by other components ---------------------------------------------------------------
 
     def role_changed(self) -> None:
-        """On a new leader, create the consumer groups from heartbeats that it received as a
-        follower.
+        """Create any missing consumer groups after this member has become the leader.
+
+        The member could not create them when it received their heartbeats as a follower.
         """
         consumers = self.broker.client_table.consumer_groups()
         ensure_groups(self.broker, (group.name for group in consumers))
@@ -217,23 +230,23 @@ class HeartbeatHandler:
 
     def _without_rejected_groups(self, heartbeat: HeartbeatData) -> HeartbeatData:
         consumers = heartbeat.consumer_data_set
-        kept = tuple(
+        accepted_consumers = tuple(
             data
             for data in consumers
             if names.group_name_error(data.group_name) is None
             and may_exist(self.broker, data.group_name)
             and _unsupported(data) is None
         )
-        if len(kept) == len(consumers):
+        if len(accepted_consumers) == len(consumers):
             return heartbeat
-        return evolve(heartbeat, consumer_data_set=kept)
+        return evolve(heartbeat, consumer_data_set=accepted_consumers)
 
     def _end_unsubscribed(
         self, connection: Connection, data: HeartbeatData, changes: HeartbeatChanges
     ) -> None:
-        changed = {group.name for group in changes.changed}
+        changed_groups = {group.name for group in changes.changed}
         for consumer in data.consumer_data_set:
-            if consumer.group_name in changed:
+            if consumer.group_name in changed_groups:
                 topics = {subscription.topic for subscription in consumer.subscription_data_set}
                 self._end_waits(connection, consumer.group_name, topics)
 
@@ -247,8 +260,8 @@ class HeartbeatHandler:
             broker.long_polls.resume_for_group(connection.id, group, kept_topics)
 
     def _watch(self, connection: Connection) -> None:
-        if WATCHED not in connection.attributes:
-            connection.attributes[WATCHED] = True
+        if CLOSE_CALLBACK_KEY not in connection.attributes:
+            connection.attributes[CLOSE_CALLBACK_KEY] = True
             connection.on_close(lambda: self._closed(connection))
 
     def _closed(self, connection: Connection) -> None:
@@ -269,7 +282,7 @@ def _unsupported(consumer: ConsumerData) -> str | None:
 
 def _log(changes: HeartbeatChanges) -> None:
     """Log the problems that an operator may need to fix."""
-    for conflict in changes.taken:
+    for conflict in changes.id_conflicts:
         if conflict.is_new:
             log.warning(
                 "client.id_taken",
@@ -284,7 +297,7 @@ def _log(changes: HeartbeatChanges) -> None:
             group=disagreement.group,
             topic=disagreement.topic,
             subscriptions={
-                expression or "(not subscribed)": [*ids[:SHOWN_MAX]]
+                expression or "(not subscribed)": [*ids[:LOGGED_IDS_MAX]]
                 for expression, ids in disagreement.expressions.items()
             },
             advice="the consumer group will miss messages; give all its consumers the same "

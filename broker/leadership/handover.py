@@ -1,10 +1,11 @@
 """Transfers leadership as the first step of a graceful shutdown, which avoids an election.
 
 The supervisor starts this task last and therefore stops it first, while all other components are
-still running. A process that leads several broker groups transfers them concurrently.
+still running. A process that is the leader of several broker groups transfers leadership in all of
+them concurrently.
 
-From this step on, the member's probes fail. Behind a load balancer, it keeps serving for another
-`drain_ms`, so that no new connection arrives at a closed port.
+From this step on, the member's health probes fail. If it is behind a load balancer, the member
+keeps serving for another `drain_ms`, so that no new connection arrives at a closed port.
 
 See also: `client_listener` performs the next step, which closes client connections.
 """
@@ -21,19 +22,21 @@ from dledger_py.ledger.errors import LedgerError
 
 log = structlog.get_logger()
 
-HANDOVER_S: Final = 2.5  # After this, the process stops anyway and the group elects a leader.
-SLACK_S: Final = 1.0  # Lets the task finish before the supervisor would cancel it.
+HANDOVER_TIMEOUT_S: Final = (
+    2.5  # After this, the process stops anyway and the group elects a leader.
+)
+SHUTDOWN_MARGIN_S: Final = 1.0  # Lets the task finish before the supervisor would cancel it.
 
 
 def handover_child(members: tuple[BrokerContext, ...]) -> Child[Never]:
     """Return the supervisor child that transfers leadership for the members of one process."""
-    grace_s = max(map(_drain_s, members)) + 2 * HANDOVER_S + SLACK_S
+    grace_s = max(map(_drain_s, members)) + 2 * HANDOVER_TIMEOUT_S + SHUTDOWN_MARGIN_S
     return Child("handover", lambda: LeadershipHandover(members), grace_s=grace_s)
 
 
 @define(eq=False)
 class LeadershipHandover:
-    """Waits for shutdown, and then hands over every group that this process leads."""
+    """Waits for shutdown, and then transfers leadership of all of this process's groups."""
 
     members: tuple[BrokerContext, ...]
 
@@ -57,7 +60,8 @@ async def _leave(member: BrokerContext) -> None:
     await _hand_over(member)
     if trio.current_time() < drained_at:
         await trio.sleep_until(drained_at)
-        await _hand_over(member)  # A preferred leader may have been given leadership again.
+        # If this member is the preferred leader, it may have regained leadership in the meantime.
+        await _hand_over(member)
 
 
 async def _hand_over(member: BrokerContext) -> None:
@@ -66,7 +70,7 @@ async def _hand_over(member: BrokerContext) -> None:
         return
     group = member.config.broker_name
     try:
-        with trio.move_on_after(HANDOVER_S):
+        with trio.move_on_after(HANDOVER_TIMEOUT_S):
             await member.leadership.hand_over(successor)
             log.info("broker.handed_over", group=group, successor=successor)
     except LedgerError as error:

@@ -2,11 +2,11 @@
 
 Acknowledgements are batched into log entries, and the broker responds once the entry is applied.
 
-A handle becomes outdated when its message is acknowledged, redelivered or given a new invisible
-time. Acknowledging with an outdated handle succeeds, as in RocketMQ, because the consumer could not
-do anything about an error. Changing the invisible time with an outdated handle fails. A `RENEWABLE`
-handle stays valid when the invisible time changes, even if the change is applied while a request
-with that handle is in flight.
+A receipt handle becomes outdated when its message is acknowledged, redelivered or given a new
+invisible time. Acknowledging with an outdated handle succeeds, as in RocketMQ, because the consumer
+could not do anything about an error. Changing the invisible time with an outdated handle fails. A
+`RENEWABLE` handle stays valid when the invisible time changes, even if the change is applied while
+a request with that handle is in flight.
 
 Source: docs/development/protocol/transactions-delays-pop.md; AckMessageProcessor.java,
 ChangeInvisibleTimeProcessor.java.
@@ -52,9 +52,11 @@ from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire.schema import Malformed
 
 BATCH_MAX: Final = 16_384
-"""The maximum number of messages in a batch acknowledgement. Proxies acknowledge a few hundred at a
-time. The whole batch goes into one log entry, which reaches about 7 MB if every message has a
-different consumer group and topic and all names have the maximum length.
+"""The maximum number of messages in a batch acknowledgement.
+
+Proxies acknowledge a few hundred at a time. The whole batch goes into one log entry. In the worst
+case, when every message has a different group and topic with names of the maximum length, that
+entry has about 7 MB.
 """
 
 RequestT = TypeVar("RequestT", AckMessage, ChangeInvisibleTime)
@@ -80,14 +82,14 @@ class AckHandler:
     def _propose_ack(
         self, request: AckMessage, handle: Handle, deferred: DeferredResponse[Any]
     ) -> None:
-        def applied() -> None:
-            if renewed := self._renewed(request, handle):
-                self._propose_ack(request, renewed, deferred)
+        def on_applied() -> None:
+            if renewed_handle := self._renewed(request, handle):
+                self._propose_ack(request, renewed_handle, deferred)
             else:
                 deferred.respond(Response())
 
         ack = _ack(request.consumer_group, request.topic, request.queue_id, handle, request.offset)
-        self.broker.pop_batch.ack([ack], applied, deferred.refuse)
+        self.broker.pop_batch.ack([ack], on_applied, deferred.refuse)
 
     @handles(AckMessages)
     def ack_all(self, request: AckMessages, context: RequestContext) -> DeferredResponse[Any]:
@@ -138,10 +140,10 @@ class AckHandler:
         handle: Handle,
         deferred: DeferredResponse[InvisibleTimeReply],
     ) -> None:
-        def changed(outcome: Reason | int) -> None:
+        def on_changed(outcome: Reason | int) -> None:
             if isinstance(outcome, Reason):
-                if renewed := self._renewed(request, handle):
-                    self._propose_change(request, renewed, deferred)
+                if renewed_handle := self._renewed(request, handle):
+                    self._propose_change(request, renewed_handle, deferred)
                 else:
                     deferred.refuse(_change_error(outcome, request))
                 return
@@ -162,9 +164,9 @@ class AckHandler:
             request.invisible_time,
         )
         if request.suspend and self.broker.state.feature_level.has(EXACT_ATTEMPTS):
-            self.broker.pop_batch.suspend(change, changed, deferred.refuse)
+            self.broker.pop_batch.suspend(change, on_changed, deferred.refuse)
         else:
-            self.broker.pop_batch.change(change, changed, deferred.refuse)
+            self.broker.pop_batch.change(change, on_changed, deferred.refuse)
 
     def _renewed(self, request: AckMessage | ChangeInvisibleTime, handle: Handle) -> Handle | None:
         """Return the handle that has replaced a renewable handle, if any.
@@ -188,9 +190,9 @@ class AckHandler:
         return None
 
     def _resolve(self, request: RequestT) -> tuple[RequestT, Handle]:
-        """Return the request, with the topic in which its message is stored, and the decoded
-        handle.
+        """Decode the request's handle, and determine the topic in which the message is stored.
 
+        Return a copy of the request with that topic, and the handle. The topics can differ because
         Java clients before 5.2 do not support `Origin.RETRY_V2`, and send the topic that they
         popped.
 
@@ -218,7 +220,8 @@ class AckHandler:
         """
         broker = self.broker
         group = request.consumer_group
-        if group not in broker.state.groups:  # An unknown group has nothing in flight.
+        # A valid but unknown group is accepted. It simply has no messages in flight.
+        if group not in broker.state.groups:
             error = names.group_name_error(group)
             if error is not None:
                 raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)

@@ -1,8 +1,9 @@
 """Suspends pops until a message may be available in the topic or in the consumer group's retries.
 
-Each pop waits on two keys (see `consume.long_polls`), and is removed from both when either one
-wakes it. A new message wakes only the pops that actually receive something: the first pop claims
-the message, and the next one finds nothing and keeps waiting.
+Each pop waits on two keys (see `consume.long_polls`), one for its topic and one for its retries. It
+is removed from both when either one wakes it. A new message wakes only the pops that actually
+receive something: the first pop claims the message, and the next one finds nothing and keeps
+waiting.
 
 Invariant: A pop never claims a message after its consumer has left the consumer group or
 unsubscribed from the topic, even if the connection stays open.
@@ -19,10 +20,12 @@ from dledger_py.broker.state import names
 from dledger_py.remoting.commands.pop import Notification, PopMessage
 from dledger_py.remoting.router import Connection, RequestContext
 
-_WATCHED: Final = "held pops watch"
-_DEPARTURES: Final = "departures from groups"
-"""The key of a connection attribute. The attribute maps each consumer group to the sequence number
-of its last departure and the topics that remain subscribed.
+_CLOSE_CALLBACK_KEY: Final = "held pops watch"
+_DEPARTURES_KEY: Final = "departures from groups"
+"""The key of a connection attribute that records which consumer groups the client has left.
+
+For each group, the attribute stores the value of `HeldPops.departures` at that time, and the topics
+that the client still subscribes to.
 """
 
 
@@ -60,14 +63,17 @@ class HeldPops:
     def left(self, connection: Connection, group: str, kept_topics: Collection[str] = ()) -> None:
         """Complete a departing consumer's suspended requests, except those on `kept_topics`."""
         self.departures += 1
-        connection.attributes.setdefault(_DEPARTURES, {})[group] = (self.departures, kept_topics)
+        connection.attributes.setdefault(_DEPARTURES_KEY, {})[group] = (
+            self.departures,
+            kept_topics,
+        )
         self.polls.resume_for_group(connection.id, group, kept_topics)
 
     def has_left(self, connection: Connection, request: PopMessage, since: int) -> bool:
         """Check whether the pop's consumer has left since `departures` had the value `since`."""
         if since == self.departures:
             return False
-        departure = connection.attributes.get(_DEPARTURES, {}).get(request.consumer_group)
+        departure = connection.attributes.get(_DEPARTURES_KEY, {}).get(request.consumer_group)
         return departure is not None and departure[0] > since and request.topic not in departure[1]
 
     def hold(
@@ -83,12 +89,12 @@ class HeldPops:
         Return the list to pass to `release`.
         """
         connection = context.connection
-        if _WATCHED not in connection.attributes:
-            connection.attributes[_WATCHED] = True
+        if _CLOSE_CALLBACK_KEY not in connection.attributes:
+            connection.attributes[_CLOSE_CALLBACK_KEY] = True
             connection.on_close(lambda: self.polls.drop(connection.id))
         group, topic, queue_id = request.consumer_group, request.topic, request.queue_id
         keys = [(topic, queue_id), (_retry_wait_key(group, topic), ANY_QUEUE)]
-        held = [
+        held_pulls = [
             HeldPull(
                 topic=wait_topic,
                 queue_id=wait_queue_id,
@@ -102,15 +108,15 @@ class HeldPops:
             )
             for wait_topic, wait_queue_id in keys
         ]
-        for pull in held:
+        for pull in held_pulls:
             self.polls.hold(pull)
-        return held
+        return held_pulls
 
-    def release(self, held: list[HeldPull]) -> None:
+    def release(self, held_pulls: list[HeldPull]) -> None:
         """Stop waiting on all keys."""
-        for pull in held:
+        for pull in held_pulls:
             self.polls.release(pull)
-        held.clear()
+        held_pulls.clear()
 
     def end_all(self) -> None:
         """Respond to all suspended requests because the member is shutting down."""
@@ -138,7 +144,7 @@ class HeldPops:
 def _retry_wait_key(group: str, topic: str) -> str:
     """Return the key on which a pop waits for retries and for ordered queues to be unblocked.
 
-    The key covers both the current and the legacy name of the retry topic. Other consumer groups
-    may have the same key, which only causes their pops to search unnecessarily.
+    The key covers both the current and the legacy name of the retry topic. Another consumer group
+    may have the same key. This is harmless, and only causes an unnecessary search.
     """
     return names.legacy_pop_retry_topic_name(group, topic)

@@ -6,14 +6,15 @@ decision is an ordinary log entry (`TrimLog`) that gives the new first offset of
 member deletes the entries as soon as it has a snapshot that does not need them (`Ledger.trim`).
 
 Invariants:
-- A lagging voter or learner delays trimming by at most `HELD_BYTES_MAX`. Beyond that, the leader
-  trims entries that the member still needs and logs a warning. The member receives a copy of the
-  log and the state when it returns.
-- A delayed message is retained until it is moved, which happens at least twice a day. A half
-  message is retained until its transaction ends, which takes at most `transaction_hours_max`. A
-  popped message is retained until it is acknowledged or moved.
-- Ages are measured in group time, and only to the extent that a majority confirms them
-  (`GroupClock.age_limit_ms`). One member's wall clock therefore cannot make messages expire.
+- At most `HELD_BYTES_MAX` of extra log is kept for a lagging voter or learner. Beyond that, the
+  leader trims entries that the member still needs and logs a warning. The member receives a copy of
+  the log and the state when it returns.
+- A delayed message is retained until it is copied to the end of the log, which happens at least
+  twice a day. A half message is retained until its transaction ends, which takes at most
+  `transaction_hours_max`. A popped message is retained until it is acknowledged or redelivered.
+- Ages are measured in group time. A forward clock step counts towards a message's age only if a
+  majority confirms it (`GroupClock.age_limit_ms`), so one member's wall clock cannot make messages
+  expire.
 - A segment expires only after all earlier segments have expired, regardless of its own timestamps.
 
 See also: `consume.pull_handler` handles reads at the start of the log, and `ledger.snapshotter`
@@ -78,12 +79,12 @@ def choose(
 ) -> End | None:
     """Return the latest boundary up to which the log may be trimmed, or None if there is none.
 
-    `timestamps` maps a boundary's index to the time of the first entry after it, for the boundaries
-    that have been looked up. All entries before the boundary are older than that. A timestamp in
-    the future came from a wrong clock and says nothing about the age, so the next boundary is used
-    instead.
+    `timestamps` maps a boundary's index to the timestamp of the first entry after that boundary. It
+    contains only the boundaries that have been looked up. All entries before a boundary are older
+    than its timestamp. A timestamp in the future came from a wrong clock and says nothing about the
+    age, so the next boundary is used instead.
     """
-    chosen = None
+    trim_point = None
     expired_so_far = limits.age_ms > 0
     for boundary in boundaries:
         too_long = limits.bytes > 0 and end_position - boundary.position >= limits.bytes
@@ -92,17 +93,20 @@ def choose(
         if timestamp_ms is not None and timestamp_ms <= now_ms + SKEW_MAX_MS:
             too_old = expired_so_far = expired_so_far and now_ms - timestamp_ms >= limits.age_ms
         if too_long or too_old:
-            chosen = boundary
-    return chosen
+            trim_point = boundary
+    return trim_point
 
 
-def last_safe_boundary(boundaries: tuple[End, ...], chosen: End, needed_index: int) -> End | None:
-    """Return the latest boundary up to `chosen` that keeps the entries all members need, if any.
+def last_safe_boundary(
+    boundaries: tuple[End, ...], trim_point: End, needed_index: int
+) -> End | None:
+    """Return the latest boundary at which trimming keeps every entry that a member still needs.
 
-    `needed_index` is the last entry of the member that is furthest behind.
+    The result is not later than `trim_point`, and is None if there is no such boundary.
+    `needed_index` is the index of the last entry on the member that is furthest behind.
     """
     candidates = [
-        boundary for boundary in boundaries if boundary.index <= min(chosen.index, needed_index)
+        boundary for boundary in boundaries if boundary.index <= min(trim_point.index, needed_index)
     ]
     return candidates[-1] if candidates else None
 
@@ -143,44 +147,48 @@ class Retention(SupervisedTask):
         """Trim the log at the latest boundary that the limits allow, if there is one."""
         entry_log = self.broker.ledger.log
         now_ms = self.broker.now_ms()
-        chosen = choose(boundaries, entry_log.end_position, timestamps, self.limits, now_ms)
-        if chosen is not None:
-            chosen = self._keep_needed_messages(boundaries, chosen)
-        if chosen is not None:
-            chosen = self._limit_for_lagging_members(entry_log, boundaries, chosen)
-        if chosen is None:
+        trim_point = choose(boundaries, entry_log.end_position, timestamps, self.limits, now_ms)
+        if trim_point is not None:
+            trim_point = self._keep_needed_messages(boundaries, trim_point)
+        if trim_point is not None:
+            trim_point = self._limit_for_lagging_members(entry_log, boundaries, trim_point)
+        if trim_point is None:
             return None
         try:
-            await self._trim(chosen)
+            await self._trim(trim_point)
         except LedgerError as error:
             log.info("retention.put_off", reason=str(error))  # The next check tries again.
             return None
-        log.info("retention.trimmed", index=chosen.index, position=chosen.position)
-        return chosen
+        log.info("retention.trimmed", index=trim_point.index, position=trim_point.position)
+        return trim_point
 
     async def _read_timestamps(self, entry_log: Boundaries, boundaries: tuple[End, ...]) -> None:
         if not self.limits.age_ms:
             return
-        known = self._stamps
-        self._stamps = {end.index: known[end.index] for end in boundaries if end.index in known}
+        cached_timestamps = self._stamps
+        self._stamps = {
+            end.index: cached_timestamps[end.index]
+            for end in boundaries
+            if end.index in cached_timestamps
+        }
         for boundary in boundaries:
-            if boundary.index in known:
+            if boundary.index in cached_timestamps:
                 continue
             timestamp_ms = await self.broker.run_in_thread(
                 timestamp_after, entry_log, boundary.index
             )
             if timestamp_ms is None:
-                return  # The log ends here, so there are no older entries to find.
+                return  # This is the end of the log, so the remaining boundaries have no entries.
             self._stamps[boundary.index] = timestamp_ms
             if -SKEW_MAX_MS <= self.broker.now_ms() - timestamp_ms < self.limits.age_ms:
                 return
 
-    def _keep_needed_messages(self, boundaries: tuple[End, ...], chosen: End) -> End | None:
-        needed = self._first_needed_position()
-        if needed is None or needed >= chosen.position:
-            return chosen
-        log.info("retention.waits_for_messages", needs_from=needed)
-        candidates = [boundary for boundary in boundaries if boundary.position <= needed]
+    def _keep_needed_messages(self, boundaries: tuple[End, ...], trim_point: End) -> End | None:
+        needed_position = self._first_needed_position()
+        if needed_position is None or needed_position >= trim_point.position:
+            return trim_point
+        log.info("retention.waits_for_messages", needs_from=needed_position)
+        candidates = [boundary for boundary in boundaries if boundary.position <= needed_position]
         return candidates[-1] if candidates else None
 
     def _first_needed_position(self) -> int | None:
@@ -206,46 +214,47 @@ class Retention(SupervisedTask):
         )
 
     def _limit_for_lagging_members(
-        self, entry_log: Boundaries, boundaries: tuple[End, ...], chosen: End
+        self, entry_log: Boundaries, boundaries: tuple[End, ...], trim_point: End
     ) -> End | None:
         name, needed_index = self.broker.ledger.furthest_behind()
-        if needed_index >= chosen.index:
-            return chosen
-        if chosen.position - entry_log.start.position > HELD_BYTES_MAX:
+        if needed_index >= trim_point.index:
+            return trim_point
+        if trim_point.position - entry_log.start.position > HELD_BYTES_MAX:
             log.warning("retention.passed_a_member", member=name, needs_from=needed_index + 1)
-            return chosen
+            return trim_point
         log.info("retention.waits_for_a_member", member=name, needs_from=needed_index + 1)
-        return last_safe_boundary(boundaries, chosen, needed_index)
+        return last_safe_boundary(boundaries, trim_point, needed_index)
 
-    async def _trim(self, chosen: End) -> None:
+    async def _trim(self, trim_point: End) -> None:
         """Commit the new first offsets of the queues. The last command also drops the entries."""
-        readers, lost = await self.losses.find_readers(), Losses()
+        readers, losses = await self.losses.find_readers(), Losses()
         starts: list[QueueStart] = []
 
         async def commit(index: int) -> None:
-            unread = self.losses.count(readers, starts)
-            await self._commit(index, chosen, starts)
-            lost.update(unread)
+            batch_losses = self.losses.count(readers, starts)
+            await self._commit(index, trim_point, starts)
+            losses.update(batch_losses)
             starts.clear()
 
         try:
             for number, (topic, queue_id) in enumerate(self.broker.state.queues.all(), 1):
-                first = self.broker.queues.first_at(topic, queue_id, chosen.position)
+                first = self.broker.queues.first_at(topic, queue_id, trim_point.position)
                 if first > self.broker.state.queues.min_offset(topic, queue_id):
                     starts.append((topic, queue_id, first))
                 if number % QUEUES_MAX == 0:
-                    if starts:  # Commit before yielding, as another task may replace a topic.
+                    # Commit before yielding, because another task may delete and re-create a topic.
+                    if starts:
                         await commit(0)
                     await trio.lowlevel.checkpoint()
-            await commit(chosen.index)
+            await commit(trim_point.index)
         finally:
-            self.losses.report(lost)
+            self.losses.report(losses)
 
-    async def _commit(self, index: int, chosen: End, starts: list[QueueStart]) -> None:
+    async def _commit(self, index: int, trim_point: End, starts: list[QueueStart]) -> None:
         command = TrimLog(
             stamped_ms=self.broker.now_ms(),
             index=index,
-            position=chosen.position,
+            position=trim_point.position,
             queues=tuple(starts),
         )
         await self.broker.proposer.commit(command)
