@@ -98,4 +98,4 @@ def test_completed_pops_are_forgotten(harness, monkeypatch) -> None:
         harness.ack(harness.pop().handles[0])
 
     (owned,) = harness.pop_owners._owned.values()
-    assert 8 >= len(owned.taken)
+    assert 8 >= len(owned.pops)

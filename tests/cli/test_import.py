@@ -98,7 +98,7 @@ def test_nothing_is_changed_if_the_topics_do_not_fit(run_import, dledger, monkey
 
     ended = run_import(topics={f"t{n}": {} for n in range(50)})
 
-    assert "or more new topics" in ended.err
+    assert "new topics would exceed the limit" in ended.err
     assert before == dledger("export").out
 
 
