@@ -1,7 +1,8 @@
-"""Samples of the exhaustive tests, and a running cluster for the tests that stop no server.
+"""Sampling of the exhaustive tests, and a shared cluster for tests that do not stop servers.
 
-`make test` runs some of the crash points and simulation seeds, others each time; the seed in the
-header repeats its choice: `pytest --sample-seed 42`. `make test-all` runs every one of them.
+`make test` runs a different sample of the crash points and simulation seeds each time. To repeat a
+sample, pass the seed from the report header, as in `pytest --sample-seed 42`. `make test-all` runs
+all of them.
 """
 
 import fcntl
@@ -29,7 +30,7 @@ from dledger_py.storage.files import RealFile, RealFiles
 from tests.forked_servers import ForkServer
 
 CLUSTER_SETTINGS = {"transaction_timeout_ms": "500"}
-"""An unfinished transaction is checked soon."""
+"""The check-back for an unfinished transaction comes soon."""
 
 PLAIN_LOG_LINES = (
     structlog.processors.add_log_level,
@@ -54,16 +55,17 @@ def pytest_configure(config: pytest.Config) -> None:
         deadline=None,
         suppress_health_check=[HealthCheck.too_slow],
     )
-    settings.load_profile("steady")  # the same examples in each run; a busy machine fails none
+    # Use the same examples in every run, and let no example fail because the machine is busy.
+    settings.load_profile("steady")
     if config.option.sample_seed is None:
-        given = getattr(config, "workerinput", {})  # of a worker of pytest-xdist
+        given = getattr(config, "workerinput", {})  # Only pytest-xdist workers have this.
         chosen = SystemRandom().randrange(1_000_000)
         config.option.sample_seed = given.get("sample_seed", chosen)
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_configure_node(node: Any) -> None:
-    """All workers have to choose the same sample."""
+    """Pass the seed to each worker, because all workers must choose the same sample."""
     node.workerinput["sample_seed"] = node.config.option.sample_seed
 
 
@@ -83,7 +85,7 @@ def _sample_of(config: pytest.Config) -> str:
 
 
 def some(config: pytest.Config, name: str, cases: Iterable[Any], count: int) -> list[Any]:
-    """`count` of the cases in their order, chosen by the name and the seed of this run."""
+    """Return `count` cases in their original order, chosen by the name and this run's seed."""
     found = list(cases)
     if config.option.exhaustive or count >= len(found):
         return found
@@ -93,18 +95,18 @@ def some(config: pytest.Config, name: str, cases: Iterable[Any], count: int) -> 
 
 @pytest.fixture
 def sample(request: pytest.FixtureRequest) -> Callable[[Iterable[Any], int], list[Any]]:
-    """`sample(cases, count)`: some of a test's cases, or all of them with `--exhaustive`."""
+    """Return `sample(cases, count)`, which picks some cases, or all with `--exhaustive`."""
     return lambda cases, count: some(request.config, request.node.nodeid, cases, count)
 
 
 @pytest.fixture(scope="session")
 def exhaustive(pytestconfig: pytest.Config) -> bool:
-    """Whether a test is to run at its full size."""
+    """Return whether tests should run at their full size."""
     return pytestconfig.option.exhaustive
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Of a test that is marked `sampled(count)`, keep that many parameter sets."""
+    """Keep only `count` parameter sets of each test that is marked `sampled(count)`."""
     kept: list[pytest.Item] = []
     for name, group in groupby(items, key=lambda item: item.nodeid.partition("[")[0]):
         cases = list(group)
@@ -118,7 +120,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Any:
-    """One worker rewrites the assertions of a file; the others wait, and read its bytecode."""
+    """Let one worker rewrite a file's assertions, while the others wait for its bytecode."""
     if isinstance(collector, pytest.Module):
         with collector.path.open() as file:
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -127,28 +129,29 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Any:
 
 
 def pytest_runtest_setup() -> None:
-    """To render a crash with all its locals, as structlog does by default, takes seconds."""
+    """Avoid structlog's default rendering of all locals in a traceback, which takes seconds."""
     structlog.configure(processors=list(PLAIN_LOG_LINES))
 
 
 def pytest_sessionstart() -> None:
-    freeze_heap()  # collecting the tests makes little garbage
+    freeze_heap()  # Test collection creates little garbage.
 
 
 def pytest_collection_finish() -> None:
-    """A garbage collection that scans all collected tests stalls a test's event loop."""
+    """Freeze the heap, because scanning all collected tests would stall a test's event loop."""
     gc.collect()
     freeze_heap()
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _forked_servers(exhaustive: bool) -> Iterator[None]:
-    """See `forked_servers`."""
+    """Start servers by forking, as described in `forked_servers`."""
     fork_servers: dict[tuple[bool, str], ForkServer] = {}
     spawn_interpreter = ServerProcess._spawn
 
     def spawn(server: ServerProcess, ready_fd: int) -> Any:
-        if exhaustive or server.module not in SERVERS or server.listeners:  # forks lack them
+        # Forks lack the listeners.
+        if exhaustive or server.module not in SERVERS or server.listeners:
             return spawn_interpreter(server, ready_fd)
         key = (server.name == "n1", os.environ.get("DLEDGER_PURE", "0"))
         if key not in fork_servers:
@@ -158,14 +161,17 @@ def _forked_servers(exhaustive: bool) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ServerProcess, "_spawn", spawn)
         yield
-    for each in fork_servers.values():
-        each.close()
+    for fork_server in fork_servers.values():
+        fork_server.close()
 
 
 @pytest.fixture
 def instant_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A sync that waits for a busy disk would depose a leader with a short election timeout.
-    Tests of power failures do not need it: they use the disks of `storage.fault_injection`."""
+    """Make disk syncs return immediately.
+
+    A sync that waits for a busy disk would depose a leader with a short election timeout. Tests of
+    power failures do not need real syncs, because they use the disks in `storage.fault_injection`.
+    """
     monkeypatch.setattr(RealFile, "fdatasync", lambda self: None)
     monkeypatch.setattr(RealFile, "fsync", lambda self: None)
     monkeypatch.setattr(RealFiles, "fsync_directory", lambda self, directory: None)
@@ -173,18 +179,18 @@ def instant_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def reserved_port() -> Iterator[int]:
-    """A port that no other test gets, even while nothing listens on it."""
+    """Reserve a port that no other test can get, even while nothing listens on it."""
     with closing(PortReservations()) as ports:
         yield ports.take_any()
 
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three brokers and a name server. A test uses topics and groups of its own, and stops no
-    server.
+    """Run three brokers and a name server for the tests of one module.
 
-    The cluster runs in a thread, because an event loop ends with its test. It ends with its module:
-    idle, it would take a tenth of a core from all later tests.
+    Each test must use its own topics and consumer groups, and must not stop a server. The cluster
+    runs in a thread, because each test has its own event loop. It stops at the end of the module,
+    because an idle cluster would take a tenth of a core from all later tests.
     """
     cluster = LocalCluster(tmp_path_factory.mktemp("cluster"), settings=CLUSTER_SETTINGS)
     scope = trio.CancelScope()
@@ -204,7 +210,7 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCl
         ended.add_done_callback(lambda _: ready.set())
         ready.wait()
         if ended.done():
-            ended.result()  # raises what kept the cluster from starting
+            ended.result()  # Raise the error that prevented startup.
         yield cluster
         tokens[0].run_sync_soon(scope.cancel)
         ended.result()

@@ -1,8 +1,8 @@
-"""Starts the servers of a `LocalCluster` by forking a process that has imported them already.
+"""Starts the servers of a `LocalCluster` by forking a process that has already imported them.
 
-Imports take most of a server's start, and the tests start hundreds of servers. The member n1 has a
-fork server of its own, so that each group still has members with different hash seeds.
-`make test-all` and the tests of `dledger cluster` start new interpreters, as users do.
+Imports account for most of a server's startup time, and the tests start hundreds of servers. The
+member n1 has a separate fork server, so that each broker group still has members with different
+hash seeds. `make test-all` and the tests of `dledger cluster` start new interpreters, as users do.
 """
 
 import gc
@@ -20,17 +20,17 @@ MESSAGE_MAX_BYTES = 1 << 17
 
 
 class ForkServer:
-    """Forks brokers and name servers. It ends with this process, and its servers end with it."""
+    """Forks brokers and name servers. It exits with this process, and its servers exit with it."""
 
     def __init__(self):
-        self._lock = threading.Lock()  # shared clusters run in threads
+        self._lock = threading.Lock()  # Shared clusters run in threads.
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             command = [sys.executable, "-P", __file__]
             self._process = subprocess.Popen(command, stdin=theirs, process_group=0)
 
     def spawn(self, server, ready_fd):
-        """As `ServerProcess._spawn`."""
+        """Start a server like `ServerProcess._spawn` does."""
         server.log_path.parent.mkdir(parents=True, exist_ok=True)
         request = {
             "module": server.module,
@@ -52,7 +52,10 @@ class ForkServer:
 
 
 class Forked:
-    """What `ServerProcess` uses of `subprocess.Popen`. The pid is not reused before `wait`."""
+    """The subset of `subprocess.Popen` that `ServerProcess` uses.
+
+    The pid is not reused before `wait` is called.
+    """
 
     def __init__(self, parent, pid):
         self._parent = parent
@@ -67,7 +70,7 @@ class Forked:
 
 def serve():
     gc.disable()
-    mains = {each: importlib.import_module(f"{each}.__main__").main for each in SERVERS}
+    mains = {package: importlib.import_module(f"{package}.__main__").main for package in SERVERS}
     gc.freeze()
     gc.enable()
     parent = os.getpid()

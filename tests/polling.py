@@ -1,4 +1,4 @@
-"""For a loop that waits for a condition which raises no event, and stays true once it is."""
+"""A helper for polling a condition that signals no event and stays true once it becomes true."""
 
 import anyio
 
@@ -6,5 +6,5 @@ POLL_S = 0.005
 
 
 async def wait_next_poll() -> None:
-    """A bare checkpoint would take a whole core, and the GIL from the threads that are awaited."""
+    """Pause briefly. A bare checkpoint would use a whole core and starve other threads of the GIL."""
     await anyio.sleep(POLL_S)

@@ -81,36 +81,38 @@ from dledger_py.remoting.wire.properties import find as find_property
 
 _PORTS = PortReservations()
 DOWN_1, DOWN_2, DOWN_3 = (f"127.0.0.1:{_PORTS.take_any()}" for _ in range(3))
-"""Addresses that these tests keep, and at which nothing listens."""
+"""Addresses that these tests reserve, and on which nothing listens."""
 
 TOPICS = ("Orders", "RMQ_SYS_TRACE_TOPIC", "TBW102", "%RETRY%billing", "%RETRY%left-over")
 POP_TOPICS = ("%RETRY%popping_Orders", "%RETRY%my_Orders", "%RETRY%gone_Orders")
-"""Retries of what group `popping` popped; of a group `my_Orders`; of a group that is no more."""
+"""The retry topics of the pop consumer group `popping`, of the group `my_Orders`, and of a deleted
+group.
+"""
 
 
 @define(eq=False)
 class FakeBroker:
-    """One member that knows one topic and one group."""
+    """A fake broker with one topic and one consumer group."""
 
     changes: list[object] = field(factory=list)
     stored: dict[tuple[str, str], list[bytes]] = field(factory=dict)
-    """Records by topic and key."""
+    """The stored records, keyed by topic and message key."""
     read_queues: int = 3
     behind_in: tuple[int, ...] = (0,)
-    """Queues in which the group has not consumed all."""
+    """The queues in which the consumer group has unconsumed messages."""
     differences: dict[str, dict[str, tuple[str, ...]]] | None = None
-    """Topic, expression, clients of the group."""
+    """The topic, the filter expression and the clients of the consumer group."""
     page_max: int = 64
-    """Messages in one answer to a query by key."""
+    """The maximum number of messages in one response to a query by key."""
     knows_pages: bool = True
-    """Whether it heeds `before_offset`; RocketMQ's do not."""
+    """Whether the broker honours `before_offset`. RocketMQ's brokers do not."""
     none_found: Refused = Refused("nothing", code=ResponseCode.QUERY_NOT_FOUND)
     refuse: Refused | None = None
     answers: bool = True
     figures: dict[str, str] = field(factory=dict)
-    """Of its runtime table, in place of the usual ones."""
+    """Values that override the defaults in the broker's runtime table."""
     when_asked: Callable[[], None] = lambda: None
-    """Called with each question for that table, once the answer is made."""
+    """Called for each request for the runtime table, after the response has been built."""
     group_names: tuple[str, ...] = ("billing", "popping", "my", "my_Orders")
     port: int = 0
 
@@ -184,7 +186,7 @@ class FakeBroker:
         found = []
         for raw in self.stored.get((request.topic, request.key), ()):
             if len(raw) < RECORD_OVERHEAD:
-                return Answer(QueryReply(), body=raw)  # for those who test what is no record
+                return Answer(QueryReply(), body=raw)  # For tests of malformed records.
             record = decode_record(raw)
             before = request.before_offset if self.knows_pages else None
             if record.store_timestamp_ms <= request.end_timestamp and (
@@ -333,7 +335,7 @@ class FakeBroker:
         queue_offset: int = 5,
         stored_ms: int = 1_700_000_000_500,
     ) -> None:
-        """Have a message that is found by this key."""
+        """Store a message that a query for this key finds."""
         host = pack_host("127.0.0.1", self.port)
         record = bytearray(
             encode_record(
@@ -356,7 +358,7 @@ class FakeBroker:
 
 @define(eq=False)
 class FakeCluster:
-    """What a test is given: addresses, and the broker to look into."""
+    """The cluster's addresses, and the fake broker for the test to inspect."""
 
     name_server: str
     broker_address: str
@@ -368,8 +370,10 @@ class FakeCluster:
 async def fake_cluster(
     directory: Path, topics: tuple[str, ...] = TOPICS, *, lost: tuple[str, ...] = ()
 ) -> AsyncIterator[FakeCluster]:
-    """One name server, one broker that leads, one member that is registered and dead, and groups
-    that are *lost*: their last connection ended."""
+    """Run a name server, a leader, and a member that is registered but dead.
+
+    The broker groups in *lost* have lost their last connection to the name server.
+    """
     broker = FakeBroker()
     name_server = NameServer(NamesrvConfig(listen="127.0.0.1:0", data_dir=directory))
     server = Server(routes([broker]), [("127.0.0.1", 0)])

@@ -1,4 +1,4 @@
-"""`Admin` against a real name server and a fake broker."""
+"""Tests of `Admin` against a real name server and a fake broker."""
 
 import re
 from pathlib import Path
@@ -15,7 +15,7 @@ from dledger_py.remoting.router import Refused
 from tests.admin.fake_cluster import DOWN_1, DOWN_2, POP_TOPICS, TOPICS, fake_cluster
 
 
-async def test_every_member_is_listed_and_a_dead_one_with_the_reason(tmp_path: Path) -> None:
+async def test_every_member_is_listed_and_a_dead_member_shows_its_error(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         leader, dead = await Admin(fake.name_server).cluster_list()
 
@@ -30,7 +30,9 @@ async def test_every_member_is_listed_and_a_dead_one_with_the_reason(tmp_path: P
     assert f"{DOWN_1} cannot be reached" in str(dead.failure)
 
 
-async def test_a_group_of_which_no_member_runs_is_listed_and_unhealthy(tmp_path: Path) -> None:
+async def test_a_broker_group_without_running_members_is_listed_as_unhealthy(
+    tmp_path: Path,
+) -> None:
     async with fake_cluster(tmp_path, lost=("broker-b",)) as fake:
         admin = Admin(fake.name_server)
         *_, lost = await admin.cluster_list(cluster="DefaultCluster")
@@ -45,7 +47,7 @@ async def test_a_group_of_which_no_member_runs_is_listed_and_unhealthy(tmp_path:
     assert not health.serves
 
 
-async def test_a_broker_that_hangs_is_a_failure_like_others(tmp_path: Path) -> None:
+async def test_a_hung_broker_is_reported_as_failed(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         fake.broker.answers = False
 
@@ -70,7 +72,7 @@ async def test_topics_are_listed_by_name_server_and_by_cluster(tmp_path: Path) -
     assert groups["TBW102"] == ()
 
 
-async def test_a_topics_queues_come_in_order(tmp_path: Path) -> None:
+async def test_the_queues_of_a_topic_are_listed_in_order(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         queues = await Admin(fake.name_server).topic_status("Orders")
 
@@ -92,7 +94,7 @@ async def test_an_unknown_topic_has_no_route(tmp_path: Path) -> None:
             await Admin(fake.name_server).topic_status("Nobody")
 
 
-async def test_a_topic_is_made_on_the_leaders(tmp_path: Path) -> None:
+async def test_a_topic_is_created_on_the_leaders(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         where = await Admin(fake.name_server).update_topic(
             "New", cluster="DefaultCluster", read_queues=2, write_queues=3, perm=4
@@ -106,7 +108,7 @@ async def test_a_topic_is_made_on_the_leaders(tmp_path: Path) -> None:
     ]
 
 
-async def test_a_refusal_of_the_broker_is_the_answer(tmp_path: Path) -> None:
+async def test_a_broker_error_is_returned_to_the_caller(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         fake.broker.refuse = Refused("the name is no name", code=29)
 
@@ -114,7 +116,7 @@ async def test_a_refusal_of_the_broker_is_the_answer(tmp_path: Path) -> None:
             await Admin(fake.name_server).update_topic("N ew", broker_address=fake.broker_address)
 
 
-async def test_a_deleted_topic_is_gone_from_brokers_and_name_servers(tmp_path: Path) -> None:
+async def test_a_deleted_topic_is_removed_from_brokers_and_name_servers(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         admin = Admin(fake.name_server)
 
@@ -125,7 +127,7 @@ async def test_a_deleted_topic_is_gone_from_brokers_and_name_servers(tmp_path: P
     assert fake.broker.changes == [DeleteTopic(topic="Orders")]
 
 
-async def test_write_permission_is_taken_and_given_back(tmp_path: Path) -> None:
+async def test_write_permission_can_be_revoked_and_restored(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         admin = Admin(fake.name_server)
 
@@ -134,14 +136,14 @@ async def test_write_permission_is_taken_and_given_back(tmp_path: Path) -> None:
     assert counts == (len(TOPICS), len(TOPICS))
 
 
-async def test_what_a_group_popped_and_is_to_get_again_is_no_group(tmp_path: Path) -> None:
+async def test_a_pop_retry_topic_is_not_listed_as_a_consumer_group(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path, TOPICS + POP_TOPICS) as fake:
         groups = await Admin(fake.name_server).consumer_groups()
 
     assert ("billing", "left-over", "my_Orders", "popping") == groups
 
 
-async def test_progress_of_a_group(tmp_path: Path) -> None:
+async def test_the_progress_of_a_consumer_group_is_reported(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         admin = Admin(fake.name_server)
 
@@ -167,16 +169,16 @@ async def test_progress_of_a_group(tmp_path: Path) -> None:
     assert of_other_topic.queues == ()
 
 
-async def test_another_name_server_is_asked_when_one_is_down(tmp_path: Path) -> None:
+async def test_another_name_server_is_used_when_one_is_down(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         admin = Admin(f"{DOWN_1};{fake.name_server}")
 
         assert await admin.topic_list() == TOPICS
-        with pytest.raises(Unreachable):  # a change must reach all of them
+        with pytest.raises(Unreachable):  # A change must reach every name server.
             await admin.delete_topic("Orders", cluster="DefaultCluster")
 
 
-async def test_no_name_server_is_unreachable() -> None:
+async def test_unreachable_is_raised_if_no_name_server_responds() -> None:
     with trio.fail_after(5), pytest.raises(Unreachable):
         await Admin(DOWN_1).cluster_list()
 
@@ -188,7 +190,9 @@ async def test_no_name_server_is_unreachable() -> None:
         ((), "no cluster is registered"),
     ],
 )
-async def test_a_change_needs_a_cluster_unless_there_is_one(names, reason, monkeypatch) -> None:
+async def test_a_change_needs_a_cluster_name_unless_there_is_exactly_one_cluster(
+    names, reason, monkeypatch
+) -> None:
     async def cluster_routes(_admin: Admin) -> ClusterInfo:
         return ClusterInfo(cluster_addr_table=dict.fromkeys(names, ()))
 
@@ -198,7 +202,7 @@ async def test_a_change_needs_a_cluster_unless_there_is_one(names, reason, monke
         await Admin(DOWN_1).update_topic("T")
 
 
-def test_lag_is_counted_against_the_leader_of_the_same_group() -> None:
+def test_lag_is_measured_against_the_leader_of_the_same_broker_group() -> None:
     def member(broker: str, broker_id: int, **runtime: str) -> MemberState:
         return MemberState(
             cluster="c",

@@ -1,4 +1,4 @@
-"""What becomes of a dead letter's properties when it is sent again."""
+"""Tests of the properties of a dead letter that is resent."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -9,7 +9,7 @@ from dledger_py.admin.dead_letters import resend_dead_letter
 
 
 @pytest.mark.parametrize("to", [None, "elsewhere"])
-async def test_a_committed_message_is_not_half_again(to) -> None:
+async def test_a_committed_message_is_not_resent_as_a_half_message(to) -> None:
     sent: list[dict[str, str]] = []
 
     async def send(*_args: Any, properties: dict[str, str], **_how: Any) -> None:

@@ -1,4 +1,4 @@
-"""A definitions file is read as its author meant it, or refused with the line and the remedy."""
+"""Tests of parsing definitions files, and of errors that give the line and a remedy."""
 
 import json
 
@@ -57,7 +57,7 @@ def group(members):
         pytest.param(topic(f'"perm": {"9" * 5_000}'), "a number that is too long", id="long"),
     ],
 )
-def test_a_mistake_is_refused_with_its_line_and_a_remedy(text, complaint):
+def test_an_invalid_file_is_rejected_with_the_line_and_a_remedy(text, complaint):
     with pytest.raises(DefinitionsError, match=complaint):
         from_text(text)
 
@@ -75,7 +75,7 @@ def test_a_mistake_is_refused_with_its_line_and_a_remedy(text, complaint):
         '"perm": 4, "order": null, "topicName": "Refunds"',
     ],
 )
-def test_harmless_variations_are_read_alike(members):
+def test_equivalent_spellings_are_parsed_identically(members):
     assert {"Refunds": {"topicName": "Refunds", "perm": 4}} == from_text(topic(members)).topics
 
 
@@ -88,7 +88,7 @@ def test_all_problems_are_listed_up_to_a_limit():
     assert (PROBLEMS_MAX, "and 3 more problems") == (len(listed), last)
 
 
-def test_the_keys_that_rocketmq_writes_are_accepted_and_unused_ones_are_named():
+def test_rocketmq_keys_are_accepted_and_unused_keys_are_reported():
     policy = {"type": "EXPONENTIAL", "exponentialRetryPolicy": {"initial": 5, "max": 9}}
     settings = {"groupName": "billing", "groupRetryPolicy": policy}
     document = {

@@ -1,4 +1,4 @@
-"""Reading a topic without a group: what ends it, and with which error."""
+"""Tests of the errors that stop reading a topic without a consumer group."""
 
 from datetime import UTC, datetime
 from types import SimpleNamespace
@@ -14,7 +14,7 @@ START = datetime.fromtimestamp(0, UTC)
 
 
 class OneQueue:
-    """A client of a topic whose only queue has messages without end, or refuses every pull."""
+    """A fake client for a topic with one endless queue. It can also reject every pull."""
 
     def __init__(self, refusal: ResponseError | None = None) -> None:
         self._refusal = refusal
@@ -38,18 +38,18 @@ class OneQueue:
         return SimpleNamespace(messages=[message], next_offset=offset + 1, status=PullStatus.FOUND)
 
 
-def _not_told(error: ClientError) -> None:
+def _unexpected_error(error: ClientError) -> None:
     raise AssertionError(error)
 
 
 async def read(client: Any, ending: type[BaseException] | None = None) -> None:
-    async with open_tail(client, "T", start=START, on_failure=_not_told) as messages:
+    async with open_tail(client, "T", start=START, on_failure=_unexpected_error) as messages:
         async for _ in messages:
             if ending is not None:
                 raise ending
 
 
-async def test_a_refused_expression_ends_the_reading() -> None:
+async def test_a_rejected_filter_expression_stops_the_reader() -> None:
     refusal = ResponseError(ResponseCode.SUBSCRIPTION_PARSE_FAILED, "no expression")
 
     with pytest.raises(ResponseError, match="no expression"):
@@ -57,6 +57,6 @@ async def test_a_refused_expression_ends_the_reading() -> None:
 
 
 @pytest.mark.parametrize("ending", [BrokenPipeError, KeyboardInterrupt])
-async def test_what_ends_the_reader_comes_through_as_it_is(ending: type[BaseException]) -> None:
+async def test_an_exception_in_the_reader_propagates_unchanged(ending: type[BaseException]) -> None:
     with pytest.raises(ending):
         await read(OneQueue(), ending)

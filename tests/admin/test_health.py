@@ -1,4 +1,4 @@
-"""Whether a cluster is healthy, judged by the answers of its servers."""
+"""Tests of the health check, which evaluates the responses of a cluster's servers."""
 
 from typing import Any
 
@@ -16,7 +16,7 @@ DOWN = "cannot be reached"
 
 
 def member(number: int, **figures: Any) -> MemberState:
-    """n0 leads in term 3 and the others follow it, unless told otherwise."""
+    """Return a member's state. By default, n0 is the leader in term 3 and the others follow it."""
     table = {
         "raftNode": f"n{number}",
         "raftRole": "follower" if number else "leader",
@@ -37,7 +37,7 @@ def member(number: int, **figures: Any) -> MemberState:
 
 
 def down(number: int) -> MemberState:
-    """Registered, or not: it does not answer."""
+    """Return the state of a member that does not respond, whether or not it is registered."""
     return MemberState(
         cluster="c",
         broker_name="broker-a",
@@ -49,7 +49,7 @@ def down(number: int) -> MemberState:
 
 
 def name_server(*numbers: int, address: str = "ns1", group: str = "broker-a") -> NameServerState:
-    """One that knows these members of a group."""
+    """Return the state of a name server at which these members of a broker group are registered."""
     addresses = {number: f"h:{number}" for number in numbers}
     groups = {group: BrokerData(broker_name=group, broker_addrs=addresses)} if numbers else {}
     return NameServerState(address=address, info=ClusterInfo(broker_addr_table=groups))
@@ -199,7 +199,7 @@ def test_findings_have_a_severity_and_a_text(case: str) -> None:
     health, severity, texts = CASES[case]
 
     assert severity is health.severity
-    assert texts == [each.text for each in health.findings][: len(texts)]
+    assert texts == [finding.text for finding in health.findings][: len(texts)]
     assert bool(texts) == bool(health.findings)
     assert (severity is Severity.NOTE, severity is not Severity.UNAVAILABLE) == (
         health.healthy,
@@ -207,7 +207,7 @@ def test_findings_have_a_severity_and_a_text(case: str) -> None:
     )
 
 
-def test_a_group_tells_how_many_of_its_voters_are_ready() -> None:
+def test_a_broker_group_reports_how_many_voters_are_ready() -> None:
     (whole,) = judged(member(0), member(1), member(2)).groups
     (reduced,) = judged(member(0), member(1, raftDurableIndex="1"), down(2)).groups
 
@@ -215,38 +215,42 @@ def test_a_group_tells_how_many_of_its_voters_are_ready() -> None:
     assert (3, 1) == (reduced.voters, reduced.voters_ready)
 
 
-def test_a_broker_without_raft_is_judged_by_its_master() -> None:
-    """Such as RocketMQ's own."""
+def test_the_health_of_a_broker_without_raft_depends_on_its_master() -> None:
+    """RocketMQ's own brokers are an example."""
     master, slave = (
         MemberState(
-            cluster="c", broker_name="broker-a", broker_id=each, address=f"h:{each}", runtime={}
+            cluster="c",
+            broker_name="broker-a",
+            broker_id=broker_id,
+            address=f"h:{broker_id}",
+            runtime={},
         )
-        for each in (0, 1)
+        for broker_id in (0, 1)
     )
 
     assert evaluate_health((name_server(0, 1),), (master, slave)).healthy
     assert not evaluate_health((name_server(0, 1),), (down(0), slave)).serves
 
 
-def test_members_that_no_name_server_knows_are_found_in_the_log() -> None:
+def test_unregistered_members_are_found_in_the_log() -> None:
     known = identified((member(0), down(1)))
     (missing,) = unregistered(known)
 
-    assert [("n0", "voter"), ("n1", "voter")] == [(each.node, each.membership) for each in known]
+    assert [("n0", "voter"), ("n1", "voter")] == [(state.node, state.membership) for state in known]
     assert ("n2", "h:2", NOT_REGISTERED_ID) == (missing.node, missing.address, missing.broker_id)
 
 
-def test_a_version_that_does_not_tell_addresses_leaves_one_name_to_guess() -> None:
+def test_one_node_name_is_inferred_if_an_old_version_reports_no_addresses() -> None:
     leader = member(0, raftClientAddresses="")
 
     assert ["n0", "n1", "n2"] == [
-        each.node for each in identified((leader, member(1, raftClientAddresses=""), down(2)))
+        state.node for state in identified((leader, member(1, raftClientAddresses=""), down(2)))
     ]
-    assert ["n0", ""] == [each.node for each in identified((leader, down(2)))]
-    assert [""] * 2 == [each.address for each in unregistered(identified((leader,)))]
+    assert ["n0", ""] == [state.node for state in identified((leader, down(2)))]
+    assert [""] * 2 == [state.address for state in unregistered(identified((leader,)))]
 
 
-def test_the_members_that_either_name_server_knows_count() -> None:
+def test_members_registered_at_either_name_server_are_included() -> None:
     stale = ClusterInfo(
         broker_addr_table={
             "broker-a": BrokerData(broker_name="broker-a", broker_addrs={0: "h:1", 4: "h:4"})

@@ -1,4 +1,4 @@
-"""Messages found by key and id, who consumed them, their traces; against a fake broker."""
+"""Tests of message queries by key and id, consumption status and traces, against a fake broker."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from tests.admin.fake_cluster import fake_cluster
 UNIQUE_ID = "0A000009162E18B4AAC2000000000000"
 
 
-async def test_messages_with_a_key_come_newest_first(tmp_path: Path) -> None:
+async def test_a_query_by_key_returns_the_newest_message_first(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         fake.broker.put("Orders", "k1", b"old", position=10, stored_ms=1000)
         fake.broker.put("Orders", "k1", b"new", position=20, stored_ms=2000)
@@ -24,16 +24,16 @@ async def test_messages_with_a_key_come_newest_first(tmp_path: Path) -> None:
         with pytest.raises(NoRoute):
             await messages.search(admin, "Nobody", "k1")
 
-    assert [b"new", b"old"] == [each.body for each in found]
+    assert [b"new", b"old"] == [message.body for message in found]
     assert ("broker-a", 0) == (found[0].queue.broker, found[0].queue.queue_id)
     assert () == none
 
 
 @pytest.mark.parametrize("knows_pages", [True, False])
-async def test_as_many_messages_with_a_key_come_as_are_asked_for(
+async def test_a_query_by_key_returns_the_requested_number_of_messages(
     tmp_path: Path, knows_pages: bool
 ) -> None:
-    """By as many questions as it takes; a broker of RocketMQ is asked for earlier times."""
+    """The query uses as many requests as necessary. For a RocketMQ broker, it pages by timestamp."""
     async with fake_cluster(tmp_path) as fake:
         fake.broker.page_max, fake.broker.knows_pages = 3, knows_pages
         for number in range(1, 8):
@@ -44,12 +44,12 @@ async def test_as_many_messages_with_a_key_come_as_are_asked_for(
         some = await messages.search(admin, "Orders", "k", most=3)
 
     newest_first = [b"7", b"6", b"5", b"4", b"3", b"2", b"1"]
-    assert newest_first == [each.body for each in every.messages]
-    assert newest_first[:3] == [each.body for each in some.messages]
+    assert newest_first == [message.body for message in every.messages]
+    assert newest_first[:3] == [message.body for message in some.messages]
     assert (False, True) == (every.more, some.more)
 
 
-async def test_a_search_that_a_broker_gives_up_keeps_what_was_found(tmp_path: Path) -> None:
+async def test_a_search_that_the_broker_abandons_returns_partial_results(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         fake.broker.page_max = 1
         fake.broker.put("Orders", "k", b"x")
@@ -63,7 +63,7 @@ async def test_a_search_that_a_broker_gives_up_keeps_what_was_found(tmp_path: Pa
 
 
 async def test_a_message_is_found_by_either_id(tmp_path: Path) -> None:
-    """Both kinds look alike: the broker's names a member that is registered."""
+    """Both kinds of id look alike, but a broker-assigned id contains a registered member's address."""
     async with fake_cluster(tmp_path) as fake:
         fake.broker.put("Orders", UNIQUE_ID, b"x", properties={"UNIQ_KEY": UNIQUE_ID}, position=77)
         admin, port = Admin(fake.name_server), fake.broker.port
@@ -79,7 +79,7 @@ async def test_a_message_is_found_by_either_id(tmp_path: Path) -> None:
         assert () == await messages.by_id(admin, "Orders", "F" * 32)
 
 
-async def test_a_malformed_message_in_an_answer_is_an_error(tmp_path: Path) -> None:
+async def test_a_malformed_message_in_a_response_is_an_error(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         fake.broker.stored["Orders", "k1"] = [b"not a record"]
         with pytest.raises(MalformedAnswer):
@@ -94,7 +94,7 @@ async def test_a_malformed_message_in_an_answer_is_an_error(tmp_path: Path) -> N
         (9, ConsumeStatus.NOT_CONSUME_YET, "2 messages before it in its queue"),
     ],
 )
-async def test_who_has_consumed_a_message(
+async def test_the_consumer_groups_that_consumed_a_message_are_reported(
     tmp_path: Path, offset: int, standing: ConsumeStatus, detail: str
 ) -> None:
     async with fake_cluster(tmp_path) as fake:
@@ -106,7 +106,7 @@ async def test_who_has_consumed_a_message(
     assert (Track(group="billing", standing=standing, detail=detail),) == tracks
 
 
-async def test_a_trace_is_put_together_from_its_messages(tmp_path: Path) -> None:
+async def test_a_trace_is_assembled_from_its_trace_messages(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
         topic = messages.TRACE_TOPIC
         sent = f"Pub|1|R|pg|Orders|{UNIQUE_ID}|t|k|h:1|5|3|0|o|true"
@@ -118,8 +118,9 @@ async def test_a_trace_is_put_together_from_its_messages(tmp_path: Path) -> None
         trace = await messages.trace(Admin(fake.name_server), UNIQUE_ID)
         nothing = await messages.trace(Admin(fake.name_server), "another")
 
-    assert ["pg"] == [each.group for each in trace.sent]
+    assert ["pg"] == [sent.group for sent in trace.sent]
     assert [("cg", 2, True, 4)] == [
-        (each.group, each.begun_ms, each.success, each.cost_ms) for each in trace.consumed
+        (consumed.group, consumed.begun_ms, consumed.success, consumed.cost_ms)
+        for consumed in trace.consumed
     ]
     assert not nothing.known

@@ -1,4 +1,4 @@
-"""Reading `plain_acl.yml`."""
+"""Tests of parsing `plain_acl.yml`."""
 
 import traceback
 from itertools import product
@@ -12,7 +12,7 @@ from dledger_py.admin.access import as_acls
 ACCOUNT = "accounts:\n- accessKey: app\n  secretKey: hunter2\n"
 
 
-def test_a_topics_permission_replaces_the_default_for_both_actions():
+def test_a_topic_permission_replaces_the_default_for_both_actions():
     for default, own in product(["DENY", "PUB", "SUB", "PUB|SUB", "SUB|PUB", "pub"], repeat=2):
         text = f"{ACCOUNT}  defaultTopicPerm: {default}\n  topicPerms: [t = {own}, o*=PUB]"
         (account,) = plain_acl.from_text(text).accounts
@@ -25,7 +25,7 @@ def test_a_topics_permission_replaces_the_default_for_both_actions():
 
 
 @pytest.mark.parametrize("secret", ["01234567", "1_000", "1.50", "yes", "2024-13-45", "pä#ss"])
-def test_secrets_are_read_as_written_in_any_unicode_file(tmp_path, secret):
+def test_secrets_are_read_verbatim_in_any_unicode_encoding(tmp_path, secret):
     for encoding in ("utf-8-sig", "utf-16"):
         path = tmp_path / encoding
         path.write_bytes(
@@ -34,13 +34,13 @@ def test_secrets_are_read_as_written_in_any_unicode_file(tmp_path, secret):
         assert plain_acl.read(path).accounts[0].secret_key == secret
 
 
-def test_notes_list_what_is_not_carried_over():
+def test_notes_list_the_settings_that_are_not_imported():
     found = plain_acl.from_text(
         "globalWhiteRemoteAddresses: [10.0.0.*]\naccounts:\n"
         "- &first {accessKey: a, secretKey: hunter2, admin: yes, topicPerms: [t=DENY]}\n"
         "- {<<: *first, admin: no, whiteRemoteAddress: hunter2}"
     )
-    assert [each.super_user for each in found.accounts] == [True]
+    assert [account.super_user for account in found.accounts] == [True]
     for note, says in zip(found.notes, ["10.0.0.*", "Super", "whiteRemote", "twice"], strict=True):
         assert says in note
     assert "hunter2" not in repr(found)
@@ -50,8 +50,8 @@ def test_notes_list_what_is_not_carried_over():
     "line",
     [
         *(
-            b"secretKey: " + each
-            for each in (b"*hunter2", b"!hunter2 x", b'"hunter2', b"[hunter2]")
+            b"secretKey: " + secret
+            for secret in (b"*hunter2", b"!hunter2 x", b'"hunter2', b"[hunter2]")
         ),
         b"secretKey: hunter2\xe9",
         b"  secretKey hunter2",
@@ -75,7 +75,7 @@ def test_a_misspelled_key_gets_a_suggestion():
         plain_acl.from_text("accounts:\n- accessKey: shop\n  topicPerm: []\n")
 
 
-def test_a_topic_with_two_permissions_is_pointed_out():
+def test_a_topic_with_two_permissions_is_reported():
     account = "- accessKey: shop\n  secretKey: 0123456789\n  topicPerms:\n  - a=DENY\n  - a=PUB\n"
 
     (note,) = plain_acl.from_text(f"accounts:\n{account}").notes
@@ -83,6 +83,6 @@ def test_a_topic_with_two_permissions_is_pointed_out():
     assert "line 6: this name appears twice; the last permission is used" == note
 
 
-def test_the_fence_of_a_code_block_is_named():
+def test_a_markdown_code_fence_in_the_file_is_reported():
     with pytest.raises(plain_acl.InvalidAclFile, match=r"line 1, .*Markdown code fence"):
         plain_acl.from_text("```yaml\naccounts: []\n```\n")

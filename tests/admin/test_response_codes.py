@@ -1,4 +1,4 @@
-"""The names of response codes in error messages."""
+"""Tests of the names of response codes in error messages."""
 
 import pytest
 

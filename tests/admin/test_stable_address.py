@@ -1,4 +1,4 @@
-"""`Admin` and the console through a stable address that leads to a follower of a real group."""
+"""Tests of `Admin` and the console through a stable address that points to a real follower."""
 
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
@@ -51,7 +51,7 @@ class Balancer:
 
 @frozen
 class OutsideAdmin(Admin):
-    """It reaches only the name server and the stable address."""
+    """An `Admin` that can reach only the name server and the stable address."""
 
     stable_address: str = ""
 
@@ -63,7 +63,7 @@ class OutsideAdmin(Admin):
 
 @asynccontextmanager
 async def open_group(folder):
-    """Yields the group, its balancer and an Admin."""
+    """Yield a broker group, its load balancer and an `Admin`."""
     with closing(PortReservations()) as ports:
         balancer = Balancer(ports.take_any())
         name_server = NameServer(NamesrvConfig(listen="127.0.0.1:0", data_dir=folder))
@@ -111,13 +111,11 @@ async def test_members_are_shown_and_the_stable_address_is_checked(tmp_path):
         assert "not a member of this group" in finding.text
 
 
-async def test_a_machine_that_reaches_only_a_follower_gets_the_results_of_the_group(
-    tmp_path, monkeypatch
-):
+async def test_a_client_that_reaches_only_a_follower_gets_up_to_date_results(tmp_path, monkeypatch):
     async with open_group(tmp_path) as (group, balancer, inside):
         admin = OutsideAdmin(inside.name_servers, PATIENCE_S, stable_address=balancer.address)
         leader, (follower, other) = await group.wait_leader(), await group.wait_followers()
-        # The follower never learns of the topic, which stands for a lag of any length.
+        # The follower never learns of the topic, which simulates an arbitrarily long lag.
         table = type(follower.broker.context.state.topics)
         stale = follower.broker.context.state.topics
 
@@ -139,7 +137,7 @@ async def test_a_machine_that_reaches_only_a_follower_gets_the_results_of_the_gr
                 balancer.target = follower.address
                 progress = await admin.consumer_progress("billing", topic="Orders")
         assert (1, 1) == (progress.lag, progress.inflight)
-        for member in group.members.values():  # as each member does every few seconds
+        for member in group.members.values():  # Each member does this every few seconds.
             list(member.broker.context.rates.sampling(int(trio.current_time()) + HISTORY_UPDATE_S))
         for name, key in (("TOPIC_PUT_NUMS", "Orders"), ("GROUP_GET_NUMS", "Orders@billing")):
             reply = await admin.ask(balancer.address, ViewStatistic(stats_name=name, stats_key=key))

@@ -1,4 +1,4 @@
-"""What `dledger health` makes of a stable address, judged by the responses of the servers."""
+"""Tests of the findings that `dledger health` reports about a stable address."""
 
 import pytest
 from attrs import evolve
@@ -104,7 +104,7 @@ def test_each_situation_has_its_findings_and_severities(case):
         assert text in finding.text
 
 
-def test_the_addresses_of_name_servers_and_of_members_are_tried_once_each():
+def test_addresses_from_name_servers_and_members_are_each_tried_once():
     assert (VIP, OTHER) == addresses_of(members(OTHER, VIP, ""), [showing(""), showing(VIP)])
 
 
@@ -123,7 +123,7 @@ def test_a_member_of_an_earlier_release_is_recognised_by_its_node():
     assert wrong_destination(earlier.runtime, AGREEING) is not None
 
 
-def test_a_certificate_that_lacks_the_stable_name_is_explained():
+def test_a_certificate_without_the_stable_host_name_is_explained():
     error = TlsFailed("mq.test:10911", "its certificate is not accepted: Hostname mismatch")
 
     assert describe_failure("mq.test:10911", error).endswith("member must be valid for mq.test")

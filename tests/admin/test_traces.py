@@ -1,4 +1,4 @@
-"""Trace records as Java's client, Go's and older ones write them, and malformed ones."""
+"""Tests of parsing trace records from Java, Go and older clients, including malformed records."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,7 +19,7 @@ OFFSET_ID = "0A00000100002A9F00000000000003E8"
 
 
 def body(*records: str) -> bytes:
-    """Records with | between fields."""
+    """Build a message body from records whose fields are separated by `|`."""
     return "".join(record.replace("|", "\x01") + "\x02" for record in records).encode()
 
 
@@ -45,24 +45,24 @@ SENT_EXPECTED = {
 }
 
 
-def test_a_send_as_javas_client_tells_it() -> None:
+def test_a_send_record_from_the_java_client_is_parsed() -> None:
     assert [Sent(**SENT_EXPECTED)] == parse(body(SENT)).records
 
 
-def test_a_send_as_gos_client_tells_it() -> None:
+def test_a_send_record_from_the_go_client_is_parsed() -> None:
     found = parse(body(f"{SENT}|10.0.0.9"))
 
     assert [Sent(**(SENT_EXPECTED | {"client_host": "10.0.0.9"}))] == found.records
 
 
-def test_a_send_as_old_clients_tell_it() -> None:
+def test_a_send_record_from_an_old_client_is_parsed() -> None:
     old = SENT.replace(f"{OFFSET_ID}|", "").replace("TagA|k1", "null|null").replace("true", "false")
     changed = {"offset_message_id": "", "tags": "", "keys": "", "success": False}
 
     assert [Sent(**(SENT_EXPECTED | changed))] == parse(body(old)).records
 
 
-def test_other_records() -> None:
+def test_other_record_types_are_parsed() -> None:
     found = parse(
         body(
             f"SubBefore|1700000000010|R|cg|req1|{ID}|2|null",
@@ -107,7 +107,7 @@ def test_other_records() -> None:
     ] == found.records
 
 
-def test_what_cannot_be_read_is_counted_and_hides_nothing() -> None:
+def test_unreadable_records_are_counted_and_do_not_hide_other_records() -> None:
     found = parse(
         body(
             "Pub|soon|R|pg|T|id|t|k|h|5|3|0|o|true",
@@ -125,12 +125,13 @@ def test_what_cannot_be_read_is_counted_and_hides_nothing() -> None:
     assert 7 == found.unreadable
 
 
-def test_a_consumption_is_joined_by_its_request() -> None:
+def test_consumption_records_are_joined_by_request_id() -> None:
     trace = trace_of(
         ID,
         [
             body(SENT),
-            body(SENT, f"SubAfter|r2|{ID}|9|false|null|1|5|cg"),  # twice, and an end before
+            # A duplicate, and an end before its start.
+            body(SENT, f"SubAfter|r2|{ID}|9|false|null|1|5|cg"),
             body(f"SubBefore|1000|R|cg|r1|{ID}|0|null", f"SubAfter|r1|{ID}|4|true|null|0|1004|cg"),
             body(f"SubBefore|2000|R|cg|r2|{ID}|1|null", f"SubBefore|3000|R|audit|r3|{ID}|0|null"),
             body("SubBefore|1|R|cg|r9|another|0|null"),
@@ -187,8 +188,8 @@ PIECES = st.sampled_from(
 
 
 @given(st.one_of(st.binary(), st.lists(PIECES, max_size=60).map(lambda p: "".join(p).encode())))
-def test_any_bytes_are_parsed(data: bytes) -> None:
-    """Each record is read or counted."""
+def test_arbitrary_bytes_can_be_parsed(data: bytes) -> None:
+    """Each record is either parsed or counted as unreadable."""
     found = parse(data)
     texts = [text for text in data.decode(errors="replace").split("\x02") if text]
 
@@ -196,7 +197,9 @@ def test_any_bytes_are_parsed(data: bytes) -> None:
 
 
 @given(st.integers(min_value=0, max_value=400), st.binary(max_size=4))
-def test_a_record_that_was_truncated_or_spoilt_is_read_or_counted(at: int, spoilt: bytes) -> None:
+def test_a_truncated_or_corrupt_record_is_parsed_or_counted_as_unreadable(
+    at: int, spoilt: bytes
+) -> None:
     whole = body(SENT, f"SubBefore|1000|R|cg|r1|{ID}|0|null")
     trace = trace_of(ID, [whole[:at] + spoilt + whole[at + 1 :]])
 

@@ -1,4 +1,4 @@
-"""Runs `dledger` in this process, against a fake cluster in a thread."""
+"""Fixtures that run `dledger` in this process, against a fake cluster in a thread."""
 
 import sys
 import threading
@@ -17,7 +17,7 @@ from tests.admin.fake_cluster import FakeCluster, fake_cluster
 
 @frozen
 class Ended:
-    """How a command ended."""
+    """The exit code and output of a command."""
 
     code: int
     out: str
@@ -31,11 +31,14 @@ Dledger = Callable[..., Ended]
 def dledger(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> Dledger:
-    """`dledger("admin", "clusterList", …)`, without a terminal, for a user who saved nothing."""
+    """Return a function that runs a command, as in `dledger("admin", "clusterList", …)`.
+
+    The command has no terminal and no saved settings.
+    """
     for name in VARIABLES:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setattr(sys, "argv", sys.argv)  # a server that is started replaces it
+    monkeypatch.setattr(sys, "argv", sys.argv)  # Starting a server replaces `sys.argv`.
     assert not sys.stdout.isatty()
 
     def run(*arguments: str) -> Ended:
@@ -50,14 +53,14 @@ def dledger(
 
 @pytest.fixture
 def _no_log_lines() -> Iterator[None]:
-    """The servers share this process; their lines would stand among the command's."""
+    """Silence the servers, whose log lines would otherwise be mixed with the command's output."""
     with structlog.testing.capture_logs():
         yield
 
 
 @pytest.fixture
 def fake(tmp_path: Path, _no_log_lines: None) -> Iterator[FakeCluster]:
-    """A cluster to ask, on another thread: a command has an event loop of its own."""
+    """Run a fake cluster in another thread, because each command runs its own event loop."""
     started = threading.Event()
     holder: list[tuple[FakeCluster, trio.lowlevel.TrioToken, trio.CancelScope]] = []
 

@@ -1,4 +1,4 @@
-"""`dledger access` and its users, against two broker groups that enforce access control and TLS."""
+"""Tests of `dledger access` against two broker groups that enforce access control and TLS."""
 
 import io
 import json
@@ -42,7 +42,7 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture
 def access(dledger, cluster, monkeypatch, tmp_path):
-    """Runs a command with the cluster key, and checks its exit code."""
+    """Return a function that runs a command with the cluster key and checks its exit code."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DLEDGER_NAMESRV", cluster.namesrv_address)
     monkeypatch.setenv("DLEDGER_TLS_CA", cluster.settings["tls.ca"])
@@ -58,11 +58,12 @@ def access(dledger, cluster, monkeypatch, tmp_path):
 
 def user(access, name):
     return next(
-        (each for each in json.loads(access("users --json").out) if each["name"] == name), None
+        (account for account in json.loads(access("users --json").out) if account["name"] == name),
+        None,
     )
 
 
-def test_init_prints_the_secret_once_and_replaces_a_lost_one_only_if_asked(access, dledger):
+def test_init_prints_the_secret_once_and_replaces_it_only_on_request(access, dledger):
     assert access("init --save old").out == Path("old").read_text()
     assert "--replace" in access("init", 1).err
     assert access("init --replace --save old", 1).out == ""
@@ -73,7 +74,7 @@ def test_init_prints_the_secret_once_and_replaces_a_lost_one_only_if_asked(acces
     assert "access denied" in dledger("health", "--credentials-file", "old").err
 
 
-def test_policies_decide_what_commands_may_do(access, dledger):
+def test_policies_determine_which_commands_are_allowed(access, dledger):
     assert access("add-user shop --secret-stdin --save shop", stdin=b"hunter2\r\n").out == ""
     assert tomllib.loads(Path("shop").read_text())["secret_key"] == "hunter2"
     send = ("send", "sales", "x", "--credentials-file", "shop")
@@ -92,7 +93,7 @@ def test_policies_decide_what_commands_may_do(access, dledger):
     assert not Path("unused").exists()
 
 
-def test_a_partial_failure_is_named_and_a_repetition_completes_it(access, monkeypatch):
+def test_a_partial_failure_is_reported_and_a_rerun_completes_the_change(access, monkeypatch):
     ask = GroupEndpoint.ask
 
     async def failing(group, request, body=b""):
@@ -110,7 +111,7 @@ def test_a_partial_failure_is_named_and_a_repetition_completes_it(access, monkey
     assert user(access, "half")["missingIn"] == []
 
 
-def test_import_takes_a_whole_valid_file_or_nothing(access, cluster):
+def test_import_applies_a_valid_file_completely_or_changes_nothing(access, cluster):
     text = "accounts:\n- {accessKey: old, secretKey: 01234567, topicPerms: [legacy=PUB]}\n"
     Path("good").write_text(text)
     Path("bad").write_text(text + "- {accessKey: no name, secretKey: x}")
@@ -130,7 +131,7 @@ def test_import_takes_a_whole_valid_file_or_nothing(access, cluster):
         mq.send("legacy", b"x")
 
 
-async def test_pub_and_sub_suffice_for_transactions_order_pop_and_replies(cluster):
+async def test_pub_and_sub_suffice_for_transactions_ordering_pop_and_replies(cluster):
     admin = cluster.admin()
     for name, resources in (("Pub", ["Topic:t"]), ("Sub", ["Topic:t", "Group:g*"])):
         await admin.create_user(name, "s")

@@ -1,4 +1,4 @@
-"""`dledger admin`: mqadmin's names, plain columns, JSON, and exit codes."""
+"""Tests of `dledger admin`: mqadmin's command names, table and JSON output, and exit codes."""
 
 import json
 from typing import Any
@@ -14,7 +14,7 @@ from tests.admin.fake_cluster import DOWN_1, DOWN_2, DOWN_3, TOPICS, FakeCluster
 
 
 def lines(text: str) -> list[str]:
-    """Without alignment."""
+    """Return the lines of the output without their alignment padding."""
     return [" ".join(line.split()) for line in text.splitlines()]
 
 
@@ -26,7 +26,7 @@ def test_cluster_list(dledger: Any, fake: FakeCluster) -> None:
         f"DefaultCluster broker-a 0 {fake.broker_address} V5_3_3 leader 7 12.50 3.00 n0 1.2.3",
         f"DefaultCluster broker-a 2 {DOWN_1} down n3",
     ]
-    assert ended.code == 1  # one member does not answer
+    assert ended.code == 1  # One member does not respond.
     assert f"{DOWN_1} cannot be reached" in ended.err
 
 
@@ -62,9 +62,7 @@ def test_cluster_list_as_json(dledger: Any, fake: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("command", ["clusterList", "raftStatus"])
-def test_members_that_no_name_server_knows_are_shown(
-    dledger: Any, fake: FakeCluster, command: str
-) -> None:
+def test_unregistered_members_are_shown(dledger: Any, fake: FakeCluster, command: str) -> None:
     fake.broker.figures = {
         "raftMembership": "n0:voter,n1:voter,n2:voter,n3:learner",
         "raftClientAddresses": f"n0=h:1,n1={DOWN_2},n2={DOWN_3},n3={DOWN_1}",
@@ -75,11 +73,11 @@ def test_members_that_no_name_server_knows_are_shown(
     assert 1 == ended.code
     assert "has lost its quorum: 1 of 3 voters" in ended.err
     assert {"n1": DOWN_2, "n2": DOWN_3, "n3": DOWN_1} == {
-        each["node"]: each["address"] for each in rows if each["role"] == "down"
+        row["node"]: row["address"] for row in rows if row["role"] == "down"
     }
 
 
-def test_a_cluster_without_any_broker_fails(dledger: Any, fake: FakeCluster) -> None:
+def test_cluster_list_fails_for_a_cluster_without_brokers(dledger: Any, fake: FakeCluster) -> None:
     fake.table.table.unregister(
         cluster="DefaultCluster", broker_name="broker-a", address=fake.broker_address
     )
@@ -120,7 +118,7 @@ def test_transfer_leader(dledger: Any, fake: FakeCluster) -> None:
     assert [TransferLeadership(transferee_id="n1")] == fake.broker.changes
 
 
-def test_transfer_leader_of_a_group_that_is_not_there(dledger: Any, fake: FakeCluster) -> None:
+def test_transfer_leader_fails_for_an_unknown_broker_group(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger("admin", "transferLeader", "-t", "n1", "-b", "broker-z", "-n", fake.name_server)
 
     assert ended.code == 1
@@ -163,7 +161,7 @@ def test_transfer_leader_of_a_group_that_is_not_there(dledger: Any, fake: FakeCl
         ),
     ],
 )
-def test_members_come_and_go(
+def test_members_can_be_added_and_removed(
     dledger: Any, fake: FakeCluster, command: list[str], requests: list[ChangeMembers], said: str
 ) -> None:
     ended = dledger("admin", *command, "-n", fake.name_server)
@@ -172,7 +170,7 @@ def test_members_come_and_go(
     assert requests == fake.broker.changes
 
 
-def test_a_change_of_members_that_is_refused(dledger: Any, fake: FakeCluster) -> None:
+def test_a_rejected_membership_change_is_reported(dledger: Any, fake: FakeCluster) -> None:
     fake.broker.refuse = Refused("the members were not changed: n3 is a member already")
     ended = dledger("admin", "addMember", "-m", "n3", "-a", "h:1", "-n", fake.name_server)
     unknown = dledger("admin", "replaceMember", "-m", "n7", "-n", fake.name_server)
@@ -259,12 +257,12 @@ def test_update_topic(dledger: Any, fake: FakeCluster) -> None:
     "topic, given, queues",
     [
         ("New", (), (8, 8)),
-        ("Orders", (), (3, 2)),  # as the broker has it
+        ("Orders", (), (3, 2)),  # The broker's current values.
         ("Orders", ("-w", "0"), (3, 0)),
         ("Orders", ("-r", "0", "-w", "65536"), (0, 65_536)),
     ],
 )
-def test_what_update_topic_is_not_given_stays(
+def test_update_topic_keeps_settings_that_are_not_specified(
     dledger: Any, fake: FakeCluster, topic: str, given: tuple[str, ...], queues: tuple[int, int]
 ) -> None:
     ended = dledger(
@@ -307,7 +305,7 @@ def test_messages_that_no_consumer_reads_are_reported(
     fine = dledger("admin", *command, "-n", fake.name_server)
 
     assert (0, 0) == (ended.code, fine.code)
-    assert [f"dledger: {each}" for each in told] == ended.err.splitlines()
+    assert [f"dledger: {line}" for line in told] == ended.err.splitlines()
     assert "" == fine.err
 
 
@@ -329,7 +327,7 @@ def test_broker_status(dledger: Any, fake: FakeCluster) -> None:
     assert "raftTerm 7" in lines(ended.out)
 
 
-def test_consumer_progress_of_a_group(dledger: Any, fake: FakeCluster) -> None:
+def test_consumer_progress_for_one_group(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger("admin", "consumerProgress", "-g", "billing", "-n", fake.name_server)
 
     found = lines(ended.out)
@@ -338,7 +336,7 @@ def test_consumer_progress_of_a_group(dledger: Any, fake: FakeCluster) -> None:
     assert found[-2:] == ["Consume Diff Total: 3", "Consume Inflight Total: 2"]
 
 
-def test_consumer_progress_of_all_groups(dledger: Any, fake: FakeCluster) -> None:
+def test_consumer_progress_for_all_groups(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger("admin", "consumerProgress", "-n", fake.name_server)
 
     assert lines(ended.out) == [
@@ -348,7 +346,7 @@ def test_consumer_progress_of_all_groups(dledger: Any, fake: FakeCluster) -> Non
 
 
 def test_a_group_without_a_retry_topic_is_listed(dledger: Any, fake: FakeCluster) -> None:
-    """It was made by an operator, and has offsets."""
+    """An operator created the group, and it has committed offsets."""
     fake.table.table.delete_topic("%RETRY%billing")
     ended = dledger("admin", "consumerProgress", "-n", fake.name_server)
 
@@ -358,7 +356,7 @@ def test_a_group_without_a_retry_topic_is_listed(dledger: Any, fake: FakeCluster
 # -- exit codes ----------------------------------------------------------------------------------
 
 
-def test_a_refusal_is_one_line_and_code_1(dledger: Any, fake: FakeCluster) -> None:
+def test_a_broker_error_prints_one_line_and_exits_with_1(dledger: Any, fake: FakeCluster) -> None:
     fake.broker.refuse = Refused("no such thing", code=29)
 
     ended = dledger("admin", "updateTopic", "-b", fake.broker_address, "-t", "T")
@@ -380,7 +378,9 @@ def test_a_refusal_is_one_line_and_code_1(dledger: Any, fake: FakeCluster) -> No
         ["producer"],
     ],
 )
-def test_the_name_of_a_group_is_no_address(dledger: Any, arguments: list[str]) -> None:
+def test_a_broker_group_name_is_not_accepted_as_an_address(
+    dledger: Any, arguments: list[str]
+) -> None:
     ended = dledger("admin", *arguments, "-b", "broker-a")
 
     assert ended.code == 2
@@ -395,7 +395,7 @@ def test_the_name_of_a_group_is_no_address(dledger: Any, arguments: list[str]) -
         (["consumerProgress", "-g", "who"], "no broker knows consumer group 'who'"),
     ],
 )
-def test_an_unknown_name_is_code_1(
+def test_an_unknown_name_exits_with_1(
     dledger: Any, fake: FakeCluster, arguments: list[str], words: str
 ) -> None:
     ended = dledger("admin", *arguments, "-n", fake.name_server)
@@ -405,7 +405,9 @@ def test_an_unknown_name_is_code_1(
     assert "Traceback" not in ended.err
 
 
-def test_a_broker_where_a_name_server_belongs_is_named(dledger: Any, fake: FakeCluster) -> None:
+def test_a_broker_address_given_as_a_name_server_is_explained(
+    dledger: Any, fake: FakeCluster
+) -> None:
     ended = dledger("admin", "clusterList", "-n", fake.broker_address)
 
     assert ended.code == 1
@@ -418,7 +420,7 @@ def test_an_uncertain_send_is_described_once() -> None:
     assert (4, 1) == (code, text.count("may have"))
 
 
-def test_an_unreachable_name_server_is_code_3(dledger: Any) -> None:
+def test_an_unreachable_name_server_exits_with_3(dledger: Any) -> None:
     ended = dledger("admin", "topicList", "-n", DOWN_1)
 
     assert ended.code == 3
@@ -437,7 +439,7 @@ def test_an_unreachable_name_server_is_code_3(dledger: Any) -> None:
         ["noSuchCommand"],
     ],
 )
-def test_wrong_usage_is_code_2(dledger: Any, arguments: list[str]) -> None:
+def test_a_usage_error_exits_with_2(dledger: Any, arguments: list[str]) -> None:
     ended = dledger("admin", *arguments)
 
     assert (ended.code, ended.out) == (2, "")

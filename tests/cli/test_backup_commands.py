@@ -1,4 +1,4 @@
-"""`dledger log backup`, `restore`, `rescue`: their output and exit codes."""
+"""Tests of the output and exit codes of `dledger log backup`, `restore` and `rescue`."""
 
 import json
 from pathlib import Path
@@ -16,7 +16,9 @@ ALL = ("n0", "n1", "n2")
 
 @pytest.fixture
 def member(tmp_path: Path) -> Path:
-    """n1 of three, stopped: entries 1 to 6, of which 5 are known to be committed."""
+    """Create the directory of n1, a stopped member of three, with entries 1 to 6 and commit index
+    5.
+    """
     return made(tmp_path / "n1", last=6, commit=5)
 
 
@@ -31,7 +33,7 @@ def made(directory: Path, *, last: int, commit: int) -> Path:
     return directory
 
 
-def test_a_backup_tells_what_it_holds_and_verify_agrees(
+def test_backup_reports_its_contents_and_verify_agrees(
     dledger: Any, member: Path, tmp_path: Path
 ) -> None:
     to = tmp_path / "to"
@@ -53,7 +55,7 @@ def test_a_backup_tells_what_it_holds_and_verify_agrees(
     assert f"sound: {summary}" == last
 
 
-def test_the_whole_log_is_for_the_last_folder_of_a_lost_group(
+def test_the_entire_log_can_be_backed_up_from_the_last_member_of_a_lost_group(
     dledger: Any, member: Path, tmp_path: Path
 ) -> None:
     ended = dledger("log", "backup", str(member), str(tmp_path / "to"), "--whole-log", "--json")
@@ -66,7 +68,7 @@ def test_the_whole_log_is_for_the_last_folder_of_a_lost_group(
     assert list(ALL) == told["members"]
 
 
-def test_a_running_member_is_backed_up_and_not_disturbed(
+def test_a_running_member_is_backed_up_without_being_disturbed(
     dledger: Any, member: Path, tmp_path: Path
 ) -> None:
     running = opened(member)
@@ -77,7 +79,7 @@ def test_a_running_member_is_backed_up_and_not_disturbed(
     assert "complete: entries 1 to 5 of n1" in ended.out
 
 
-def test_a_damaged_backup_is_code_1_and_is_not_restored(
+def test_a_damaged_backup_exits_with_1_and_is_not_restored(
     dledger: Any, member: Path, tmp_path: Path
 ) -> None:
     to = tmp_path / "to"
@@ -98,7 +100,7 @@ def test_a_damaged_backup_is_code_1_and_is_not_restored(
     assert not new.exists()
 
 
-def test_a_refused_restore_gives_the_reason(dledger: Any, member: Path, tmp_path: Path) -> None:
+def test_a_rejected_restore_reports_the_reason(dledger: Any, member: Path, tmp_path: Path) -> None:
     used, to = tmp_path / "used", tmp_path / "to"
     used.mkdir()
     (used / "something").touch()
@@ -143,7 +145,7 @@ def test_a_refused_restore_gives_the_reason(dledger: Any, member: Path, tmp_path
     running.close()
 
 
-def test_restored_folders_open_with_the_log_of_the_backup(
+def test_restored_directories_contain_the_log_of_the_backup(
     dledger: Any, member: Path, tmp_path: Path
 ) -> None:
     to = tmp_path / "to"
@@ -174,7 +176,7 @@ def test_restored_folders_open_with_the_log_of_the_backup(
         assert mine.read_bytes()[HEADER_BLOCK_BYTES:] == others.read_bytes()[HEADER_BLOCK_BYTES:]
 
 
-def test_a_rescue_shows_the_longest_log_and_changes_nothing(
+def test_rescue_shows_the_longest_log_and_changes_nothing(
     dledger: Any, member: Path, tmp_path: Path
 ) -> None:
     shorter = made(tmp_path / "n2", last=5, commit=5)
@@ -194,7 +196,7 @@ def test_a_rescue_shows_the_longest_log_and_changes_nothing(
     assert before == {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
 
 
-def test_a_rescue_is_done_when_the_loss_is_accepted(dledger: Any, member: Path) -> None:
+def test_rescue_proceeds_when_data_loss_is_accepted(dledger: Any, member: Path) -> None:
     ended = dledger("log", "rescue", str(member), "--accept-data-loss")
 
     assert (0, "") == (ended.code, ended.err)

@@ -1,4 +1,4 @@
-"""`dledger cluster` from a shell: up, status, kill, start, down; no process is left behind."""
+"""Tests of `dledger cluster up`, `status`, `kill`, `start` and `down` with real processes."""
 
 import json
 import os
@@ -24,7 +24,7 @@ TIMEOUT_S = 120
 
 
 def in_shell(*arguments: str) -> Ended:
-    """In a process of its own, which a detached cluster outlives."""
+    """Run `dledger` in a separate process, which a detached cluster outlives."""
     ended = subprocess.run(
         [*DLEDGER, *arguments], capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )
@@ -88,7 +88,7 @@ def test_a_detached_cluster_shows_its_status_restarts_a_killed_broker_and_stops(
     assert dledger("cluster", "status", *data).code == 3
 
 
-def test_a_cluster_of_two_groups_is_led_by_two_nodes_until_one_dies(
+def test_two_broker_groups_have_leaders_on_different_nodes_until_one_dies(
     dledger: Dledger, tmp_path: Path
 ) -> None:
     data = ["--data", str(tmp_path)]
@@ -102,7 +102,7 @@ def test_a_cluster_of_two_groups_is_led_by_two_nodes_until_one_dies(
         which = dledger("admin", "transferLeader", "-n", name_server, "-t", "n2")
         killed = json.loads(dledger("cluster", "kill-leader", "--json", *data).out)
         _, after = status(dledger, data)
-        (other,) = {"n1", "n2"} - {after["leader"]}  # n0, which would be preferred, is away
+        (other,) = {"n1", "n2"} - {after["leader"]}  # The preferred node, n0, is down.
         transfer = ("admin", "transferLeader", "-n", name_server, "-b", "broker-a", "-t", other)
         moved = dledger(*transfer)
         raft = json.loads(dledger("admin", "raftStatus", "--json", "-n", name_server).out)
@@ -119,7 +119,7 @@ def test_a_cluster_of_two_groups_is_led_by_two_nodes_until_one_dies(
     assert ["broker-a", "broker-b"] == [line.split()[-1] for line in plain.splitlines()[2:4]]
     assert "there are several broker groups" in which.err
     assert killed["killed"] == "n0"
-    assert [each["name"] for each in killed["groups"]] == ["broker-a"]
+    assert [group["name"] for group in killed["groups"]] == ["broker-a"]
     leaders = {group["name"]: group["leader"] for group in after["groups"]}
     assert leaders == {"broker-a": killed["leader"], "broker-b": "n1"}
     assert moved.out.strip() == f"{other} is the leader of broker-a"
@@ -130,9 +130,7 @@ def test_a_cluster_of_two_groups_is_led_by_two_nodes_until_one_dies(
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_cluster_in_the_foreground_ends_in_good_order(
-    tmp_path: Path, number: signal.Signals
-) -> None:
+def test_a_foreground_cluster_shuts_down_cleanly(tmp_path: Path, number: signal.Signals) -> None:
     command = [*DLEDGER, "cluster", "up", "--data", str(tmp_path), "--ports", "free"]
     with subprocess.Popen(
         [*command, "--nodes", "1"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -154,7 +152,7 @@ def test_a_cluster_in_the_foreground_ends_in_good_order(
     assert not any("Traceback" in text for text in exits)
 
 
-def test_a_taken_port_is_explained(tmp_path: Path) -> None:
+def test_a_port_in_use_is_explained(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         ended = in_shell(

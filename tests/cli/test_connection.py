@@ -1,4 +1,4 @@
-"""Which cluster commands talk to."""
+"""Tests of how commands choose the cluster to connect to."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from dledger_py.cluster.ports import PortReservations
 
 @pytest.fixture
 def silent():
-    """An address of this test's own at which connections are refused."""
+    """Reserve an address that refuses connections."""
     ports = PortReservations()
     yield f"127.0.0.1:{ports.take_any()}"
     ports.close()
@@ -38,7 +38,7 @@ def test_an_address_is_saved_shown_and_forgotten(dledger, monkeypatch, silent) -
     assert saved_address() is None
 
 
-def test_what_is_no_address_is_not_saved(dledger) -> None:
+def test_an_invalid_address_is_not_saved(dledger) -> None:
     ended = dledger("use", "nonsense")
 
     assert ended.code == 2
@@ -46,7 +46,7 @@ def test_what_is_no_address_is_not_saved(dledger) -> None:
 
 
 @pytest.mark.parametrize("group, sections", [(cli, TOP_SECTIONS), (admin, ADMIN_SECTIONS)])
-def test_every_command_stands_in_one_section_of_the_help(group, sections) -> None:
+def test_every_command_appears_in_exactly_one_help_section(group, sections) -> None:
     listed = [name for names in sections.values() for name in names]
 
     assert sorted(group.commands) == sorted(listed)
@@ -61,7 +61,7 @@ def test_every_command_stands_in_one_section_of_the_help(group, sections) -> Non
         ('{"topicConfigTable": 3}', "topicConfigTable"),
     ],
 )
-def test_a_file_without_definitions_is_refused_with_the_place(
+def test_an_invalid_definitions_file_is_rejected_with_the_error_location(
     dledger, tmp_path, content, complaint
 ) -> None:
     path = tmp_path / "defs.json"
@@ -72,7 +72,7 @@ def test_a_file_without_definitions_is_refused_with_the_place(
     assert (2, True) == (ended.code, f"{path}: " in ended.err and complaint in ended.err), ended.err
 
 
-def test_a_wrong_beginning_is_refused_by_the_name_of_its_option(dledger) -> None:
+def test_an_invalid_start_position_is_rejected_with_the_option_name(dledger) -> None:
     ended = dledger("consume", "Orders", "--from", "frist")
 
     assert ended.code == 2
@@ -80,11 +80,11 @@ def test_a_wrong_beginning_is_refused_by_the_name_of_its_option(dledger) -> None
     assert "'first' is also accepted" in ended.err
 
 
-def test_groups_of_every_broker_stay_out_of_exported_files() -> None:
+def test_built_in_consumer_groups_are_not_exported() -> None:
     assert set(PREDEFINED_GROUPS) == BUILT_IN_GROUPS
 
 
-def test_a_saved_address_may_have_been_edited_on_windows(monkeypatch, tmp_path) -> None:
+def test_a_saved_address_edited_on_windows_can_be_read(monkeypatch, tmp_path) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     (tmp_path / "dledger").mkdir()
     (tmp_path / "dledger" / "namesrv").write_bytes("mq1:9876\r\n".encode("utf-8-sig"))

@@ -1,11 +1,11 @@
-"""A group's dead letters, listed and sent again by the command."""
+"""Tests of the commands that list and resend a consumer group's dead letters."""
 
 import json
 
 from dledger_py.client.sync import connect
 
 
-def test_dead_letters_are_listed_and_come_again(rocketmq, dledger):
+def test_dead_letters_are_listed_and_resent(rocketmq, dledger):
     group = ("-n", rocketmq.address, "-g", "returns")
     assert (
         "consumer group returns has no dead letters\n"

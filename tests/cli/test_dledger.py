@@ -1,4 +1,4 @@
-"""The `dledger` command itself: help, servers, and clusters that are not there."""
+"""Tests of the `dledger` command: help, server commands, and clusters that are not running."""
 
 import io
 import json
@@ -42,7 +42,7 @@ def test_a_server_shows_its_settings(dledger: Any, server: str, setting: str) ->
 
 
 @pytest.mark.parametrize("server", ["namesrv", "broker"])
-def test_a_wrong_setting_is_code_78_and_one_line(dledger: Any, server: str) -> None:
+def test_an_invalid_setting_prints_one_line_and_exits_with_78(dledger: Any, server: str) -> None:
     ended = dledger(server, "--set", "nodee=n0")
 
     assert ended.code == 78
@@ -50,7 +50,7 @@ def test_a_wrong_setting_is_code_78_and_one_line(dledger: Any, server: str) -> N
     assert ended.err.count("\n") == 1
 
 
-def test_a_cluster_that_was_never_started_is_code_3(dledger: Any, tmp_path: Path) -> None:
+def test_a_cluster_that_was_never_started_exits_with_3(dledger: Any, tmp_path: Path) -> None:
     for command in ("status", "kill-leader", "down", "start"):
         names = ["n0"] if command == "start" else []
         ended = dledger("cluster", command, "--data", str(tmp_path), *names)
@@ -60,7 +60,7 @@ def test_a_cluster_that_was_never_started_is_code_3(dledger: Any, tmp_path: Path
         assert f"dledger cluster up --data {tmp_path}" in ended.err
 
 
-def test_a_state_file_that_is_not_ours_is_code_1(dledger: Any, tmp_path: Path) -> None:
+def test_an_unrecognised_state_file_exits_with_1(dledger: Any, tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text("{}")
 
     ended = dledger("cluster", "status", "--data", str(tmp_path))
@@ -71,7 +71,7 @@ def test_a_state_file_that_is_not_ours_is_code_1(dledger: Any, tmp_path: Path) -
 
 @pytest.fixture
 def dead(tmp_path: Path) -> Path:
-    """A cluster whose processes are all gone; other processes use their ids."""
+    """Create the directory of a dead cluster whose process ids are used by other processes."""
     another = {"pid": 1, "start_ticks": 1, "boot": "another"}
     server = {"peer_address": None, "log_path": "x.log", "process": another}
     state = {
@@ -88,7 +88,7 @@ def dead(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_dead_cluster_is_shown_as_down_with_code_3(dledger: Any, dead: Path) -> None:
+def test_a_dead_cluster_is_shown_as_down_and_exits_with_3(dledger: Any, dead: Path) -> None:
     plain = dledger("cluster", "status", "--data", str(dead))
     as_json = dledger("cluster", "status", "--data", str(dead), "--json")
 
@@ -99,7 +99,7 @@ def test_a_dead_cluster_is_shown_as_down_with_code_3(dledger: Any, dead: Path) -
     assert [server["state"] for server in document["servers"]] == ["down", "down"]
 
 
-def test_a_command_to_copy_names_the_program_that_was_called(
+def test_a_suggested_command_uses_the_invoked_program_name(
     dledger: Any, dead: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.argv", ["/of/an/environment/dledger"])
@@ -109,7 +109,7 @@ def test_a_command_to_copy_names_the_program_that_was_called(
     assert f"/of/an/environment/dledger cluster up --data {dead}" in shown.out
 
 
-def test_nothing_is_done_to_a_dead_cluster(dledger: Any, dead: Path) -> None:
+def test_commands_do_not_act_on_a_dead_cluster(dledger: Any, dead: Path) -> None:
     assert dledger("cluster", "kill-leader", "--data", str(dead)).code == 3
     assert dledger("cluster", "start", "n0", "--data", str(dead)).code == 3
     down = dledger("cluster", "down", "--data", str(dead))
@@ -120,7 +120,7 @@ def test_nothing_is_done_to_a_dead_cluster(dledger: Any, dead: Path) -> None:
     "options",
     [["--nodes", "0"], ["--ports", "other"], ["--set", "nonsense"], ["--flush", "never"]],
 )
-def test_up_refuses_what_makes_no_sense(dledger: Any, options: list[str]) -> None:
+def test_up_rejects_invalid_options(dledger: Any, options: list[str]) -> None:
     assert dledger("cluster", "up", *options).code == 2
 
 
@@ -133,7 +133,7 @@ def test_a_table_is_aligned_and_never_truncated(capsys: pytest.CaptureFixture[st
     assert second == "y"
 
 
-def test_an_unusable_cluster_directory_is_one_line_of_error(dledger, tmp_path) -> None:
+def test_an_unusable_cluster_directory_prints_a_one_line_error(dledger, tmp_path) -> None:
     (tmp_path / "file").write_text("")
 
     ended = dledger("cluster", "up", "--ports", "free", "--data", str(tmp_path / "file" / "data"))
@@ -142,7 +142,7 @@ def test_an_unusable_cluster_directory_is_one_line_of_error(dledger, tmp_path) -
     assert f"dledger: {tmp_path}/file/data: Not a directory\n" == ended.err
 
 
-def test_an_ascii_locale_prints_every_letter(dledger, monkeypatch) -> None:
+def test_non_ascii_characters_are_printed_in_an_ascii_locale(dledger, monkeypatch) -> None:
     monkeypatch.setenv("DLEDGER_NAMESRV", "tür:9876")
     ascii_only = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
     monkeypatch.setattr(sys, "stdout", ascii_only)

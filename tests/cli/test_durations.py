@@ -1,4 +1,4 @@
-"""Options that take a duration."""
+"""Tests of the options that accept a duration."""
 
 from datetime import timedelta
 

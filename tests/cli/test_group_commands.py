@@ -1,4 +1,4 @@
-"""`dledger admin` on groups, producers and settings, against a fake broker."""
+"""Tests of the `dledger admin` commands for groups, producers and settings, with a fake broker."""
 
 import json
 from typing import Any
@@ -17,7 +17,7 @@ POLICY = '{"type":"EXPONENTIAL"}'
 
 
 def lines(text: str) -> list[str]:
-    """Without alignment."""
+    """Return the lines of the output without their alignment padding."""
     return [" ".join(line.split()) for line in text.splitlines()]
 
 
@@ -104,8 +104,8 @@ def test_a_change_reaches_the_broker_and_is_reported(
     ended = dledger("admin", *words(command, fake), "-n", fake.name_server)
     again = dledger("admin", *words(command, fake), "-n", fake.name_server, "--json")
     expected = [
-        ResumeCheck(msg_id=_named("ID", fake)) if isinstance(each, ResumeCheck) else each
-        for each in changes
+        ResumeCheck(msg_id=_named("ID", fake)) if isinstance(change, ResumeCheck) else change
+        for change in changes
     ]
 
     assert (0, "") == (ended.code, ended.err)
@@ -115,7 +115,9 @@ def test_a_change_reaches_the_broker_and_is_reported(
 
 
 @pytest.mark.parametrize("command", CHANGES)
-def test_a_refused_change_gives_the_reason(dledger: Any, fake: FakeCluster, command: str) -> None:
+def test_a_rejected_change_reports_the_reason(
+    dledger: Any, fake: FakeCluster, command: str
+) -> None:
     fake.broker.refuse = Refused("not today", code=16)
     ended = dledger("admin", *words(command, fake), "-n", fake.name_server)
 
@@ -136,7 +138,7 @@ QUESTIONS = {
 
 
 @pytest.mark.parametrize("command", QUESTIONS)
-def test_a_question_is_answered(dledger: Any, fake: FakeCluster, command: str) -> None:
+def test_a_query_command_prints_its_result(dledger: Any, fake: FakeCluster, command: str) -> None:
     ended = dledger("admin", *words(command, fake), "-n", fake.name_server)
     again = dledger("admin", *words(command, fake), "-n", fake.name_server, "--json")
 
@@ -147,7 +149,7 @@ def test_a_question_is_answered(dledger: Any, fake: FakeCluster, command: str) -
 
 @pytest.mark.parametrize("command", ["consumerStatus", "consumerConnection"])
 @pytest.mark.parametrize("more", [(), ("--json",)])
-def test_members_that_subscribe_differently_are_named(
+def test_consumers_with_different_subscriptions_are_reported(
     dledger: Any, fake: FakeCluster, command: str, more: tuple[str, ...]
 ) -> None:
     fake.broker.differences = {"Orders": {"": ("c-3",), "TagA": ("c-1", "c-2")}}
@@ -183,7 +185,7 @@ FAILURES = {
 
 
 @pytest.mark.parametrize("command", FAILURES)
-def test_an_impossible_group_command_gives_the_reason(
+def test_an_invalid_group_command_reports_the_reason(
     dledger: Any, fake: FakeCluster, command: str
 ) -> None:
     code, said = FAILURES[command]
@@ -204,7 +206,9 @@ ABSENT = {
 
 
 @pytest.mark.parametrize("command", ABSENT)
-def test_deleting_what_is_not_there_fails(dledger: Any, fake: FakeCluster, command: str) -> None:
+def test_deleting_a_nonexistent_resource_fails(
+    dledger: Any, fake: FakeCluster, command: str
+) -> None:
     ended = dledger("admin", *words(command, fake), "-n", fake.name_server)
     again = dledger("admin", *words(command, fake), "-n", fake.name_server, "--json")
 
@@ -214,7 +218,9 @@ def test_deleting_what_is_not_there_fails(dledger: Any, fake: FakeCluster, comma
     assert (1, []) == (again.code, parsed(again.out)["brokers"])
 
 
-def test_offsets_that_a_deleted_group_left_can_be_deleted(dledger: Any, fake: FakeCluster) -> None:
+def test_the_remaining_offsets_of_a_deleted_group_can_be_deleted(
+    dledger: Any, fake: FakeCluster
+) -> None:
     command = words("deleteSubGroup -b BROKER -g deleted -r true", fake)
 
     assert 0 == dledger("admin", *command, "-n", fake.name_server).code

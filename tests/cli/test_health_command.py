@@ -1,4 +1,4 @@
-"""`dledger health`, against a real name server and a fake broker."""
+"""Tests of `dledger health` against a real name server and a fake broker."""
 
 import json
 import re
@@ -12,7 +12,7 @@ from tests.admin.fake_cluster import DOWN_1, FakeCluster
 DOWN = f"{DOWN_1} cannot be reached: Connection refused (is it running?)"
 
 
-def test_a_whole_cluster_is_healthy(dledger: Any, fake: FakeCluster) -> None:
+def test_a_cluster_with_all_members_running_is_healthy(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger("health", "-n", fake.name_server)
 
     assert (0, "") == (ended.code, ended.err)
@@ -23,7 +23,9 @@ def test_a_whole_cluster_is_healthy(dledger: Any, fake: FakeCluster) -> None:
     ] == ended.out.splitlines()
 
 
-def test_an_unhealthy_cluster_is_code_1_with_the_findings(dledger: Any, fake: FakeCluster) -> None:
+def test_an_unhealthy_cluster_prints_the_findings_and_exits_with_1(
+    dledger: Any, fake: FakeCluster
+) -> None:
     fake.broker.figures = {"raftMembership": "n0:voter,n1:voter,n2:voter"}
     ended = dledger("health", "-n", fake.name_server)
     serving = dledger("health", "-n", fake.name_server, "--serving")
@@ -32,7 +34,7 @@ def test_an_unhealthy_cluster_is_code_1_with_the_findings(dledger: Any, fake: Fa
     assert "lost its quorum: 1 of 3 voters is active, but 2 are needed" in ended.out
 
 
-def test_less_than_all_can_be_enough(dledger: Any, fake: FakeCluster) -> None:
+def test_the_health_requirement_can_be_relaxed(dledger: Any, fake: FakeCluster) -> None:
     one_down = f"{DOWN_1};{fake.name_server}"
     whole = dledger("health", "-n", one_down)
     serving = dledger("health", "-n", one_down, "--serving")
@@ -41,7 +43,7 @@ def test_less_than_all_can_be_enough(dledger: Any, fake: FakeCluster) -> None:
     assert "degraded: every broker group is serving requests, but" == whole.out.splitlines()[0]
 
 
-def test_the_answer_for_programs(dledger: Any, fake: FakeCluster) -> None:
+def test_health_as_json(dledger: Any, fake: FakeCluster) -> None:
     one_down = f"{fake.name_server};{DOWN_1}"
     document = json.loads(dledger("health", "--json", "-n", one_down, "-b", "broker-z").out)
 
@@ -55,8 +57,8 @@ def test_the_answer_for_programs(dledger: Any, fake: FakeCluster) -> None:
         ("degraded", "name server", None, None),
         ("note", "member", "broker-a", "n3"),
     ] == [
-        (each["severity"], each["about"], each["brokerName"], each["node"])
-        for each in document["findings"]
+        (finding["severity"], finding["about"], finding["brokerName"], finding["node"])
+        for finding in document["findings"]
     ]
     assert [
         {
@@ -70,19 +72,19 @@ def test_the_answer_for_programs(dledger: Any, fake: FakeCluster) -> None:
             "reachedNode": None,
         }
     ] == document["groups"]
-    assert [True, False] == [each["answers"] for each in document["nameServers"]]
+    assert [True, False] == [server["answers"] for server in document["nameServers"]]
     assert re.match(r"\d+\.\d+", document["nameServers"][0]["dledgerVersion"])
 
 
 @pytest.mark.parametrize("more", [(), ("--json",), ("--wait", "0.1")])
-def test_a_name_server_that_does_not_answer_is_unhealthy(dledger: Any, more: Any) -> None:
+def test_an_unresponsive_name_server_is_unhealthy(dledger: Any, more: Any) -> None:
     ended = dledger("health", "-n", DOWN_1, *more)
 
     assert (1, "") == (ended.code, ended.err)
     assert f"name server {DOWN}" in ended.out
 
 
-def test_a_broker_is_no_name_server(dledger: Any, fake: FakeCluster) -> None:
+def test_a_broker_is_not_accepted_as_a_name_server(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger("health", "-n", fake.broker_address)
 
     assert 1 == ended.code
@@ -90,8 +92,8 @@ def test_a_broker_is_no_name_server(dledger: Any, fake: FakeCluster) -> None:
     assert "check that this is a name server" in ended.out
 
 
-def test_waiting_ends_when_all_is_well(dledger: Any, fake: FakeCluster) -> None:
-    """And not after the time that was given."""
+def test_waiting_stops_as_soon_as_the_cluster_is_healthy(dledger: Any, fake: FakeCluster) -> None:
+    """The command does not wait for the full timeout."""
     fake.broker.figures = {"raftRole": "candidate"}
     asked = threading.Event()
     fake.broker.when_asked = asked.set

@@ -1,4 +1,4 @@
-"""`dledger import` changes what the file names, shows how, and changes nothing if it refuses."""
+"""Tests of `dledger import`, which reports its changes and changes nothing if a file is rejected."""
 
 import json
 
@@ -12,7 +12,7 @@ INVOICES = {"readQueueNums": 8, "writeQueueNums": 8, "attributes": {"message.typ
 
 @pytest.fixture
 def run_import(rocketmq, dledger, monkeypatch, tmp_path):
-    """Imports into a cluster that has the topic Invoices and the group billing."""
+    """Return a function that imports into a cluster with the topic Invoices and the group billing."""
     monkeypatch.setenv("DLEDGER_NAMESRV", rocketmq.address)
 
     def run(*options, topics=None, groups=None):
@@ -24,7 +24,7 @@ def run_import(rocketmq, dledger, monkeypatch, tmp_path):
     return run
 
 
-def test_old_and_new_values_are_shown_and_other_settings_stay(run_import, dledger):
+def test_old_and_new_values_are_shown_and_other_settings_are_kept(run_import, dledger):
     topics = {"Invoices": {"readQueueNums": 2, "attributes": {"reserve.time": -1}}, "TBW102": {}}
     groups = {"billing": {"consumeEnable": False}}
     before = dledger("export").out
@@ -59,20 +59,20 @@ def test_a_part_of_a_retry_policy_can_be_changed(run_import, dledger):
     assert policy == groups["billing"]["groupRetryPolicy"]
 
 
-def test_queues_that_are_written_and_never_read_get_a_warning(run_import):
+def test_writable_queues_that_are_not_readable_cause_a_warning(run_import):
     ended = run_import(topics={"Refunds": {"readQueueNums": 4}})
 
     assert "will not receive some messages of: Refunds" in ended.err
 
 
 @pytest.mark.parametrize("topics", [{"Refunds": None}, {"comments": 8}])
-def test_an_entry_without_settings_is_refused(run_import, topics):
+def test_an_entry_without_settings_is_rejected(run_import, topics):
     ended = run_import(topics=topics | {"Orders": {}})
 
     assert "expected an object" in ended.err
 
 
-def test_nothing_is_changed_if_a_topic_is_refused(run_import, dledger, monkeypatch):
+def test_nothing_is_changed_if_a_topic_is_rejected(run_import, dledger, monkeypatch):
     monkeypatch.setattr(definitions, "BATCH_SIZE", 1)
     before = dledger("export").out
     for topics, complaint in [
@@ -91,7 +91,7 @@ def test_nothing_is_changed_if_a_topic_is_refused(run_import, dledger, monkeypat
     assert before == dledger("export").out
 
 
-def test_nothing_is_changed_if_the_topics_do_not_fit(run_import, dledger, monkeypatch):
+def test_nothing_is_changed_if_the_topics_exceed_a_limit(run_import, dledger, monkeypatch):
     monkeypatch.setattr(definitions, "BATCH_SIZE", 10)
     monkeypatch.setattr(dry_run, "TOPICS_MAX", 50)
     before = dledger("export").out
@@ -102,7 +102,7 @@ def test_nothing_is_changed_if_the_topics_do_not_fit(run_import, dledger, monkey
     assert before == dledger("export").out
 
 
-def test_a_refusal_by_a_broker_that_cannot_validate_says_what_may_have_happened(
+def test_an_error_from_a_broker_without_validation_warns_of_partial_changes(
     run_import, monkeypatch
 ):
     monkeypatch.setattr("dledger_py.broker.admin.topics.dry_run_topics", lambda *_: None)
@@ -112,7 +112,7 @@ def test_a_refusal_by_a_broker_that_cannot_validate_says_what_may_have_happened(
     assert "other changes may have been applied" in ended.err
 
 
-def test_nothing_is_changed_if_a_group_is_refused(run_import, dledger):
+def test_nothing_is_changed_if_a_group_is_rejected(run_import, dledger):
     before = dledger("export").out
     for groups, complaint in [
         ({"ship ping": {}}, "'ship ping'"),

@@ -1,4 +1,4 @@
-"""The output of `dledger cluster kill-leader`, with a stub in place of the cluster."""
+"""Tests of the output of `dledger cluster kill-leader`, with a stub in place of the cluster."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,4 @@
-"""`dledger log …` over folders that a log store has written; the verdicts are tests/storage's."""
+"""Tests of the `dledger log` commands. The detection of damage is tested in tests/storage."""
 
 import json
 import os
@@ -30,7 +30,7 @@ def opened(directory: Path) -> RecoveryResult:
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
-    """Entries 1 to 6 in two segments, all within the durable watermark."""
+    """Write entries 1 to 6 in two segments, all within the durable watermark."""
     member = opened(tmp_path)
     member.hard_state_file.save(2, "n0", 0)
     payloads = [b"", b"first\x1b[31m\n", b"x" * 700, b"\xff\x00", b"fifth", b"y" * 100]
@@ -51,7 +51,7 @@ def flip(path: Path, offset: int) -> None:
     path.write_bytes(content)
 
 
-def test_a_sound_folder_is_code_0(dledger: Any, data: Path) -> None:
+def test_an_intact_directory_exits_with_0(dledger: Any, data: Path) -> None:
     before = {path.name: path.read_bytes() for path in data.iterdir()}
     ended = dledger("log", "verify", f"{data}/")
 
@@ -64,7 +64,7 @@ def test_a_sound_folder_is_code_0(dledger: Any, data: Path) -> None:
     assert before == {path.name: path.read_bytes() for path in data.iterdir()}
 
 
-def test_damage_is_code_1_with_the_place_the_meaning_and_what_to_do(
+def test_damage_exits_with_1_and_reports_its_position_impact_and_remedy(
     dledger: Any, data: Path
 ) -> None:
     path = segments(data)[0]
@@ -79,7 +79,7 @@ def test_damage_is_code_1_with_the_place_the_meaning_and_what_to_do(
     assert "Keep a copy of this directory" in advice
 
 
-def test_a_torn_tail_is_reported_and_is_code_0(dledger: Any, data: Path) -> None:
+def test_a_torn_tail_is_reported_and_exits_with_0(dledger: Any, data: Path) -> None:
     path = segments(data)[-1]
     size = path.stat().st_size
     with path.open("ab") as file:
@@ -95,7 +95,7 @@ def test_a_torn_tail_is_reported_and_is_code_0(dledger: Any, data: Path) -> None
     assert ended.out.splitlines()[-1] == "sound after the torn tail is truncated: 6 entries"
 
 
-def test_verify_for_programs(dledger: Any, data: Path) -> None:
+def test_verify_as_json(dledger: Any, data: Path) -> None:
     flip(segments(data)[1], HEADER_BLOCK_BYTES)
     ended = dledger("log", "verify", "--json", str(data))
     document = json.loads(ended.out)
@@ -116,7 +116,9 @@ def test_verify_for_programs(dledger: Any, data: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["verify", "dump"])
-def test_no_folder_or_no_log_in_it_is_code_3(dledger: Any, tmp_path: Path, command: str) -> None:
+def test_a_missing_directory_or_log_exits_with_3(
+    dledger: Any, tmp_path: Path, command: str
+) -> None:
     for name, reason in [("none", "no such directory"), ("", "the directory contains no log")]:
         ended = dledger("log", command, f"{tmp_path / name}")
 
@@ -127,7 +129,7 @@ def test_no_folder_or_no_log_in_it_is_code_3(dledger: Any, tmp_path: Path, comma
 
 
 @pytest.mark.parametrize("command", ["verify", "dump"])
-def test_a_running_member_is_left_alone(dledger: Any, data: Path, command: str) -> None:
+def test_the_log_of_a_running_member_is_not_touched(dledger: Any, data: Path, command: str) -> None:
     member = opened(data)
     ended = dledger("log", command, str(data))
     member.close()
@@ -138,7 +140,7 @@ def test_a_running_member_is_left_alone(dledger: Any, data: Path, command: str) 
     )
 
 
-def test_a_dump_shows_entries_and_nothing_a_terminal_obeys(dledger: Any, data: Path) -> None:
+def test_dump_shows_entries_without_terminal_control_characters(dledger: Any, data: Path) -> None:
     ended = dledger("log", "dump", str(data), "--preview", "12")
     lines = ended.out.splitlines()
 
@@ -150,7 +152,7 @@ def test_a_dump_shows_entries_and_nothing_a_terminal_obeys(dledger: Any, data: P
     assert "\x1b" not in ended.out
 
 
-def test_a_dump_can_be_narrowed(dledger: Any, data: Path) -> None:
+def test_dump_can_be_filtered(dledger: Any, data: Path) -> None:
     def indexes(*options: str) -> list[int]:
         ended = dledger("log", "dump", str(data), "--json", *options)
         assert ended.code == 0
@@ -172,7 +174,7 @@ def test_a_dump_can_be_narrowed(dledger: Any, data: Path) -> None:
     assert f"{segments(data)[1].stem}" == segment_name(line["position"])[:-4]
 
 
-def test_a_dump_ends_at_damage_with_code_1_and_does_not_look_behind_to(
+def test_dump_exits_with_1_at_damage_but_ignores_damage_after_the_range(
     dledger: Any, data: Path
 ) -> None:
     flip(segments(data)[1], HEADER_BLOCK_BYTES)
@@ -183,7 +185,7 @@ def test_a_dump_ends_at_damage_with_code_1_and_does_not_look_behind_to(
     assert 0 == dledger("log", "dump", str(data), "--to", "3").code
 
 
-def test_a_reader_that_has_seen_enough_is_no_failure(data: Path) -> None:
+def test_a_closed_output_pipe_is_not_an_error(data: Path) -> None:
     read, write = os.pipe()
     os.close(read)
     ended = subprocess.run(

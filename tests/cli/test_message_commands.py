@@ -1,4 +1,4 @@
-"""`dledger admin queryMsg…` and `queryTrace`, against a fake broker."""
+"""Tests of `dledger admin queryMsg…` and `queryTrace` against a fake broker."""
 
 import json
 from typing import Any
@@ -13,7 +13,7 @@ UNIQUE_ID = "0A000009162E18B4AAC2000000000000"
 
 
 def lines(text: str) -> list[str]:
-    """Without alignment."""
+    """Return the lines of the output without their alignment padding."""
     return [" ".join(line.split()) for line in text.splitlines()]
 
 
@@ -41,7 +41,7 @@ def test_a_message_is_sent(dledger: Any, fake: FakeCluster) -> None:
         (("-t", "Orders", "-p", "x", "-i", "99"), 1, "99"),
     ],
 )
-def test_an_invalid_message_gives_the_reason(
+def test_an_invalid_message_is_rejected_with_the_reason(
     dledger: Any, fake: FakeCluster, what: tuple[str, ...], code: int, said: str
 ) -> None:
     ended = dledger("admin", "sendMessage", "-n", fake.name_server, *what)
@@ -51,7 +51,7 @@ def test_an_invalid_message_gives_the_reason(
     assert [] == fake.broker.changes
 
 
-def test_messages_by_key(dledger: Any, fake: FakeCluster) -> None:
+def test_messages_are_found_by_key(dledger: Any, fake: FakeCluster) -> None:
     properties = {"TAGS": "TagA", "KEYS": "k1 k2", "UNIQ_KEY": UNIQUE_ID}
     fake.broker.put("Orders", "k1", b"hello\n", properties=properties)
     ended = dledger("admin", "queryMsgByKey", "-n", fake.name_server, "-t", "Orders", "-k", "k1")
@@ -66,7 +66,9 @@ def test_messages_by_key(dledger: Any, fake: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("more", [(), ("--json",)])
-def test_a_truncated_list_of_messages_says_so(dledger: Any, fake: FakeCluster, more: Any) -> None:
+def test_a_truncated_message_list_is_marked_as_truncated(
+    dledger: Any, fake: FakeCluster, more: Any
+) -> None:
     fake.broker.page_max = 2
     for number in range(1, 6):
         fake.broker.put("Orders", "k1", b"%d" % number, position=number)
@@ -79,7 +81,7 @@ def test_a_truncated_list_of_messages_says_so(dledger: Any, fake: FakeCluster, m
     assert "more than 3 messages match; use -c 30 to show more, or -e '2023-11-1" in some.err
 
 
-def test_a_long_body_is_whole_in_json(dledger: Any, fake: FakeCluster) -> None:
+def test_a_long_body_is_not_truncated_in_json(dledger: Any, fake: FakeCluster) -> None:
     fake.broker.put("Orders", UNIQUE_ID, b"x" * 1001, properties={"UNIQ_KEY": UNIQUE_ID})
     asked = ("admin", "queryMsgById", "-n", fake.name_server, "-t", "Orders", "-i", UNIQUE_ID)
 
@@ -87,7 +89,7 @@ def test_a_long_body_is_whole_in_json(dledger: Any, fake: FakeCluster) -> None:
     assert "x" * 1001 == parsed(dledger(*asked, "--json").out)[0]["body"]
 
 
-def test_an_unknown_key_is_code_1(dledger: Any, fake: FakeCluster) -> None:
+def test_an_unknown_key_exits_with_1(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger("admin", "queryMsgByKey", "-n", fake.name_server, "-t", "Orders", "-k", "k1")
 
     assert (1, "") == (ended.code, ended.out)
@@ -95,7 +97,9 @@ def test_an_unknown_key_is_code_1(dledger: Any, fake: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("command", ["queryMsgById", "queryMsgByUniqueKey"])
-def test_one_message_with_who_consumed_it(dledger: Any, fake: FakeCluster, command: str) -> None:
+def test_a_message_is_shown_with_the_groups_that_consumed_it(
+    dledger: Any, fake: FakeCluster, command: str
+) -> None:
     fake.broker.put("Orders", UNIQUE_ID, b"x", properties={"UNIQ_KEY": UNIQUE_ID, "colour": "red"})
     where = ("-n", fake.name_server, "-t", "Orders", "-i", UNIQUE_ID)
     ended = dledger("admin", command, *where)
@@ -110,7 +114,7 @@ def test_one_message_with_who_consumed_it(dledger: Any, fake: FakeCluster, comma
 
 
 @pytest.mark.parametrize("command", ["queryTrace", "queryMsgTraceById"])
-def test_a_trace(dledger: Any, fake: FakeCluster, command: str) -> None:
+def test_a_trace_is_shown(dledger: Any, fake: FakeCluster, command: str) -> None:
     records = (
         f"Pub|1700000000000|R|pg|Orders|{UNIQUE_ID}|t|k|10.0.0.1:10911|5|3|0|o|true|10.0.0.9",
         f"SubBefore|1700000000005|R|cg|r1|{UNIQUE_ID}|1|null",
@@ -134,12 +138,14 @@ def test_a_trace(dledger: Any, fake: FakeCluster, command: str) -> None:
     assert " 1 result unknown" in said
     assert "1 trace records could not be read" in said
     assert [("cg", False), ("other", False)] == [
-        (each["group"], each["success"]) for each in document["consumed"]
+        (consumed["group"], consumed["success"]) for consumed in document["consumed"]
     ]
     assert 1 == document["unreadable"]
 
 
-def test_what_others_wrote_does_not_steer_the_terminal(dledger: Any, fake: FakeCluster) -> None:
+def test_terminal_control_characters_in_messages_are_not_printed(
+    dledger: Any, fake: FakeCluster
+) -> None:
     escape = "\x1b[31m"
     record = f"Pub|1|R|p{escape}g|T|{UNIQUE_ID}|t|k|h|5|3|0|o|true".replace("|", "\x01") + "\x02"
     ended = f"EndTransaction|1|R|{escape}|T|{UNIQUE_ID}|t|k|h|2|tx|{escape}|true"
@@ -154,7 +160,7 @@ def test_what_others_wrote_does_not_steer_the_terminal(dledger: Any, fake: FakeC
     assert "\x1b" not in said
 
 
-def test_a_message_without_traces_is_code_1(dledger: Any, fake: FakeCluster) -> None:
+def test_a_message_without_traces_exits_with_1(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger("admin", "queryTrace", "-n", fake.name_server, "-i", UNIQUE_ID)
 
     assert 1 == ended.code
@@ -164,10 +170,10 @@ def test_a_message_without_traces_is_code_1(dledger: Any, fake: FakeCluster) -> 
 @pytest.mark.parametrize(
     "text", ["2026-01-31 13:45:00", "2026-01-31#13:45:00:000", "2026-01-31 13:45:00,000"]
 )
-def test_moments_are_of_this_machines_zone(text: str, monkeypatch: Any) -> None:
+def test_timestamps_are_parsed_in_the_local_time_zone(text: str, monkeypatch: Any) -> None:
     import time
 
-    monkeypatch.setenv("TZ", "UTC-1")  # an hour east of Greenwich
+    monkeypatch.setenv("TZ", "UTC-1")  # One hour east of Greenwich.
     time.tzset()
     try:
         assert 1_769_863_500_000 == TIMESTAMP.convert(text, None, None)
@@ -176,7 +182,7 @@ def test_moments_are_of_this_machines_zone(text: str, monkeypatch: Any) -> None:
         time.tzset()
 
 
-def test_moments_in_milliseconds_and_others() -> None:
+def test_timestamps_in_milliseconds_and_other_formats() -> None:
     assert [17, -1] == [TIMESTAMP.convert(text, None, None) for text in ("17", "-1")]
     assert TIMESTAMP.convert("now", None, None) > 1_700_000_000_000
     for text in ("soon", "", "9" * 30, "2026-13-01"):

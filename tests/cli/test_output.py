@@ -1,4 +1,4 @@
-"""Tables as a terminal shows them."""
+"""Tests of how tables are displayed in a terminal."""
 
 import re
 import sys
@@ -24,7 +24,7 @@ NARROWEST = [
 
 
 @pytest.mark.parametrize("width, shown", [(40, WIDE), (25, NARROW), (9, NARROWEST)])
-def test_a_row_that_is_wider_than_the_terminal_goes_on_below(
+def test_a_row_wider_than_the_terminal_wraps(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     width: int,

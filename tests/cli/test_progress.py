@@ -1,4 +1,4 @@
-"""Long commands show their course on standard error, and print what they print without it."""
+"""Tests that long-running commands show progress on standard error without changing their output."""
 
 import sys
 from types import SimpleNamespace
@@ -23,7 +23,7 @@ from tests.runtime.test_progress import Recorded
         ("restore ../backup to --member a --members a", ["verifying", "restoring"]),
     ],
 )
-def test_commands_on_logs_show_each_step(dledger, tmp_path, monkeypatch, command, steps, terminal):
+def test_log_commands_show_each_step(dledger, tmp_path, monkeypatch, command, steps, terminal):
     def run(folder, *more):
         (tmp_path / folder).mkdir()
         monkeypatch.chdir(tmp_path / folder)
@@ -54,7 +54,7 @@ def member(node, role, index, membership="voter"):
     ("speed", "membership", "ends"),
     [(30, "voter", True), (5, "voter", False), (30, "learner", False)],
 )
-async def test_waiting_ends_under_load_once_the_member_keeps_up_and_votes(
+async def test_waiting_under_load_stops_once_the_member_has_caught_up_and_is_a_voter(
     autojump_clock, speed, membership, ends
 ):
     shown = Recorded()

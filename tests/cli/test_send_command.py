@@ -1,4 +1,4 @@
-"""`dledger send` and its standard input."""
+"""Tests of how `dledger send` reads standard input."""
 
 import subprocess
 import sys
@@ -20,7 +20,7 @@ trio.run(main)
 """
 
 
-def test_the_end_need_not_wait_for_the_next_line() -> None:
+def test_the_command_can_exit_without_waiting_for_the_next_input_line() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", ENDS_WHILE_IT_WAITS],
         stdin=subprocess.PIPE,
@@ -38,7 +38,7 @@ def test_the_end_need_not_wait_for_the_next_line() -> None:
     assert (0, (b"b'one\\r' b''\n", b"")) == (code, told)
 
 
-def test_ctrl_c_among_tasks_is_no_traceback(dledger, monkeypatch) -> None:
+def test_ctrl_c_in_a_task_group_prints_no_traceback(dledger, monkeypatch) -> None:
     def interrupted(*_: object, **__: object) -> None:
         raise BaseExceptionGroup("of a nursery", [KeyboardInterrupt()])
 

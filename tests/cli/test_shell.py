@@ -1,4 +1,4 @@
-"""Sending, consuming and moving definitions from a shell, as a person does it."""
+"""Tests of sending, consuming, exporting and importing from a shell, as a user would."""
 
 import json
 import subprocess
@@ -10,12 +10,12 @@ pytestmark = pytest.mark.e2e
 
 
 def piped(*arguments: str, stdin: bytes = b"") -> bytes:
-    """In a process, for bytes that go through real pipes."""
+    """Run `dledger` in a separate process, so that the bytes pass through real pipes."""
     command = [sys.executable, "-m", "dledger_py.cli", *arguments]
     return subprocess.check_output(command, input=stdin, timeout=120)
 
 
-def test_a_shell_sends_consumes_and_moves_definitions(rocketmq, dledger, monkeypatch, tmp_path):
+def test_send_consume_export_and_import_work_from_a_shell(rocketmq, dledger, monkeypatch, tmp_path):
     def run(*arguments: str) -> bytes:
         ended = dledger(*arguments)
         assert 0 == ended.code, ended

@@ -1,11 +1,11 @@
-"""`dledger admin queryTrace` finds what the client traces."""
+"""Tests that `dledger admin queryTrace` finds the traces that the client records."""
 
 import json
 
 from dledger_py.client.sync import connect
 
 
-def test_a_traced_message_shows_who_sent_and_consumed_it(rocketmq, dledger):
+def test_a_trace_shows_the_producer_and_the_consumer(rocketmq, dledger):
     with connect(rocketmq.address, producer_group="traced-shop", trace=True, timeout_s=30) as mq:
         receipt = mq.send("Traced", b"body", keys=["o-1"])
         with mq.consumer("traced-billing", "Traced") as messages:
@@ -16,8 +16,8 @@ def test_a_traced_message_shows_who_sent_and_consumed_it(rocketmq, dledger):
 
     found = json.loads(done.out)
     assert [("Traced", "traced-shop", True)] == [
-        (each["topic"], each["group"], each["success"]) for each in found["sent"]
+        (sent["topic"], sent["group"], sent["success"]) for sent in found["sent"]
     ]
     assert [("traced-billing", "success")] == [
-        (each["group"], each["outcome"]) for each in found["consumed"]
+        (consumed["group"], consumed["outcome"]) for consumed in found["consumed"]
     ]

@@ -1,6 +1,6 @@
-"""A name server and a broker under a test's control, enough of both for a client to believe them.
+"""A fake name server and a fake broker that implement enough of the protocol for client tests.
 
-Members of one broker group share a `Store`, as replicas would.
+The members of a broker group share a `Store`, which simulates replication.
 """
 
 import json
@@ -31,7 +31,7 @@ ROUTE = 105
 
 @define
 class Store:
-    """What a broker group holds."""
+    """The data of a broker group."""
 
     queues: dict[tuple[str, int], list[bytes]] = field(factory=dict)
     unique_ids: list[str] = field(factory=list)
@@ -72,7 +72,7 @@ class Store:
 
 
 class FakeNameServer(FakeServer):
-    """Knows the routes a test gives it."""
+    """A name server whose routes are set by the test."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,7 +82,7 @@ class FakeNameServer(FakeServer):
     def route(
         self, topic: str, *brokers: FakeServer, queues: int = 1, perm: int = 6, leader: int = 0
     ) -> None:
-        """*topic* lives on *brokers*, members of one group of which the first leads."""
+        """Route *topic* to *brokers*, the members of one broker group. The first is the leader."""
         self.routes[topic] = route_body(
             {str(number + leader): broker.address for number, broker in enumerate(brokers)},
             queues,
@@ -114,7 +114,7 @@ def route_body(members: dict[str, str], queues: int, perm: int = 6) -> bytes:
 
 
 class FakeBroker(FakeServer):
-    """Stores, serves, and keeps track of groups; holds pulls until a message comes."""
+    """A broker that stores and serves messages, tracks consumer groups and supports long polling."""
 
     def __init__(self, store: Store | None = None) -> None:
         super().__init__()
@@ -188,7 +188,7 @@ class FakeBroker(FakeServer):
         return self.store.queues.get((frame.fields["topic"], int(frame.fields["queueId"])), [])
 
     async def wake(self) -> None:
-        """Answer the held pulls that have something to read now."""
+        """Respond to the suspended pulls for which messages are available."""
         held, self.held = self.held, []
         for peer, frame in held:
             answer = self._found(frame)
@@ -225,8 +225,8 @@ class FakeBroker(FakeServer):
     def _heartbeat(self, peer: Peer, frame: Frame) -> bytes:
         heartbeat = decode_heartbeat(frame.body)
         for consumer in heartbeat.consumer_data_set:
-            for each in consumer.subscription_data_set:
-                assert each.code_set == tuple(map(tags_code, each.tags_set))
+            for subscription in consumer.subscription_data_set:
+                assert subscription.code_set == tuple(map(tags_code, subscription.tags_set))
             self.groups.setdefault(consumer.group_name, {})[heartbeat.client_id] = peer
         return encode_response(frame, 0)
 
@@ -244,7 +244,7 @@ class FakeBroker(FakeServer):
     def gone(self, peer: Peer) -> None:
         self.held = [held for held in self.held if held[0] is not peer]
         for members in self.groups.values():
-            for client_id in [each for each, where in members.items() if where is peer]:
+            for client_id in [member_id for member_id, where in members.items() if where is peer]:
                 del members[client_id]
 
 
@@ -272,7 +272,7 @@ async def running_cluster(queues: int = 1) -> AsyncIterator[Cluster]:
 async def connected(
     queues: int = 1, timeout_s: float = 10.0
 ) -> AsyncIterator[tuple[Cluster, Client]]:
-    """A cluster and a client of it."""
+    """Yield a cluster and a client that is connected to it."""
     async with (
         running_cluster(queues) as cluster,
         connect(cluster.names.address, timeout_s=timeout_s) as mq,

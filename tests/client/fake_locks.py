@@ -1,4 +1,4 @@
-"""A broker's locks on queues, under a test's control."""
+"""Fake queue locks that a test can control."""
 
 import json
 from collections.abc import AsyncIterator
@@ -17,7 +17,9 @@ LOCK, UNLOCK = 41, 42
 
 @define
 class Locks:
-    """The broker's table of owners, without time.  Each group of a test has a table of its own."""
+    """The broker's table of lock owners. Locks never expire, and each consumer group has its own
+    table.
+    """
 
     cluster: Cluster
     group: str = "g"
@@ -61,7 +63,7 @@ class Locks:
 async def locking(
     queues: int = 1, count: int = 4, group: str = "g"
 ) -> AsyncIterator[tuple[Locks, Client]]:
-    """*count* messages in each queue."""
+    """Yield the lock table of a cluster with *count* messages in each queue."""
     async with running_cluster(queues) as cluster:
         locks = Locks(cluster, group)
         for queue_id in range(queues):

@@ -1,7 +1,7 @@
-"""A server under a test's control, and the way tests run on both event loops.
+"""A fake server, and a decorator that runs a test on both event loops.
 
-`FakeServer` speaks frames on a loopback port the system chose.  What it answers is a table of
-functions by request code; what it received is there to be looked at.
+`FakeServer` exchanges frames on a loopback port that the system chooses. It responds using a table
+of handlers keyed by request code, and records the requests for the test to inspect.
 """
 
 import weakref
@@ -32,12 +32,12 @@ def on_both_loops(test: Callable[[], Awaitable[None]]) -> Callable[[str], None]:
     def run(backend: str) -> None:
         anyio.run(bounded, backend=backend)
 
-    del run.__wrapped__  # pytest would read its signature
+    del run.__wrapped__  # Otherwise pytest would read the wrapped signature.
     return pytest.mark.parametrize("backend", ["trio", "asyncio"])(run)
 
 
 class Peer:
-    """One connection as the server sees it."""
+    """The server's side of one connection."""
 
     def __init__(self, stream: SocketStream) -> None:
         self.stream = stream
@@ -52,16 +52,18 @@ class Peer:
 
 
 class FakeServer:
-    """Answers by table; remembers every frame that came."""
+    """A server that responds using a table of handlers, and records every frame that it receives."""
 
     def __init__(self) -> None:
         self.handlers: dict[int, Handler] = {}
         self.requests: list[Frame] = []
         self.peers: list[Peer] = []
         self.ends: list[type[Exception]] = []
-        """How connections ended: BrokenResourceError is a reset, EndOfStream a goodbye."""
+        """How each connection ended: BrokenResourceError for a reset, EndOfStream for a clean
+        close.
+        """
         self.port = 0
-        self._reserved = PortReservations()  # a stopped server's port goes to no other test
+        self._reserved = PortReservations()  # No other test may get the port of a stopped server.
         weakref.finalize(self, self._reserved.close)
         self._news = anyio.Event()
 
@@ -73,7 +75,7 @@ class FakeServer:
         return [frame for frame in self.requests if frame.code == code]
 
     async def wait_for(self, condition: Callable[[], bool]) -> None:
-        """Wait until *condition* holds; looked at after each request and each lost connection."""
+        """Wait until *condition* is true. It is checked after each request and each disconnection."""
         while not condition():
             await self._news.wait()
 
@@ -82,7 +84,7 @@ class FakeServer:
         self._news = anyio.Event()
 
     async def drop_all(self) -> None:
-        """Close every connection, and go on listening."""
+        """Close every connection, but keep listening."""
         for peer in list(self.peers):
             await peer.close()
 
@@ -118,7 +120,7 @@ class FakeServer:
             self.tell_news()
 
     def gone(self, peer: Peer) -> None:
-        """*peer*'s connection has ended."""
+        """Handle the end of *peer*'s connection."""
 
     def _answer(self, peer: Peer, frame: Frame) -> bytes | None:
         self.requests.append(frame)
@@ -133,7 +135,7 @@ class FakeServer:
 
 @asynccontextmanager
 async def running(*servers: FakeServer) -> AsyncIterator[None]:
-    """The servers, listening, for as long as the block lasts."""
+    """Run the servers for the duration of the block."""
     async with anyio.create_task_group() as tasks:
         for server in servers:
             await tasks.start(server.serve)

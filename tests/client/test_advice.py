@@ -1,4 +1,4 @@
-"""Consumers that do not do what their user expects log the reason, once."""
+"""Tests that a consumer logs a single warning when it behaves in a way its user may not expect."""
 
 import logging
 from collections.abc import Callable
@@ -16,11 +16,11 @@ from tests.client.fake_servers import Peer, on_both_loops
 
 
 def warnings(log: pytest.LogCaptureFixture, about: str) -> list[str]:
-    return [each.getMessage() for each in log.records if about in each.getMessage()]
+    return [record.getMessage() for record in log.records if about in record.getMessage()]
 
 
 def ends(scope: anyio.CancelScope) -> Callable[[logging.LogRecord], bool]:
-    """What is logged ends *scope*."""
+    """Return a log filter that cancels *scope* when a record is logged."""
 
     def log(record: logging.LogRecord) -> bool:
         scope.cancel()
@@ -63,14 +63,14 @@ def test_a_subscription_that_matches_nothing_logs_one_warning(
     assert "none of 1000 messages in topic 't'" in warning
 
 
-def test_a_subscription_that_matched_once_is_right(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_subscription_that_matched_once_logs_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     matches = FilterMonitor("g", "t", "paid")
     matches.found()
     matches.record_skipped(advice.UNMATCHED_MAX)
     assert not caplog.records
 
 
-def test_a_handler_that_blocks_the_loop_is_noticed(
+def test_a_handler_that_blocks_the_event_loop_is_reported(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(advice, "BLOCKED_S", 0.0)
@@ -85,7 +85,7 @@ def test_a_handler_that_blocks_the_loop_is_noticed(
     assert "in a thread" in warning
 
 
-def test_a_topic_that_does_not_exist_is_named(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_nonexistent_topic_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with (
             running_cluster() as cluster,
@@ -93,7 +93,7 @@ def test_a_topic_that_does_not_exist_is_named(caplog: pytest.LogCaptureFixture) 
             mq.consumer("g", "Orderz"),
         ):
             await cluster.names.wait_for(
-                lambda: any(each.fields["topic"] == "%RETRY%g" for each in cluster.names.requests)
+                lambda: any(frame.fields["topic"] == "%RETRY%g" for frame in cluster.names.requests)
             )
 
     anyio.run(main)
@@ -101,11 +101,11 @@ def test_a_topic_that_does_not_exist_is_named(caplog: pytest.LogCaptureFixture) 
 
 
 def share_id(broker: FakeBroker) -> None:
-    """Let *broker* find the id of each client in use."""
+    """Make *broker* report that every client id is already in use."""
     accept = broker.handlers[BEAT]
 
     def refuse(peer: Peer, frame: Frame) -> bytes:
-        accept(peer, frame)  # the member is in the group all the same
+        accept(peer, frame)  # The consumer still joins the group.
         remark = "client id 'twin' is taken: in group 'g' another client has it, at 10.0.0.9:4711."
         return encode_response(frame, 1, remark=remark)
 
@@ -113,7 +113,7 @@ def share_id(broker: FakeBroker) -> None:
 
 
 @on_both_loops
-async def test_a_new_member_fails_when_its_client_id_is_in_use() -> None:
+async def test_a_new_consumer_fails_when_its_client_id_is_in_use() -> None:
     async with running_cluster() as cluster:
         share_id(cluster.broker)
         async with (
@@ -124,7 +124,7 @@ async def test_a_new_member_fails_when_its_client_id_is_in_use() -> None:
                 await anext(messages)
 
 
-def test_a_member_that_has_worked_for_long_goes_on_and_logs_it(
+def test_an_established_consumer_logs_a_duplicate_client_id_and_continues(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(heartbeats, "NEWCOMER_S", -1.0)
@@ -144,9 +144,9 @@ def test_a_member_that_has_worked_for_long_goes_on_and_logs_it(
 
 
 @on_both_loops
-async def test_clients_of_one_process_have_ids_of_their_own() -> None:
+async def test_clients_in_one_process_have_distinct_ids() -> None:
     async with running_cluster() as cluster:
         address = cluster.names.address
-        async with connect(address) as one, connect(address) as other:
-            assert one.client_id != other.client_id
-            assert one.client_id.partition("#")[0] == other.client_id.partition("#")[0]
+        async with connect(address) as client, connect(address) as other:
+            assert client.client_id != other.client_id
+            assert client.client_id.partition("#")[0] == other.client_id.partition("#")[0]

@@ -1,4 +1,4 @@
-"""Broadcasting: every member reads everything, and no offsets are committed."""
+"""Tests of broadcasting, in which every consumer receives every message and commits no offsets."""
 
 import anyio
 import anyio.lowlevel
@@ -22,7 +22,7 @@ def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @on_both_loops
-async def test_every_member_reads_everything() -> None:
+async def test_every_consumer_receives_every_message() -> None:
     async with running_cluster(queues=2) as cluster:
         for number in range(6):
             cluster.store.append("t", number % 2, b"%d" % number)
@@ -43,11 +43,11 @@ async def test_every_member_reads_everything() -> None:
             assert cluster.broker.requests_of(code) == []
         (told,) = decode_heartbeat(cluster.broker.requests_of(BEAT)[0].body).consumer_data_set
         assert told.message_model is MessageModel.BROADCASTING
-        assert [each.topic for each in told.subscription_data_set] == ["t"]
+        assert [subscription.topic for subscription in told.subscription_data_set] == ["t"]
 
 
 @on_both_loops
-async def test_what_failed_is_tried_again_here_and_dropped_in_the_end() -> None:
+async def test_a_failed_message_is_retried_locally_and_eventually_dropped() -> None:
     async with connected() as (cluster, mq):
         for number in range(3):
             cluster.store.append("t", 0, b"%d" % number)
@@ -72,7 +72,7 @@ async def test_what_failed_is_tried_again_here_and_dropped_in_the_end() -> None:
 
 
 @on_both_loops
-async def test_a_queue_that_comes_back_is_read_on() -> None:
+async def test_reading_resumes_when_a_queue_reappears() -> None:
     async with connected(queues=2) as (cluster, mq):
         for number in range(3):
             cluster.store.append("t", 1, b"%d" % number)
@@ -93,7 +93,7 @@ async def test_a_queue_that_comes_back_is_read_on() -> None:
             assert (await anext(messages)).queue_offset == 2
 
 
-def test_there_is_no_order_in_it() -> None:
+def test_broadcasting_cannot_be_ordered() -> None:
     async def main() -> None:
         async with connected() as (_, mq):
             with pytest.raises(ValueError, match="cannot be combined"):

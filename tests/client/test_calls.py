@@ -1,4 +1,4 @@
-"""One request waiting for its answer, under either event loop."""
+"""Tests of a pending request under both event loops."""
 
 import anyio
 import pytest
@@ -9,7 +9,7 @@ from tests.client.fake_servers import on_both_loops
 
 
 @on_both_loops
-async def test_an_answer_wakes_who_waits() -> None:
+async def test_a_response_wakes_the_waiting_task() -> None:
     kind, now = pending_call.for_running_loop()
     call = kind(now(), now() + 1)
     got: list[Frame] = []
@@ -26,7 +26,7 @@ async def test_an_answer_wakes_who_waits() -> None:
 
 
 @on_both_loops
-async def test_a_failure_is_raised_where_it_is_waited_for() -> None:
+async def test_a_failure_is_raised_in_the_waiting_task() -> None:
     kind, now = pending_call.for_running_loop()
     call = kind(now(), now() + 1)
 
@@ -41,7 +41,7 @@ async def test_a_failure_is_raised_where_it_is_waited_for() -> None:
 
 
 @on_both_loops
-async def test_what_comes_for_a_cancelled_call_is_dropped() -> None:
+async def test_the_result_of_a_cancelled_call_is_dropped() -> None:
     kind, now = pending_call.for_running_loop()
     ended: list[str] = []
 
@@ -65,7 +65,7 @@ async def test_what_comes_for_a_cancelled_call_is_dropped() -> None:
 
 
 @on_both_loops
-async def test_the_clock_is_the_loops() -> None:
+async def test_calls_use_the_event_loop_clock() -> None:
     _, now = pending_call.for_running_loop()
 
     before, between, after = now(), anyio.current_time(), now()

@@ -1,4 +1,4 @@
-"""One connection: matching, coalescing, deadlines, and each way it can end."""
+"""Tests of a connection: response matching, write coalescing, deadlines and disconnection."""
 
 import anyio
 import anyio.lowlevel
@@ -45,13 +45,15 @@ async def ask(connection: Connection, code: int, body: bytes = b"", timeout_s: f
 
 
 @on_both_loops
-async def test_answers_find_their_callers_whatever_the_order() -> None:
+async def test_out_of_order_responses_reach_their_callers() -> None:
     server = make_server()
     held: list[Frame] = []
 
     def reverse(peer: Peer, frame: Frame) -> bytes | None:
         held.append(frame)
-        return b"".join(echo(peer, each) for each in reversed(held)) if len(held) == 10 else None
+        return (
+            b"".join(echo(peer, request) for request in reversed(held)) if len(held) == 10 else None
+        )
 
     server.handlers[ECHO] = reverse
     bodies: dict[int, bytes] = {}
@@ -71,7 +73,7 @@ async def test_answers_find_their_callers_whatever_the_order() -> None:
 
 
 @on_both_loops
-async def test_requests_of_one_event_loop_iteration_leave_in_one_send() -> None:
+async def test_requests_from_one_event_loop_iteration_are_coalesced() -> None:
     server = make_server()
     async with running(server), open_connection("127.0.0.1", server.port) as connection:
         async with anyio.create_task_group() as tasks:
@@ -84,8 +86,8 @@ async def test_requests_of_one_event_loop_iteration_leave_in_one_send() -> None:
 
 
 @on_both_loops
-async def test_callers_wait_while_too_much_waits_to_be_sent() -> None:
-    """Forty requests of 100 kB through a window of 1 MB."""
+async def test_callers_block_while_the_send_buffer_is_full() -> None:
+    """The test sends 40 requests of 100 kB through a window of 1 MB."""
     server = make_server()
     connection_module.OUT_BYTES_MAX, before = 1_000_000, connection_module.OUT_BYTES_MAX
     most = 0
@@ -111,7 +113,7 @@ async def test_callers_wait_while_too_much_waits_to_be_sent() -> None:
 
 
 @on_both_loops
-async def test_a_late_answer_is_indefinite_and_the_connection_goes_on() -> None:
+async def test_a_timeout_is_indefinite_and_the_connection_stays_open() -> None:
     server = make_server()
     async with running(server), open_connection("127.0.0.1", server.port) as connection:
         with pytest.raises(CallTimedOut, match="did not respond in time"):
@@ -123,7 +125,7 @@ async def test_a_late_answer_is_indefinite_and_the_connection_goes_on() -> None:
 
 @on_both_loops
 async def test_a_connection_to_a_silent_server_is_aborted() -> None:
-    """A call that may wait for long, such as a held pull, hears of it from one that may not."""
+    """A call with a long timeout, such as a long poll, fails when a shorter call times out."""
     server = make_server()
     connection_module.SILENT_S, before = 0.05, connection_module.SILENT_S
     try:
@@ -147,8 +149,8 @@ async def test_a_connection_to_a_silent_server_is_aborted() -> None:
 
 
 @on_both_loops
-async def test_what_was_given_up_is_taken_back_and_a_goodbye_is_none() -> None:
-    """Only a reset makes the system drop what did not arrive."""
+async def test_an_aborted_connection_is_reset_and_a_closed_connection_is_not() -> None:
+    """Only a reset makes the operating system discard data that has not been delivered."""
     server = make_server()
     async with running(server):
         async with open_connection("127.0.0.1", server.port) as connection:
@@ -172,7 +174,7 @@ async def test_what_was_given_up_is_taken_back_and_a_goodbye_is_none() -> None:
 
 
 @on_both_loops
-async def test_a_server_that_answers_others_is_not_given_up() -> None:
+async def test_a_connection_is_not_aborted_while_other_calls_get_responses() -> None:
     server = make_server()
     connection_module.SILENT_S, before = 0.05, connection_module.SILENT_S
     try:
@@ -214,7 +216,7 @@ async def test_a_cancelled_call_leaves_the_connection_usable() -> None:
 
 
 @on_both_loops
-async def test_the_end_of_a_connection_fails_its_calls_indefinitely() -> None:
+async def test_a_disconnection_fails_pending_calls_with_an_indefinite_error() -> None:
     server = make_server()
     errors: list[BaseException] = []
 
@@ -263,7 +265,7 @@ async def test_an_address_without_a_listener_is_unreachable() -> None:
 
 
 @on_both_loops
-async def test_the_bodys_exception_is_not_wrapped() -> None:
+async def test_an_exception_in_the_block_is_not_wrapped() -> None:
     server = make_server()
     async with running(server):
         with pytest.raises(ZeroDivisionError):
@@ -272,7 +274,7 @@ async def test_the_bodys_exception_is_not_wrapped() -> None:
 
 
 @on_both_loops
-async def test_after_the_block_a_call_is_refused() -> None:
+async def test_a_call_after_the_block_is_refused() -> None:
     server = make_server()
     async with running(server):
         async with open_connection("127.0.0.1", server.port) as connection:
@@ -282,7 +284,7 @@ async def test_after_the_block_a_call_is_refused() -> None:
 
 
 @on_both_loops
-async def test_one_way_requests_leave_before_the_connection_closes() -> None:
+async def test_one_way_requests_are_sent_before_the_connection_closes() -> None:
     server = make_server()
     async with running(server):
         async with open_connection("127.0.0.1", server.port) as connection:
@@ -293,7 +295,7 @@ async def test_one_way_requests_leave_before_the_connection_closes() -> None:
 
 
 @on_both_loops
-async def test_the_servers_requests_reach_the_callback_and_can_be_answered() -> None:
+async def test_server_requests_reach_the_callback_which_can_respond() -> None:
     server = make_server()
     asked: list[Frame] = []
 
@@ -316,7 +318,7 @@ async def test_the_servers_requests_reach_the_callback_and_can_be_answered() -> 
 
 
 @on_both_loops
-async def test_without_a_callback_the_servers_requests_are_not_supported() -> None:
+async def test_server_requests_are_unsupported_without_a_callback() -> None:
     server = make_server()
     async with running(server), open_connection("127.0.0.1", server.port) as connection:
         await ask(connection, ECHO)
@@ -330,7 +332,7 @@ async def test_without_a_callback_the_servers_requests_are_not_supported() -> No
     "remark, text",
     [("no such queue", ": no such queue"), (" RocketMQ's", ": RocketMQ's"), (None, "")],
 )
-def test_a_refusal_carries_code_and_remark(remark: str | None, text: str) -> None:
+def test_a_response_error_contains_the_code_and_remark(remark: str | None, text: str) -> None:
     answer = ResponseError(29, remark)
 
     assert str(answer) == f"the server responded with code 29{text}"
@@ -341,11 +343,11 @@ def test_a_refusal_carries_code_and_remark(remark: str | None, text: str) -> Non
     "text, expected",
     [("10.0.0.1:9876", ("10.0.0.1", 9876)), (" mq:1 ", ("mq", 1)), ("[::1]:9876", ("::1", 9876))],
 )
-def test_addresses_are_host_and_port(text: str, expected: tuple[str, int]) -> None:
+def test_addresses_are_parsed_into_host_and_port(text: str, expected: tuple[str, int]) -> None:
     assert parse_address(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "mq", ":9876", "mq:", "mq:x", "mq:0", "mq:65536"])
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_an_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not in the form host:port"):
         parse_address(text)

@@ -1,4 +1,4 @@
-"""Consuming in a group: what is handed out, what is committed, which member reads which queue."""
+"""Tests of consumer groups: message delivery, offset commits and queue assignment."""
 
 import io
 import logging
@@ -34,7 +34,7 @@ from tests.client.fake_servers import Peer, on_both_loops, running
 
 @pytest.fixture(autouse=True)
 def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pauses of seconds would be waited for."""
+    """Shorten the pauses, which would otherwise take seconds."""
     monkeypatch.setattr(assignment, "UNBALANCED_S", 0.01)
     monkeypatch.setattr(retry, "REDELIVERY_BACK_OFF", BackOff(0.001, 0.01))
     monkeypatch.setattr(retry, "CONSUME_BACK_OFF", BackOff(0.001, 0.01))
@@ -47,7 +47,7 @@ def fill(cluster: Cluster, count: int, queue_id: int = 0, tag: str | None = None
 
 
 async def take(messages: Consumer, count: int) -> list[Message]:
-    """Receive and acknowledge."""
+    """Receive and acknowledge *count* messages."""
     found = []
     async for message in messages:
         message.ack()
@@ -58,14 +58,14 @@ async def take(messages: Consumer, count: int) -> list[Message]:
 
 
 @on_both_loops
-async def test_a_group_reads_every_message_and_commits_when_it_ends() -> None:
+async def test_a_consumer_reads_every_message_and_commits_on_close() -> None:
     async with connected(queues=2) as (cluster, mq):
         fill(cluster, 50, 0)
         fill(cluster, 30, 1)
         async with mq.consumer("g", ["t"], from_="first") as messages:
             found = await take(messages, 80)
 
-        assert sorted((each.queue.queue_id, each.queue_offset) for each in found) == [
+        assert sorted((message.queue.queue_id, message.queue_offset) for message in found) == [
             *((0, offset) for offset in range(50)),
             *((1, offset) for offset in range(30)),
         ]
@@ -74,7 +74,7 @@ async def test_a_group_reads_every_message_and_commits_when_it_ends() -> None:
 
 
 @on_both_loops
-async def test_a_message_that_arrives_later_ends_a_held_pull() -> None:
+async def test_a_new_message_completes_a_long_poll() -> None:
     async with connected() as (cluster, mq), mq.consumer("g", "t") as messages:
         await cluster.broker.wait_for(lambda: bool(cluster.broker.held))
         await mq.send("t", b"fresh", tag="paid", keys=["k"])
@@ -87,7 +87,7 @@ async def test_a_message_that_arrives_later_ends_a_held_pull() -> None:
 
 
 @on_both_loops
-async def test_what_is_not_acknowledged_is_not_committed() -> None:
+async def test_unacknowledged_messages_are_not_committed() -> None:
     async with connected() as (cluster, mq):
         fill(cluster, 10)
         async with mq.consumer("g", "t", from_="first") as messages:
@@ -105,7 +105,7 @@ async def test_what_is_not_acknowledged_is_not_committed() -> None:
 
 
 @on_both_loops
-async def test_a_failed_block_gives_the_message_back_and_the_loop_goes_on() -> None:
+async def test_an_exception_in_the_block_returns_the_message_and_the_loop_continues() -> None:
     async with connected() as (cluster, mq):
         fill(cluster, 3)
         seen: list[tuple[int, int]] = []
@@ -143,7 +143,7 @@ async def test_a_failure_is_logged_with_its_traceback() -> None:
 
 
 @on_both_loops
-async def test_a_cancelled_block_gives_the_message_back_and_passes_the_cancellation_on() -> None:
+async def test_a_cancelled_block_returns_the_message_and_propagates_the_cancellation() -> None:
     async with connected() as (cluster, mq):
         fill(cluster, 1)
         attempts = []
@@ -164,7 +164,7 @@ async def test_a_cancelled_block_gives_the_message_back_and_passes_the_cancellat
 
 
 @on_both_loops
-async def test_no_more_than_concurrency_are_handed_out() -> None:
+async def test_concurrency_limits_the_messages_in_flight() -> None:
     async with connected() as (cluster, mq):
         fill(cluster, 10)
         async with mq.consumer("g", "t", from_="first", concurrency=2) as messages:
@@ -180,7 +180,7 @@ async def test_no_more_than_concurrency_are_handed_out() -> None:
 
 @on_both_loops
 async def test_tags_are_compared_again_by_the_client() -> None:
-    """The fake broker filters nothing, like a broker whose hashes all collide."""
+    """The fake broker does not filter, like a broker on which all tag hashes collide."""
     async with connected() as (cluster, mq):
         for number in range(9):
             tag = ("paid", "shipped", "lost")[number % 3]
@@ -194,9 +194,9 @@ async def test_tags_are_compared_again_by_the_client() -> None:
 
 
 @on_both_loops
-async def test_two_consumers_share_the_queues_and_the_rest_when_one_leaves() -> None:
+async def test_two_consumers_share_the_queues_and_rebalance_when_one_leaves() -> None:
     async with running_cluster(queues=4) as cluster:
-        cluster.names.route("%RETRY%g", cluster.broker)  # so that nothing but a word rebalances
+        cluster.names.route("%RETRY%g", cluster.broker)  # Only a notification triggers a rebalance.
 
         def read_by(consumer: Consumer) -> list[Queue]:
             return [queue for queue in consumer.queues if queue.topic == "t"]
@@ -218,7 +218,7 @@ async def test_two_consumers_share_the_queues_and_the_rest_when_one_leaves() -> 
 
 
 @on_both_loops
-async def test_one_client_is_one_member_of_a_group() -> None:
+async def test_a_client_can_join_a_consumer_group_only_once() -> None:
     async with connected() as (_, mq), mq.consumer("g", "t"):
         with pytest.raises(ValueError, match="already has a consumer in group 'g'"):
             async with mq.consumer("g", "t"):
@@ -226,7 +226,7 @@ async def test_one_client_is_one_member_of_a_group() -> None:
 
 
 @pytest.mark.parametrize("from_, expected", [("last", 5), ("first", 0)])
-def test_a_new_group_begins_at_from(from_: str, expected: int) -> None:
+def test_a_new_group_starts_at_the_configured_position(from_: str, expected: int) -> None:
     async def main() -> None:
         async with connected() as (cluster, mq):
             fill(cluster, 5)
@@ -239,7 +239,7 @@ def test_a_new_group_begins_at_from(from_: str, expected: int) -> None:
 
 
 @on_both_loops
-async def test_a_new_group_can_begin_at_a_time() -> None:
+async def test_a_new_group_can_start_at_a_timestamp() -> None:
     async with connected() as (cluster, mq):
         fill(cluster, 5)
         at = datetime.fromtimestamp(1_700_000_000.003, UTC)
@@ -250,7 +250,7 @@ async def test_a_new_group_can_begin_at_a_time() -> None:
 
 
 @on_both_loops
-async def test_an_offset_that_moved_is_followed_and_committed() -> None:
+async def test_a_corrected_offset_is_adopted_and_committed() -> None:
     async with connected() as (cluster, mq):
         fill(cluster, 10)
         cluster.store.first_offset = 6
@@ -263,7 +263,7 @@ async def test_an_offset_that_moved_is_followed_and_committed() -> None:
 
 
 @on_both_loops
-async def test_a_member_that_lags_behind_does_not_rewind_the_group() -> None:
+async def test_a_lagging_broker_does_not_rewind_the_consumer_group() -> None:
     async with connected() as (cluster, mq):
         fill(cluster, 10)
         answer = cluster.broker.pull
@@ -288,7 +288,7 @@ async def test_a_member_that_lags_behind_does_not_rewind_the_group() -> None:
 
 
 @on_both_loops
-async def test_a_lost_broker_connection_is_survived_and_the_heartbeat_is_sent_again() -> None:
+async def test_a_consumer_reconnects_and_resends_its_heartbeat() -> None:
     async with connected() as (cluster, mq):
         fill(cluster, 5)
         async with mq.consumer("g", "t", from_="first") as messages:
@@ -308,7 +308,7 @@ async def test_a_lost_broker_connection_is_survived_and_the_heartbeat_is_sent_ag
 
 
 @on_both_loops
-async def test_all_members_of_a_broker_group_hear_the_heartbeat() -> None:
+async def test_all_members_of_a_broker_group_receive_the_heartbeat() -> None:
     names, store = FakeNameServer(), Store()
     leader, follower = FakeBroker(store), FakeBroker(store)
     async with running(names, leader, follower):
@@ -323,7 +323,7 @@ async def test_all_members_of_a_broker_group_hear_the_heartbeat() -> None:
 
 
 @on_both_loops
-async def test_retries_come_from_the_retry_topic_under_their_own_topic() -> None:
+async def test_retried_messages_are_delivered_with_their_original_topic() -> None:
     async with connected() as (cluster, mq):
         cluster.names.route("%RETRY%g", cluster.broker)
         cluster.store.append("%RETRY%g", 0, b"again", "RETRY_TOPIC\x01t\x02TAGS\x01x\x02")
@@ -335,7 +335,7 @@ async def test_retries_come_from_the_retry_topic_under_their_own_topic() -> None
 
 
 @on_both_loops
-async def test_a_topic_that_does_not_exist_yet_is_waited_for() -> None:
+async def test_a_consumer_waits_for_its_topic_to_be_created() -> None:
     async with connected() as (cluster, mq), mq.consumer("g", "new", from_="first") as messages:
         cluster.store.append("new", 0, b"first")
         cluster.names.route("new", cluster.broker)
@@ -345,7 +345,7 @@ async def test_a_topic_that_does_not_exist_yet_is_waited_for() -> None:
 
 
 @on_both_loops
-async def test_a_subscription_that_is_refused_ends_the_iteration() -> None:
+async def test_a_rejected_subscription_stops_the_iteration() -> None:
     async with connected() as (cluster, mq):
         cluster.broker.handlers[PULL] = lambda peer, frame: encode_response(
             frame, 23, remark="parse the consumer's subscription failed"
@@ -356,7 +356,7 @@ async def test_a_subscription_that_is_refused_ends_the_iteration() -> None:
 
 
 @on_both_loops
-async def test_the_users_exception_leaves_the_consumer_as_it_is_and_commits() -> None:
+async def test_a_user_exception_propagates_unchanged_and_offsets_are_committed() -> None:
     async with connected() as (cluster, mq):
         fill(cluster, 3)
 
@@ -395,7 +395,7 @@ async def test_a_cancelled_consumer_still_commits() -> None:
 
 @on_both_loops
 async def test_a_client_cancelled_with_its_consumer_still_commits() -> None:
-    """What the consumer's clean-up needs must not be cancelled before it."""
+    """The tasks that the consumer's cleanup depends on must not be cancelled first."""
     async with running_cluster() as cluster:
         fill(cluster, 3)
         with anyio.CancelScope() as scope:
@@ -418,7 +418,7 @@ async def test_offsets_are_committed_while_consuming() -> None:
         try:
             async with mq.consumer("g", "t", from_="first") as messages:
                 await take(messages, 2)
-                # A first commit may fall between the two messages.
+                # The first commit may happen between the two messages.
                 await cluster.broker.wait_for(lambda: cluster.store.committed == {("g", "t", 0): 2})
 
                 assert cluster.broker.requests_of(COMMIT)
@@ -463,7 +463,7 @@ async def test_several_tasks_share_one_consumer() -> None:
         ({"from_": datetime(2026, 1, 1)}, "has no time zone"),  # noqa: DTZ001 - that is the point
     ],
 )
-def test_what_cannot_be_consumed_is_a_value_error(
+def test_an_invalid_subscription_raises_value_error(
     arguments: dict[str, object], complaint: str
 ) -> None:
     async def main() -> None:
@@ -482,7 +482,7 @@ def test_what_cannot_be_consumed_is_a_value_error(
         ({"subscriptions": {5: "*"}}, "topic must be a str, not int .5"),
     ],
 )
-def test_invalid_consumer_arguments_are_value_errors(
+def test_invalid_consumer_arguments_raise_value_error(
     arguments: dict[str, object], complaint: str
 ) -> None:
     async def main() -> None:
@@ -495,7 +495,11 @@ def test_invalid_consumer_arguments_are_value_errors(
 
 async def pulled(mq: Client, offset: int) -> tuple[str, list[int], int]:
     result = await mq.pull("t", 0, offset, 4)
-    return result.status.name, [each.queue_offset for each in result.messages], result.next_offset
+    return (
+        result.status.name,
+        [message.queue_offset for message in result.messages],
+        result.next_offset,
+    )
 
 
 @on_both_loops

@@ -1,4 +1,4 @@
-"""Where keys come from, that every request is signed, and that a denial is not waited out."""
+"""Tests of credential lookup and request signing, and that permission errors are not retried."""
 
 import traceback
 from datetime import UTC, datetime
@@ -41,7 +41,7 @@ def deny(peer, frame):
     return encode_response(frame, 16, remark="access denied: no")
 
 
-def test_arguments_come_before_the_environment_and_keys_before_files(tmp_path, monkeypatch):
+def test_arguments_override_the_environment_and_keys_override_files(tmp_path, monkeypatch):
     path = tmp_path / "keys"
     Credentials("filed", SECRET).save(path)
     monkeypatch.setenv("DLEDGER_CREDENTIALS_FILE", str(path))
@@ -64,7 +64,7 @@ def test_arguments_come_before_the_environment_and_keys_before_files(tmp_path, m
         ("[hunter2]\n[hunter2]", 0o600),
     ],
 )
-def test_a_bad_credentials_file_is_refused_without_being_quoted(tmp_path, line, mode):
+def test_an_invalid_credentials_file_is_rejected_without_being_quoted(tmp_path, line, mode):
     path = tmp_path / "keys"
     path.write_text(f'access_key = "a"\n{line}')
     path.chmod(mode)
@@ -73,7 +73,7 @@ def test_a_bad_credentials_file_is_refused_without_being_quoted(tmp_path, line, 
     assert "hunter2" not in "".join(traceback.format_exception(caught.value))
 
 
-def test_no_repr_holds_the_secret():
+def test_no_repr_contains_the_secret():
     keys = {"access_key": "a", "secret_key": SECRET}
     assert "hunter2" not in repr([Credentials(**keys), Admin("h:1", **keys), SharedClient(**keys)])
 
@@ -98,12 +98,12 @@ async def test_every_request_is_signed():
         )
 
 
-def test_a_closed_topic_is_no_denial():
+def test_a_closed_topic_is_not_an_access_denial():
     assert not is_denial(16, "the topic[t] pulling message is forbidden")
     assert is_denial(16, "User:a has no permission to access Topic:t from 10.0.0.1")
 
 
-async def test_a_name_server_that_denies_fails_connect_and_all_waiting_sends():
+async def test_a_denial_by_the_name_server_fails_connect_and_all_pending_sends():
     async def send():
         with pytest.raises(SendRefused) as caught:
             await mq.send("t", b"x")
@@ -119,7 +119,7 @@ async def test_a_name_server_that_denies_fails_connect_and_all_waiting_sends():
                 pass
 
 
-async def test_a_denied_send_is_not_repeated():
+async def test_a_denied_send_is_not_retried():
     async with connected() as (cluster, mq):
         cluster.broker.handlers[SEND] = deny
         with pytest.raises(SendRefused) as caught:
@@ -135,7 +135,7 @@ async def test_a_denied_send_is_not_repeated():
         *(("pop_consumer", code) for code in (ROUTE, RequestCode.POP_MESSAGE)),
     ],
 )
-async def test_a_denial_ends_a_consumer(kind, code):
+async def test_a_denial_stops_a_consumer(kind, code):
     async with connected() as (cluster, mq):
         cluster.names.handlers[code] = cluster.broker.handlers[code] = deny
         async with getattr(mq, kind)("g", "t") as messages:
@@ -159,7 +159,7 @@ async def test_a_denied_group_does_not_stop_the_clients_other_consumers():
     ("start", "offset"),
     [("first", 2), ("last", 300), (datetime.fromtimestamp(1_700_000_000.125, UTC), 125)],
 )
-async def test_a_consumer_without_get_finds_its_start_by_pulls(start, offset):
+async def test_a_consumer_without_get_permission_finds_its_start_offset_by_pulling(start, offset):
     async with connected() as (cluster, mq):
         broker = cluster.broker
         broker.handlers |= dict.fromkeys((MIN_OFFSET, MAX_OFFSET, SEARCH), deny)

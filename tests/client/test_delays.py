@@ -1,4 +1,4 @@
-"""The properties of delayed messages."""
+"""Tests of the properties of delayed messages."""
 
 from datetime import UTC, datetime, timedelta, timezone
 
@@ -21,11 +21,11 @@ from dledger_py.client.messages import delay_properties
         ),
     ],
 )
-def test_spans_and_times_are_never_too_early(delay, properties) -> None:
+def test_delays_and_delivery_times_are_never_rounded_down(delay, properties) -> None:
     assert properties == delay_properties(delay)
 
 
 @pytest.mark.parametrize("delay", [timedelta(seconds=-1), datetime(2030, 1, 1)])  # noqa: DTZ001
-def test_what_is_not_clear_is_refused(delay) -> None:
+def test_a_negative_delay_or_naive_datetime_is_rejected(delay) -> None:
     with pytest.raises(ValueError, match="delay"):
         delay_properties(delay)

@@ -1,4 +1,4 @@
-"""A queue that moves to another member: the next reader begins where the last one stopped."""
+"""Tests of queue handover, in which the next consumer starts where the previous one stopped."""
 
 import anyio
 import pytest
@@ -25,7 +25,7 @@ async def tell_members(locks: Locks) -> None:
 
 
 @on_both_loops
-async def test_a_joining_member_reads_a_queue_once_its_last_offset_is_committed() -> None:
+async def test_a_new_consumer_reads_a_queue_after_its_last_offset_is_committed() -> None:
     async with locking(group=lock_group("g")) as (locks, mq):
         names = locks.cluster.names.address
         async with (
@@ -49,7 +49,7 @@ async def test_a_joining_member_reads_a_queue_once_its_last_offset_is_committed(
 
 
 @on_both_loops
-async def test_what_was_acknowledged_behind_a_message_in_work_does_not_come_again() -> None:
+async def test_messages_acknowledged_after_an_in_flight_message_are_not_redelivered() -> None:
     async with locking(group=lock_group("g")) as (locks, mq):
         returned: list[dict[str, str]] = []
 
@@ -64,13 +64,13 @@ async def test_what_was_acknowledged_behind_a_message_in_work_does_not_come_agai
             (await anext(messages)).ack()
             await anext(messages)
 
-        assert [each["offset"] for each in returned] == ["0"]
+        assert [fields["offset"] for fields in returned] == ["0"]
         assert returned[0]["delayLevel"] == "1"
         assert locks.cluster.store.committed["g", "t", 0] == 3
 
 
 @on_both_loops
-async def test_a_group_without_retries_gets_a_message_in_work_again_from_its_queue() -> None:
+async def test_without_retries_an_in_flight_message_is_redelivered_from_its_queue() -> None:
     async with locking(group=lock_group("g")) as (locks, mq):
         del locks.cluster.names.routes["%RETRY%g"]
         locks.cluster.broker.handlers[SEND_BACK] = lambda peer, frame: encode_response(frame, 0)
@@ -83,7 +83,7 @@ async def test_a_group_without_retries_gets_a_message_in_work_again_from_its_que
 
 
 @on_both_loops
-async def test_a_member_that_takes_a_queue_without_waiting_is_not_set_back() -> None:
+async def test_a_consumer_that_takes_over_without_waiting_is_not_rewound() -> None:
     async with locking(group=lock_group("g")) as (locks, mq):
         broker = locks.cluster.broker
         async with mq.consumer("g", "t", from_="first") as messages:
@@ -95,14 +95,14 @@ async def test_a_member_that_takes_a_queue_without_waiting_is_not_set_back() -> 
             await broker.wait_for(lambda: ("g", "t", 0) in locks.cluster.store.committed)
             assert locks.cluster.store.committed["g", "t", 0] == 1
 
-            locks.cluster.store.committed["g", "t", 0] = 4  # what the other one read meanwhile
+            locks.cluster.store.committed["g", "t", 0] = 4  # The other consumer has read this far.
             in_work.ack()
             await broker.wait_for(lambda: locks.of(mq) == [])
             assert locks.cluster.store.committed["g", "t", 0] == 4
 
 
 @on_both_loops
-async def test_the_lock_of_a_member_that_vanished_is_released_by_one_that_remains() -> None:
+async def test_a_remaining_consumer_releases_the_lock_of_a_vanished_consumer() -> None:
     async with locking(queues=2, group=lock_group("g")) as (locks, mq):
         broker = locks.cluster.broker
         async with mq.consumer("g", "t", from_="first") as messages:
@@ -119,7 +119,7 @@ async def test_the_lock_of_a_member_that_vanished_is_released_by_one_that_remain
 
 
 @on_both_loops
-async def test_a_queue_that_is_never_handed_over_is_read_in_the_end() -> None:
+async def test_a_queue_that_is_never_handed_over_is_eventually_read() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(handover, "PATIENCE_S", 0.05)
         async with locking(group=lock_group("g")) as (locks, mq):
@@ -134,13 +134,13 @@ async def test_a_queue_that_is_never_handed_over_is_read_in_the_end() -> None:
 
 
 @on_both_loops
-async def test_a_member_keeps_its_queues_while_any_broker_lists_it() -> None:
-    """A restarted broker knows only the members that have reconnected."""
+async def test_a_consumer_keeps_its_queues_while_any_broker_lists_it() -> None:
+    """A restarted broker knows only the consumers that have reconnected."""
     async with connected(queues=2) as (cluster, mq):
         leader, follower = cluster.broker, FakeBroker(cluster.store)
 
         async def rebalance() -> None:
-            for _ in range(2):  # the second round begins when the first is complete
+            for _ in range(2):  # The second round starts when the first is complete.
                 asked = len(leader.requests_of(MEMBERS))
                 await leader.notify(NOTIFY, {"consumerGroup": "g"})
                 await leader.wait_for(lambda n=asked: len(leader.requests_of(MEMBERS)) > n + 1)

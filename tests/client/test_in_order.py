@@ -1,9 +1,9 @@
-"""One message of each queue is handed out at a time."""
+"""Tests that only one message per queue is delivered at a time."""
 
 from dledger_py.client.consume.in_order import OrderedBuffer
 
 
-def test_the_next_of_a_queue_waits_for_the_one_before() -> None:
+def test_a_message_waits_for_the_previous_message_in_its_queue() -> None:
     in_order: OrderedBuffer[str, int] = OrderedBuffer()
 
     assert in_order.add("a", [1, 2]) == 1
@@ -15,7 +15,7 @@ def test_the_next_of_a_queue_waits_for_the_one_before() -> None:
     assert in_order.done("b") is None
 
 
-def test_what_is_forgotten_is_not_handed_out() -> None:
+def test_discarded_messages_are_not_delivered() -> None:
     in_order: OrderedBuffer[str, int] = OrderedBuffer()
     in_order.add("a", [1, 2])
     in_order.forget("a")

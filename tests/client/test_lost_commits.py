@@ -1,4 +1,4 @@
-"""Commits whose answer was lost, repeated to a real broker that does not remember them."""
+"""Tests of retrying a commit after a lost response, on a real broker that has forgotten it."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ async def test_a_repeated_commit_succeeds_if_the_message_was_committed(
         async with at.client.transaction("orders", b"pay") as transaction:
             if rolled_back:
                 transaction.roll_back()
-        at.leader.broker.context.half_messages._ended.clear()  # as after a change of leader
+        at.leader.broker.context.half_messages._ended.clear()  # Simulate a leader change.
 
         if rolled_back:
             with pytest.raises(CommitUncertain, match="none is pending"):

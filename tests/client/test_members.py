@@ -1,4 +1,4 @@
-"""Which member of a group is asked."""
+"""Tests of how the client chooses a member of a broker group."""
 
 import anyio
 import pytest
@@ -10,15 +10,15 @@ from dledger_py.client.transport.route_tables import BrokerGroup
 GROUP = BrokerGroup("broker-a", {0: "h:0", 2: "h:2", 3: "h:3"})
 
 
-async def test_the_leader_is_asked_first() -> None:
+async def test_the_leader_is_tried_first() -> None:
     assert MemberChooser().address(GROUP) == "h:0"
 
 
-async def test_without_a_leader_any_member_is_asked() -> None:
+async def test_any_member_is_tried_if_there_is_no_leader() -> None:
     assert MemberChooser().address(BrokerGroup("broker-a", {2: "h:2", 3: "h:3"})) == "h:2"
 
 
-async def test_after_each_failure_the_next_member_is_asked() -> None:
+async def test_the_next_member_is_tried_after_each_failure() -> None:
     members = MemberChooser()
     asked = []
     for _ in range(4):
@@ -28,7 +28,7 @@ async def test_after_each_failure_the_next_member_is_asked() -> None:
     assert asked == ["h:0", "h:2", "h:3", "h:0"]
 
 
-async def test_those_who_failed_together_move_on_together() -> None:
+async def test_concurrent_failures_advance_to_the_same_next_member() -> None:
     members = MemberChooser()
     for _ in range(5):
         members.failed(GROUP, "h:0")
@@ -36,7 +36,7 @@ async def test_those_who_failed_together_move_on_together() -> None:
     assert members.address(GROUP) == "h:2"
 
 
-async def test_a_new_leader_is_asked_even_if_it_failed_before() -> None:
+async def test_a_new_leader_is_tried_even_if_it_failed_before() -> None:
     members = MemberChooser()
     members.failed(GROUP, "h:0")
     members.failed(GROUP, "h:2")
@@ -45,7 +45,7 @@ async def test_a_new_leader_is_asked_even_if_it_failed_before() -> None:
 
 
 async def test_a_deposed_leader_is_avoided_while_there_is_no_leader() -> None:
-    """Its broker id is the lowest now, so it is the first of the members."""
+    """The deposed leader has the lowest broker id, so it is the first member in the route."""
     members = MemberChooser()
     leaderless = BrokerGroup("broker-a", {1: "h:0", 2: "h:2", 3: "h:3"})
     members.failed(GROUP, "h:0")
@@ -55,7 +55,7 @@ async def test_a_deposed_leader_is_avoided_while_there_is_no_leader() -> None:
     assert members.address(leaderless) == "h:3"
 
 
-async def test_a_route_that_may_be_older_than_the_failure_is_no_news(
+async def test_a_route_that_may_predate_a_failure_does_not_override_it(
     autojump_clock: MockClock,
 ) -> None:
     """The client knew no leader, and the new route names the member that has just failed."""
@@ -69,7 +69,7 @@ async def test_a_route_that_may_be_older_than_the_failure_is_no_news(
     assert members.address(GROUP) == "h:0"
 
 
-async def test_the_leader_is_tried_again_after_a_while(autojump_clock: MockClock) -> None:
+async def test_the_leader_is_tried_again_after_a_delay(autojump_clock: MockClock) -> None:
     members = MemberChooser()
     members.failed(GROUP, "h:0")
     await anyio.sleep(AVOID_S - 0.1)

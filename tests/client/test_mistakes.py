@@ -1,4 +1,4 @@
-"""Tag filters and texts that do not mean what their author intended."""
+"""Tests of tag filters and strings that probably do not mean what the user intended."""
 
 import pytest
 
@@ -73,14 +73,14 @@ async def test_repeated_pulls_report_their_filter_once(caplog) -> None:
         ("expression", Sql),
     ],
 )
-def test_a_lone_surrogate_is_refused_with_its_place(named, call) -> None:
+def test_a_lone_surrogate_is_rejected_with_its_position(named, call) -> None:
     with pytest.raises(ValueError, match=r"lone surrogate U\+DCE9 at index 3") as raised:
         call("caf\udce9")
 
     assert str(raised.value).startswith(f"{named} 'caf\\udce9' ")
 
 
-def test_a_pop_retry_topic_of_the_longest_names_is_a_valid_topic() -> None:
+def test_the_longest_pop_retry_topic_name_is_valid() -> None:
     longest = f"%RETRY%{'g' * 120}+{'t' * 127}"
 
     assert longest == checked_topic(longest)

@@ -1,4 +1,4 @@
-"""Connecting to something that is not a name server fails soon, with one sentence."""
+"""Tests that connecting to something other than a name server fails quickly with a clear error."""
 
 import logging
 import socket
@@ -22,7 +22,7 @@ def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module")
 def closed() -> Iterator[str]:
-    """An address that is reserved, and refuses connections."""
+    """Reserve an address that refuses connections."""
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{reserved.getsockname()[1]}"
@@ -53,7 +53,7 @@ async def test_a_name_server_after_a_broker_in_the_list_is_used() -> None:
         assert names.requests
 
 
-def test_if_all_name_servers_refuse_the_wait_is_short_and_logged(
+def test_connect_fails_quickly_and_logs_if_all_name_servers_refuse_connections(
     closed: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def run() -> None:
@@ -70,10 +70,10 @@ def test_if_all_name_servers_refuse_the_wait_is_short_and_logged(
 
 
 @on_both_loops
-async def test_a_name_server_that_starts_a_moment_later_is_waited_for() -> None:
+async def test_connect_waits_for_a_name_server_that_starts_slightly_later() -> None:
     names = FakeNameServer()
     async with running(names):
-        pass  # its port is known, and free
+        pass  # The server's port is known, and nothing listens on it.
     async with anyio.create_task_group() as tasks:
 
         async def start() -> None:
@@ -88,7 +88,7 @@ async def test_a_name_server_that_starts_a_moment_later_is_waited_for() -> None:
 
 
 @on_both_loops
-async def test_a_web_server_is_named_as_such() -> None:
+async def test_a_web_server_is_identified_in_the_error() -> None:
     server = FakeServer()
     server.handlers[105] = lambda peer, frame: b"HTTP/1.1 400 Bad Request\r\n\r\n"
     async with running(server):
@@ -109,7 +109,7 @@ async def test_a_web_server_is_named_as_such() -> None:
         ("mq:70000", "not in the form host:port"),
     ],
 )
-def test_what_is_no_address_is_refused_with_advice(text: str, advice: str) -> None:
+def test_an_invalid_address_is_rejected_with_advice(text: str, advice: str) -> None:
     with pytest.raises(InvalidAddress) as caught:
         parse_name_servers(text)
     assert isinstance(caught.value, ClientError)
@@ -117,7 +117,7 @@ def test_what_is_no_address_is_refused_with_advice(text: str, advice: str) -> No
     assert advice in str(caught.value)
 
 
-def test_addresses_may_be_separated_by_either_sign_and_blanks() -> None:
+def test_address_lists_accept_both_separators_and_whitespace() -> None:
     assert parse_name_servers(" a:1 ; b:2,c:3 ;; a:1 ") == ("a:1", "b:2", "c:3")
 
 

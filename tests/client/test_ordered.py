@@ -1,4 +1,4 @@
-"""Consuming in order: one message of a queue at a time, one member for each queue."""
+"""Tests of ordered consumption, in which each queue has one consumer and one message in flight."""
 
 import anyio
 import pytest
@@ -24,11 +24,11 @@ def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @on_both_loops
-async def test_the_next_message_of_a_queue_comes_after_the_last_was_acknowledged() -> None:
+async def test_the_next_message_is_delivered_after_the_previous_one_is_acknowledged() -> None:
     async with locking(queues=2) as (locks, mq):
         async with mq.consumer("g", "t", from_="first", ordered=True) as messages:
             first = sorted([await anext(messages), await anext(messages)], key=place)
-            assert [place(each) for each in first] == [(0, 0), (1, 0)]
+            assert [place(message) for message in first] == [(0, 0), (1, 0)]
             assert await nothing_comes(messages)
 
             first[1].ack()
@@ -40,7 +40,7 @@ async def test_the_next_message_of_a_queue_comes_after_the_last_was_acknowledged
 
 
 @on_both_loops
-async def test_a_failed_message_is_tried_again_in_its_place() -> None:
+async def test_a_failed_message_is_retried_before_later_messages() -> None:
     async with locking() as (locks, mq):
         seen = []
         async with mq.consumer("g", "t", from_="first", ordered=True) as messages:
@@ -57,7 +57,7 @@ async def test_a_failed_message_is_tried_again_in_its_place() -> None:
 
 
 @on_both_loops
-async def test_what_failed_too_often_is_a_dead_letter_and_the_queue_goes_on() -> None:
+async def test_a_message_that_fails_too_often_is_dead_lettered_and_the_queue_continues() -> None:
     async with locking() as (locks, mq):
         letters: list[tuple[str, str]] = []
 
@@ -83,25 +83,27 @@ async def test_what_failed_too_often_is_a_dead_letter_and_the_queue_goes_on() ->
 
 
 @on_both_loops
-async def test_a_queue_that_another_member_owns_is_waited_for() -> None:
+async def test_a_consumer_waits_for_a_queue_that_another_consumer_has_locked() -> None:
     async with locking() as (locks, mq):
         locks.owners["t", 0] = "another client"
         async with mq.consumer("g", "t", from_="first", ordered=True) as messages:
             asked = locks.cluster.broker.requests_of
             await locks.cluster.broker.wait_for(lambda: len(asked(LOCK)) > 4)
-            assert not [each for each in asked(PULL) if each.fields["topic"] == "t"]
+            assert not [frame for frame in asked(PULL) if frame.fields["topic"] == "t"]
 
             del locks.owners["t", 0]
             assert place(await anext(messages)) == (0, 0)
 
 
 @on_both_loops
-async def test_a_queue_that_moves_is_unlocked_after_its_last_message() -> None:
+async def test_a_reassigned_queue_is_unlocked_after_its_last_message() -> None:
     async with (
         locking(queues=2) as (locks, mq1),
         mq1.consumer("g", "t", from_="first", ordered=True) as one,
     ):
-        first = {each.queue.queue_id: each for each in [await anext(one), await anext(one)]}
+        first = {
+            message.queue.queue_id: message for message in [await anext(one), await anext(one)]
+        }
         names, broker = locks.cluster.names, locks.cluster.broker
         async with (
             connect(names.address) as mq2,
@@ -116,29 +118,30 @@ async def test_a_queue_that_moves_is_unlocked_after_its_last_message() -> None:
             assert await nothing_comes(two)
 
             first[moved].ack()
-            assert place(await anext(two)) == (moved, 1)  # what one acknowledged was committed
+            # The first consumer's progress was committed.
+            assert place(await anext(two)) == (moved, 1)
             assert (locks.of(mq1), locks.of(mq2)) == ([kept], [moved])
 
 
 @on_both_loops
-async def test_without_its_lock_a_member_hands_out_and_commits_nothing() -> None:
-    """It continues at the committed offset once it owns the queue again."""
+async def test_a_consumer_without_the_lock_delivers_and_commits_nothing() -> None:
+    """The consumer resumes at the committed offset once it owns the queue again."""
     async with locking() as (locks, mq):
         consumer = mq.consumer("g", "t", from_="first", ordered=True)
         async with consumer as messages:
             first = await anext(messages)
             kept = messages._assignment._locks
             assert kept is not None
-            kept._until[first.queue] = anyio.current_time()  # its time is up
+            kept._until[first.queue] = anyio.current_time()  # The lock expires.
             locks.owners["t", 0] = "another client"
             first.ack()
             assert await nothing_comes(messages)
             await messages._assignment._commit(messages._assignment._readers.values())
             assert ("g", "t", 0) not in locks.cluster.store.committed
 
-            locks.cluster.store.committed["g", "t", 0] = 3  # as the other member did
+            locks.cluster.store.committed["g", "t", 0] = 3  # The other consumer committed this.
             del locks.owners["t", 0]
-            await locks.cluster.broker.drop_all()  # ends the pull that is being held
+            await locks.cluster.broker.drop_all()  # This ends the suspended pull.
             again = await anext(messages)
             assert place(again) == (0, 3)
             again.ack()
@@ -147,7 +150,7 @@ async def test_without_its_lock_a_member_hands_out_and_commits_nothing() -> None
 
 
 @on_both_loops
-async def test_locks_are_renewed_while_the_broker_answers() -> None:
+async def test_locks_are_renewed_while_the_broker_responds() -> None:
     async with (
         locking() as (locks, mq),
         mq.consumer("g", "t", from_="first", ordered=True) as messages,
@@ -155,7 +158,7 @@ async def test_locks_are_renewed_while_the_broker_answers() -> None:
         await anext(messages)
         kept = messages._assignment._locks
         assert kept is not None
-        (queue,) = [each for each in messages.queues if each.topic == "t"]
+        (queue,) = [assigned for assigned in messages.queues if assigned.topic == "t"]
         kept._until[queue] = soon = anyio.current_time() + 5
         await kept.renew()
         assert kept._until[queue] > soon
@@ -166,7 +169,7 @@ async def test_locks_are_renewed_while_the_broker_answers() -> None:
 
 
 @on_both_loops
-async def test_a_cancelled_block_keeps_the_place_of_its_message() -> None:
+async def test_a_message_keeps_its_position_when_its_block_is_cancelled() -> None:
     async with (
         locking() as (_, mq),
         mq.consumer("g", "t", from_="first", ordered=True) as messages,
@@ -180,7 +183,7 @@ async def test_a_cancelled_block_keeps_the_place_of_its_message() -> None:
 
 
 @on_both_loops
-async def test_leaving_unlocks_also_when_cancelled() -> None:
+async def test_a_cancelled_consumer_still_unlocks_its_queues() -> None:
     async with locking(queues=3) as (locks, mq):
         with anyio.CancelScope() as scope:
             async with mq.consumer("g", "t", from_="first", ordered=True) as messages:

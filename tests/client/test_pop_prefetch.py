@@ -1,4 +1,4 @@
-"""Popped messages that wait in the client, on trio's mock clock and with a broker in memory."""
+"""Tests of prefetched pop messages, using Trio's mock clock and an in-memory broker."""
 
 from collections import Counter
 from contextlib import asynccontextmanager
@@ -30,8 +30,10 @@ EPOCH_MS = 1_700_000_000_000
 
 
 class Broker:
-    """Has one queue for each topic. Like Apache's, it keeps holding the pops of a consumer that
-    has left."""
+    """An in-memory broker with one queue per topic.
+
+    Like Apache's broker, it keeps a pop suspended after the consumer has left.
+    """
 
     def __init__(self, **messages: int) -> None:
         self.visible_at = {(t, n): 0.0 for t, number in messages.items() for n in range(number)}
@@ -110,7 +112,7 @@ def record_of(key: tuple[str, int]) -> bytes:
 
 @asynccontextmanager
 async def client(broker: Broker, *, clock_error_s: float = 0):
-    """Yields a function that opens a consumer."""
+    """Yield a function that opens a consumer."""
 
     async def route(topic):
         return SimpleNamespace(addresses=(), read_queues=[Queue(topic, "broker-a", 0)])
@@ -161,7 +163,7 @@ async def test_fast_handlers_need_no_renewals(autojump_clock) -> None:
     assert ({}, 0) == (broker.visible_at, broker.renewals)
 
 
-async def test_a_slow_consumer_stops_popping_ahead_until_it_is_fast_again(autojump_clock) -> None:
+async def test_a_slow_consumer_stops_prefetching_until_it_is_fast_again(autojump_clock) -> None:
     broker = Broker(a=80)
     async with client(broker) as consumer, consumer() as messages:
         await handle(messages, 20, [1])
@@ -174,9 +176,7 @@ async def test_a_slow_consumer_stops_popping_ahead_until_it_is_fast_again(autoju
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-async def test_a_handler_that_hangs_does_not_keep_the_waiting_messages(
-    autojump_clock, ordered
-) -> None:
+async def test_a_hung_handler_does_not_retain_prefetched_messages(autojump_clock, ordered) -> None:
     broker = Broker(a=16)
     async with client(broker) as consumer, consumer("a", ordered) as messages:
         await anext(messages)
@@ -202,7 +202,7 @@ async def test_closing_does_not_count_an_attempt_for_unseen_messages(
     assert [] == broker.invisible
 
 
-async def test_a_message_for_a_pop_that_outlives_its_consumer_is_returned(autojump_clock) -> None:
+async def test_a_message_popped_after_its_consumer_closed_is_returned(autojump_clock) -> None:
     broker = Broker()
     async with client(broker) as consumer:
         async with consumer():
@@ -225,7 +225,7 @@ async def test_a_cancelled_handler_does_not_count_as_an_attempt(autojump_clock) 
 
 
 @pytest.mark.parametrize("code, next_offset", [(1, 1), (208, 0)])
-async def test_a_refused_renewal_drops_a_message_only_if_its_handle_is_outdated(
+async def test_a_rejected_renewal_drops_a_message_only_if_its_handle_is_outdated(
     autojump_clock, code, next_offset
 ):
     broker = Broker(a=2)

@@ -1,4 +1,4 @@
-"""Popping: handles, acknowledgements, and messages past their invisible time."""
+"""Tests of pop consumers: receipt handles, acknowledgements and expired invisible times."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -28,7 +28,7 @@ def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @define
 class PopBroker:
-    """Gives each message of queue 0 once, three at a time, and holds pops that find none."""
+    """Delivers each message of queue 0 once, three at a time, and suspends pops that find nothing."""
 
     cluster: Cluster
     given: int = 0
@@ -38,7 +38,7 @@ class PopBroker:
     refuse: int = 0
     knows_batches: bool = True
     unanswered: list[tuple[Peer, Frame]] | None = None
-    """Acknowledgements of one message, where they are not answered."""
+    """The single-message acknowledgements that have not received a response."""
 
     def __attrs_post_init__(self) -> None:
         self.cluster.broker.handlers |= {POP: self.pop}
@@ -73,7 +73,7 @@ class PopBroker:
         return encode_response(frame, 0 if self.knows_batches else 3)
 
     async def answer(self) -> None:
-        """What was not answered; from now on all is."""
+        """Respond to the pending acknowledgements, and to all later ones immediately."""
         unanswered, self.unanswered = self.unanswered or [], None
         for peer, frame in unanswered:
             answer = self.take(peer, frame)
@@ -111,11 +111,11 @@ async def test_a_message_is_acknowledged_by_its_handle() -> None:
                     break
 
         assert ids == [f"u{number}" for number in range(6)]
-        assert [int(each["offset"]) for each in broker.of(ACK)] == [*range(6)]
+        assert [int(ack["offset"]) for ack in broker.of(ACK)] == [*range(6)]
         handle = decode_handle(broker.of(ACK)[4]["extraInfo"])
         assert (handle.first_offset, handle.offset, handle.queue_id) == (3, 4, 0)
         assert (handle.pop_ms, handle.revive_qid) == (1_700_000_000_000, 3)
-        assert {each["topic"] for each in broker.of(ACK)} == {"t"}
+        assert {ack["topic"] for ack in broker.of(ACK)} == {"t"}
         asked = broker.cluster.broker.requests_of(POP)[0].fields
         assert (asked["exp"], asked["expType"], asked["queueId"]) == ("a > 1", "SQL92", "-1")
         assert (asked["invisibleTime"], asked["initMode"]) == ("30000", "0")
@@ -124,7 +124,7 @@ async def test_a_message_is_acknowledged_by_its_handle() -> None:
 
 
 @on_both_loops
-async def test_what_is_done_with_at_once_is_acknowledged_together() -> None:
+async def test_messages_completed_together_are_acknowledged_in_one_batch() -> None:
     async with harness() as (broker, mq), mq.pop_consumer("g", "t") as messages:
         broker.unanswered = []
         (await anext(messages)).ack()
@@ -143,11 +143,11 @@ async def test_what_is_done_with_at_once_is_acknowledged_together() -> None:
         assert (first.offsets(), second.offsets()) == ([1, 2], [3, 4, 5])
         assert (first.group, first.topic, first.origin, first.queue_id) == ("g", "t", "0", 0)
         assert (first.pop_ms, first.revive_qid) == (1_700_000_000_000, 3)
-        assert [each["offset"] for each in broker.of(ACK)] == ["0"]
+        assert [ack["offset"] for ack in broker.of(ACK)] == ["0"]
 
 
 @on_both_loops
-async def test_a_broker_without_batches_gets_single_acknowledgements() -> None:
+async def test_a_broker_without_batch_support_gets_single_acknowledgements() -> None:
     async with harness() as (broker, mq):
         broker.knows_batches = False
         async with mq.pop_consumer("g", "t") as messages:
@@ -166,28 +166,28 @@ async def test_a_broker_without_batches_gets_single_acknowledgements() -> None:
                 (await anext(messages)).ack()
             await anyio.wait_all_tasks_blocked()
             await broker.answer()
-        assert sorted(each["offset"] for each in broker.of(ACK)) == [*"012345"]
+        assert sorted(ack["offset"] for ack in broker.of(ACK)) == [*"012345"]
         assert len(broker.batches) == 1
 
 
 @on_both_loops
-async def test_what_failed_is_asked_for_later_and_what_is_hopeless_is_buried() -> None:
+async def test_a_failed_message_is_postponed_and_a_rejected_message_is_dead_lettered() -> None:
     async with harness() as (broker, mq):
         async with mq.pop_consumer("g", "t") as messages:
             (await anext(messages)).nack(retry_after=7)
             (await anext(messages)).nack()
             third = await anext(messages)
             third.reject()
-            third.ack()  # only the first call counts
+            third.ack()  # Only the first call takes effect.
         failed = [change for change in broker.of(CHANGE) if change["suspend"] == "false"]
         assert sorted(int(change["invisibleTime"]) for change in failed) == [7_000, 10_000]
         (buried,) = broker.of(SEND_BACK)
         assert (buried["delayLevel"], buried["offset"]) == ("-1", "2000")
-        assert [each["offset"] for each in broker.of(ACK)] == ["2"]
+        assert [ack["offset"] for ack in broker.of(ACK)] == ["2"]
 
 
 @on_both_loops
-async def test_no_more_than_concurrency_are_out() -> None:
+async def test_concurrency_limits_the_messages_in_flight() -> None:
     async with harness() as (broker, mq), mq.pop_consumer("g", "t", concurrency=2) as messages:
         first = await anext(messages)
         await anext(messages)
@@ -201,7 +201,7 @@ async def test_no_more_than_concurrency_are_out() -> None:
 
 
 @on_both_loops
-async def test_a_message_past_its_invisible_time_is_not_handed_out() -> None:
+async def test_a_message_whose_invisible_time_expired_is_not_delivered() -> None:
     async with harness() as (broker, mq):
         broker.invisible_ms = 0
         async with mq.pop_consumer("g", "t") as messages:
@@ -212,7 +212,7 @@ async def test_a_message_past_its_invisible_time_is_not_handed_out() -> None:
 
 
 @on_both_loops
-async def test_a_retry_is_acknowledged_where_it_stands() -> None:
+async def test_a_retried_message_is_acknowledged_in_its_retry_topic() -> None:
     async with harness() as (broker, mq):
         broker.cluster.store.queues["t", 0].clear()
         handle = "5 1700000000000 60000 3 1 broker-a 2 9"
@@ -227,7 +227,7 @@ async def test_a_retry_is_acknowledged_where_it_stands() -> None:
 
 
 @on_both_loops
-async def test_a_broken_expression_ends_the_iteration() -> None:
+async def test_an_invalid_filter_expression_stops_the_iteration() -> None:
     async with harness() as (broker, mq):
         broker.refuse = 23
         async with mq.pop_consumer("g", {"t": Sql("a >")}) as messages:
@@ -236,7 +236,7 @@ async def test_a_broken_expression_ends_the_iteration() -> None:
 
 
 @pytest.mark.parametrize("how", [{"invisible_s": 0.5}, {"invisible_s": 301}, {"concurrency": 0}])
-def test_what_cannot_be_popped_is_a_value_error(how: dict[str, float]) -> None:
+def test_invalid_pop_arguments_raise_value_error(how: dict[str, float]) -> None:
     async def main() -> None:
         async with connected() as (_, mq):
             with pytest.raises(ValueError, match="must be"):
@@ -246,7 +246,7 @@ def test_what_cannot_be_popped_is_a_value_error(how: dict[str, float]) -> None:
 
 
 @on_both_loops
-async def test_a_client_that_a_broker_knows_already_announces_its_new_consumer() -> None:
+async def test_an_already_registered_client_announces_its_new_consumer() -> None:
     async with harness() as (broker, mq):
         for group in ("first", "second"):
             async with mq.pop_consumer(group, "t", concurrency=1) as messages:

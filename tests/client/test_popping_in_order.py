@@ -1,4 +1,4 @@
-"""Popping in order: one message of a queue at a time, and what failed is not overtaken."""
+"""Tests of ordered pop, in which later messages of a queue never overtake a failed message."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -29,23 +29,26 @@ def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @define
 class OrderedPopBroker:
-    """Gives queue 0 in order, three messages at a time; more once all of them are acknowledged, or
-    the same again once all that are not were given back. Like a broker it holds pops meanwhile."""
+    """Delivers queue 0 in order, three messages at a time.
+
+    It delivers the next messages once all three are acknowledged, and redelivers the unacknowledged
+    ones once they have all been returned. Like a real broker, it suspends pops in the meantime.
+    """
 
     cluster: Cluster
     taken: int = 0
     out: dict[int, int] = field(factory=dict)
-    """Offsets that are not acknowledged: how often each was popped before."""
+    """The number of earlier pops of each unacknowledged offset."""
     back: set[int] = field(factory=set)
-    """Those that were given back."""
+    """The offsets that were returned."""
     held: list[tuple[Peer, Frame]] = field(factory=list)
     changes: list[tuple[int, int]] = field(factory=list)
-    """Offsets and the times asked for, in ms."""
+    """Pairs of an offset and its requested invisible time in milliseconds."""
     attempts: list[str] = field(factory=list)
     taker: str = ""
-    """The attempt that got what is out."""
+    """The attempt that received the messages in flight."""
     deaf: int = 0
-    """So many pops are answered with a failure, though messages were taken."""
+    """The number of pops that get an error response although they took messages."""
 
     def __attrs_post_init__(self) -> None:
         self.cluster.broker.handlers |= {
@@ -115,11 +118,11 @@ class OrderedPopBroker:
         return encode_response(frame, 0, where)
 
     async def wait_acknowledged(self, offset: int) -> None:
-        """Of those that were taken."""
+        """Wait until the popped message at *offset* has been acknowledged."""
         await self.cluster.broker.wait_for(lambda: offset < self.taken and offset not in self.out)
 
     async def wake(self) -> None:
-        """Answer the pops that are held, if there is anything for them now."""
+        """Respond to the suspended pops if messages are available."""
         held, self.held = self.held, []
         for peer, frame in held:
             answer = self.give(peer, frame)
@@ -134,7 +137,7 @@ async def harness() -> AsyncIterator[tuple[OrderedPopBroker, Client]]:
 
 
 @on_both_loops
-async def test_the_messages_of_a_queue_are_out_one_by_one() -> None:
+async def test_the_messages_of_a_queue_are_delivered_one_at_a_time() -> None:
     async with harness() as (broker, mq), mq.pop_consumer("g", "t", ordered=True) as messages:
         for number in range(6):
             message = await anext(messages)
@@ -149,7 +152,7 @@ async def test_the_messages_of_a_queue_are_out_one_by_one() -> None:
 
 
 @on_both_loops
-async def test_what_failed_comes_again_before_what_was_popped_after_it() -> None:
+async def test_a_failed_message_is_redelivered_before_later_messages() -> None:
     async with harness() as (broker, mq), mq.pop_consumer("g", "t", ordered=True) as messages:
         (await anext(messages)).ack()
         failed = await anext(messages)
@@ -162,13 +165,13 @@ async def test_what_failed_comes_again_before_what_was_popped_after_it() -> None
         again[0].ack()
         again.append(await anext(messages))
 
-        assert [each.message_id for each in again] == ["u1", "u2"]
+        assert [message.message_id for message in again] == ["u1", "u2"]
         assert (again[0].reconsume_times, again[0].delivery_attempt) == (1, 2)
         assert (failed.reconsume_times, failed.delivery_attempt) == (0, 1)
 
 
 @on_both_loops
-async def test_what_is_hopeless_is_buried_and_its_queue_goes_on() -> None:
+async def test_a_rejected_message_is_dead_lettered_and_its_queue_continues() -> None:
     async with harness() as (broker, mq), mq.pop_consumer("g", "t", ordered=True) as messages:
         (await anext(messages)).reject()
         assert (await anext(messages)).message_id == "u1"
@@ -177,7 +180,7 @@ async def test_what_is_hopeless_is_buried_and_its_queue_goes_on() -> None:
 
 
 @on_both_loops
-async def test_a_pop_that_was_not_answered_is_asked_for_again_by_the_same_name() -> None:
+async def test_a_failed_pop_is_retried_with_the_same_attempt_id() -> None:
     async with harness() as (broker, mq):
         broker.deaf = 2
         async with mq.pop_consumer("g", "t", ordered=True) as messages:
@@ -188,7 +191,7 @@ async def test_a_pop_that_was_not_answered_is_asked_for_again_by_the_same_name()
 
 
 @on_both_loops
-async def test_a_member_that_leaves_gives_back_what_it_did_not_hand_out() -> None:
+async def test_a_closing_consumer_returns_undelivered_messages() -> None:
     async with harness() as (broker, mq):
         async with mq.pop_consumer("g", "t", ordered=True) as messages:
             (await anext(messages)).ack()
@@ -196,7 +199,7 @@ async def test_a_member_that_leaves_gives_back_what_it_did_not_hand_out() -> Non
 
 
 @on_both_loops
-async def test_those_behind_another_count_for_the_concurrency() -> None:
+async def test_messages_waiting_for_their_predecessor_count_towards_concurrency() -> None:
     how = {"ordered": True, "concurrency": 2}
     async with harness() as (broker, mq), mq.pop_consumer("g", "t", **how) as messages:
         assert (await anext(messages)).message_id == "u0"
@@ -204,8 +207,8 @@ async def test_those_behind_another_count_for_the_concurrency() -> None:
         assert (broker.taken, len(broker.attempts)) == (2, 1)
 
 
-def test_what_is_popped_later_replaces_what_is_here() -> None:
-    """As where the time of the first pop was over."""
+def test_a_later_pop_replaces_buffered_messages() -> None:
+    """This happens when the invisible time of the first pop has expired."""
     order: PopOrder[str] = PopOrder()
     assert "a" == order.put(QUEUE, ["a", "b", "c"])
     assert "x" == order.put(QUEUE, ["x", "y"])

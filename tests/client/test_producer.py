@@ -1,4 +1,4 @@
-"""Sending: what arrives, what is tried again, and the errors."""
+"""Tests of sending: message contents, retries and errors."""
 
 import math
 from datetime import timedelta
@@ -34,7 +34,7 @@ from tests.polling import wait_next_poll
 
 
 @on_both_loops
-async def test_a_message_arrives_with_everything_it_was_given() -> None:
+async def test_a_message_arrives_with_all_its_attributes() -> None:
     async with connected() as (cluster, mq):
         receipt = await mq.send(
             "t", b"body", tag="paid", keys=["o-1", "o-2"], group="o", properties={"amount": "12 €"}
@@ -60,7 +60,7 @@ async def test_a_message_arrives_with_everything_it_was_given() -> None:
 
 
 @on_both_loops
-async def test_a_topic_may_be_called_with_percents() -> None:
+async def test_a_topic_name_may_contain_percent_signs() -> None:
     async with connected() as (cluster, mq):
         cluster.names.route("%RETRY%d", cluster.broker)
 
@@ -87,7 +87,7 @@ async def test_a_timeout_is_a_number_of_seconds() -> None:
 
 
 @on_both_loops
-async def test_a_lost_connection_is_tried_again_with_the_same_id_and_a_fresh_route() -> None:
+async def test_a_send_is_retried_with_the_same_id_and_a_new_route_after_a_disconnection() -> None:
     async with connected() as (cluster, mq):
         await mq.send("t", b"first")
         asked = len(cluster.names.requests_of(ROUTE))
@@ -96,7 +96,7 @@ async def test_a_lost_connection_is_tried_again_with_the_same_id_and_a_fresh_rou
         def lose_it(peer: Peer, frame: Frame) -> bytes | None:
             seen.append(decode(frame.fields["i"])["UNIQ_KEY"])
             if len(seen) == 1:
-                raise anyio.EndOfStream  # the server closes the connection
+                raise anyio.EndOfStream  # The server closes the connection.
             return cluster.broker.store_one(peer, frame)
 
         cluster.broker.handlers[SEND] = lose_it
@@ -107,7 +107,7 @@ async def test_a_lost_connection_is_tried_again_with_the_same_id_and_a_fresh_rou
 
 
 @on_both_loops
-async def test_a_send_rides_out_an_election_and_finds_the_new_leader() -> None:
+async def test_a_send_survives_an_election_and_finds_the_new_leader() -> None:
     names, store = FakeNameServer(), Store()
     old, new = FakeBroker(store), FakeBroker(store)
     async with running(names, old, new):
@@ -118,7 +118,7 @@ async def test_a_send_rides_out_an_election_and_finds_the_new_leader() -> None:
 
             def not_leader(peer: Peer, frame: Frame) -> bytes:
                 refusals[0] += 1
-                if refusals[0] == 4:  # the election is over
+                if refusals[0] == 4:  # The election is over.
                     names.route("t", new, old)
                     new.handlers[SEND] = new.store_one
                 return encode_response(frame, 14, remark="no leader")
@@ -131,11 +131,11 @@ async def test_a_send_rides_out_an_election_and_finds_the_new_leader() -> None:
 
 
 @on_both_loops
-async def test_a_member_takes_over_while_the_route_still_names_a_dead_leader() -> None:
+async def test_another_member_is_used_while_the_route_still_lists_a_dead_leader() -> None:
     names, store = FakeNameServer(), Store()
     dead, alive = FakeBroker(), FakeBroker(store)
     async with running(dead):
-        pass  # it had an address once
+        pass  # The server has an address but has stopped.
     async with running(names, alive):
         names.route("t", dead, alive)
         async with connect(names.address) as mq:
@@ -145,7 +145,7 @@ async def test_a_member_takes_over_while_the_route_still_names_a_dead_leader() -
 
 
 @on_both_loops
-async def test_another_member_is_asked_when_leadership_was_lost_under_way() -> None:
+async def test_another_member_is_tried_when_leadership_is_lost_during_a_send() -> None:
     names, store = FakeNameServer(), Store()
     deposed, other = FakeBroker(), FakeBroker(store)
     async with running(names, deposed, other):
@@ -159,7 +159,7 @@ async def test_another_member_is_asked_when_leadership_was_lost_under_way() -> N
 
 
 @on_both_loops
-async def test_sends_look_for_a_leader_while_the_route_names_none() -> None:
+async def test_sends_search_for_the_leader_while_the_route_has_none() -> None:
     names, store = FakeNameServer(), Store()
     follower, leader = FakeBroker(store), FakeBroker(store)
     async with running(names, follower, leader):
@@ -180,7 +180,7 @@ async def test_sends_look_for_a_leader_while_the_route_names_none() -> None:
 
 
 @on_both_loops
-async def test_silence_ends_as_may_have_been_stored() -> None:
+async def test_a_send_without_a_response_is_uncertain() -> None:
     async with connected() as (cluster, mq):
         cluster.broker.handlers[SEND] = lambda peer, frame: None
 
@@ -194,7 +194,7 @@ async def test_silence_ends_as_may_have_been_stored() -> None:
 
 
 @on_both_loops
-async def test_an_answer_that_came_after_silence_does_not_make_it_certain() -> None:
+async def test_an_error_response_after_a_timeout_leaves_the_send_uncertain() -> None:
     async with connected() as (cluster, mq):
         answers = [None, 14]
 
@@ -210,7 +210,7 @@ async def test_an_answer_that_came_after_silence_does_not_make_it_certain() -> N
 
 
 @on_both_loops
-async def test_a_handler_that_failed_may_have_stored_it() -> None:
+async def test_a_broker_handler_failure_makes_the_send_uncertain() -> None:
     async with connected() as (cluster, mq):
         cluster.broker.handlers[SEND] = lambda peer, frame: encode_response(frame, 1, remark="oops")
 
@@ -219,7 +219,7 @@ async def test_a_handler_that_failed_may_have_stored_it() -> None:
 
 
 @on_both_loops
-async def test_what_is_refused_for_good_is_not_tried_again() -> None:
+async def test_a_permanent_error_is_not_retried() -> None:
     async with connected() as (cluster, mq):
         cluster.broker.handlers[SEND] = lambda peer, frame: encode_response(
             frame, 13, remark="message too large"
@@ -235,7 +235,7 @@ async def test_what_is_refused_for_good_is_not_tried_again() -> None:
 
 
 @on_both_loops
-async def test_refusals_until_the_deadline_are_definite_and_retryable() -> None:
+async def test_rejections_until_the_deadline_raise_a_definite_retryable_error() -> None:
     async with connected() as (cluster, mq):
         cluster.broker.handlers[SEND] = lambda peer, frame: encode_response(frame, 14, remark="no")
         with pytest.raises(SendRefused) as caught:
@@ -246,7 +246,7 @@ async def test_refusals_until_the_deadline_are_definite_and_retryable() -> None:
 
 
 @on_both_loops
-async def test_an_unknown_topic_goes_where_topics_are_created() -> None:
+async def test_an_unknown_topic_is_sent_to_a_broker_that_auto_creates_topics() -> None:
     async with connected() as (cluster, mq):
         cluster.names.route("TBW102", cluster.broker, queues=8, perm=7)
         receipts = [await mq.send("new", b"body") for _ in range(4)]
@@ -264,7 +264,7 @@ async def test_an_unknown_topic_is_named_in_the_error() -> None:
 
 
 @on_both_loops
-async def test_a_deadline_that_cuts_off_the_last_question_does_not_hide_the_answer_before() -> None:
+async def test_a_timeout_of_the_last_request_does_not_hide_the_previous_error() -> None:
     async with connected() as (cluster, mq):
         answer = cluster.names.handlers[ROUTE]
         asked: list[str] = []
@@ -300,19 +300,19 @@ async def test_a_cancelled_send_leaves_the_connection_usable() -> None:
 
 
 @on_both_loops
-async def test_garbage_is_survived_by_a_new_connection() -> None:
+async def test_the_client_reconnects_after_receiving_garbage() -> None:
     async with connected() as (cluster, mq):
         broker = cluster.broker
         broker.handlers[SEND] = lambda peer, frame: b"\xff" * 20
 
-        with pytest.raises(SendUncertain):  # the deadline may also end the dial after the garbage
+        with pytest.raises(SendUncertain):  # The deadline may also expire during the reconnection.
             await mq.send("t", b"body", timeout_s=1)
         broker.handlers[SEND] = broker.store_one
         assert (await mq.send("t", b"body")).queue_offset == 0
 
 
 @on_both_loops
-async def test_messages_of_one_key_share_a_queue_and_others_take_turns() -> None:
+async def test_messages_with_the_same_key_share_a_queue_and_others_use_round_robin() -> None:
     async with connected(queues=4) as (_, mq):
         keyed = {(await mq.send("t", b"x", group="order-7")).queue_id for _ in range(5)}
         round_robin = {(await mq.send("t", b"x")).queue_id for _ in range(4)}
@@ -326,7 +326,7 @@ async def test_messages_of_one_key_share_a_queue_and_others_take_turns() -> None
 
 
 @on_both_loops
-async def test_a_batch_is_stored_together_with_an_id_each() -> None:
+async def test_a_batch_is_stored_together_and_each_message_has_an_id() -> None:
     async with connected() as (cluster, mq):
         receipts = await mq.send_batch("t", [b"a", Outgoing(body=b"b", tag="x", keys=("k",))])
 
@@ -347,7 +347,7 @@ async def test_a_one_way_message_is_written_before_the_client_closes() -> None:
 
 
 @on_both_loops
-async def test_many_sends_at_once_all_get_their_own_receipt() -> None:
+async def test_concurrent_sends_each_get_their_own_receipt() -> None:
     async with connected() as (_, mq):
         receipts = {}
 
@@ -375,7 +375,9 @@ async def test_many_sends_at_once_all_get_their_own_receipt() -> None:
         ({"body": b"x" * (4 * 1024 * 1024 + 1)}, "limit of 4194304 bytes"),
     ],
 )
-def test_what_cannot_be_sent_is_a_value_error(arguments: dict[str, object], complaint: str) -> None:
+def test_an_invalid_message_raises_value_error(
+    arguments: dict[str, object], complaint: str
+) -> None:
     async def main() -> None:
         async with connected() as (_, mq):
             with pytest.raises(ValueError, match=complaint):
@@ -397,7 +399,9 @@ def test_what_cannot_be_sent_is_a_value_error(arguments: dict[str, object], comp
         ({"delay": 5}, "delay must be a timedelta or a datetime, not 5"),
     ],
 )
-def test_what_is_of_the_wrong_type_is_named(arguments: dict[str, object], complaint: str) -> None:
+def test_an_argument_of_the_wrong_type_is_named_in_the_error(
+    arguments: dict[str, object], complaint: str
+) -> None:
     async def main() -> None:
         async with connected() as (_, mq):
             with pytest.raises(TypeError, match=complaint):
@@ -407,7 +411,7 @@ def test_what_is_of_the_wrong_type_is_named(arguments: dict[str, object], compla
 
 
 @on_both_loops
-async def test_only_a_receipt_can_be_recalled() -> None:
+async def test_recall_requires_a_receipt() -> None:
     async with connected() as (_, mq):
         receipt = await mq.send("t", b"x")
         with pytest.raises(TypeError, match="needs the Receipt"):
@@ -415,7 +419,7 @@ async def test_only_a_receipt_can_be_recalled() -> None:
 
 
 @on_both_loops
-async def test_a_name_server_that_is_not_there_is_named() -> None:
+async def test_an_unreachable_name_server_is_named_in_the_error() -> None:
     async with running_cluster() as cluster:
         address = cluster.names.address
     with pytest.raises(Unreachable, match=address):
@@ -433,7 +437,7 @@ async def test_a_second_name_server_takes_over() -> None:
         async with connect(f"{first.address};{second.address}") as mq:
             await mq.send("t", b"body")
 
-    assert [each.fields["topic"] for each in second.requests_of(ROUTE)].count("t") == 1
+    assert [frame.fields["topic"] for frame in second.requests_of(ROUTE)].count("t") == 1
 
 
 @on_both_loops
@@ -446,7 +450,7 @@ async def test_a_closed_client_raises_client_closed() -> None:
 
 
 @on_both_loops
-async def test_the_users_own_exception_leaves_the_block_as_it_is() -> None:
+async def test_a_user_exception_propagates_unchanged() -> None:
     async with running_cluster() as cluster:
         with pytest.raises(ZeroDivisionError):
             async with connect(cluster.names.address):

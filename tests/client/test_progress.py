@@ -1,4 +1,4 @@
-"""The offset to commit: examples, and the invariant over random orders of completion."""
+"""Tests of the offset to commit, with examples and with random completion orders."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from dledger_py.client.consume.offset_tracker import OffsetTracker
 
 
-def test_with_nothing_in_hand_the_next_offset_is_committed() -> None:
+def test_the_next_offset_is_committed_if_no_message_is_in_flight() -> None:
     progress = OffsetTracker(7)
 
     assert (progress.commit_offset, progress.span, progress.unfinished) == (7, 0, 0)
@@ -24,7 +24,7 @@ def test_the_oldest_incomplete_message_holds_the_commit_back() -> None:
     assert (progress.commit_offset, progress.unfinished, progress.span) == (3, 0, 0)
 
 
-def test_offsets_skipped_by_a_filter_hold_nothing_back() -> None:
+def test_offsets_skipped_by_a_filter_do_not_delay_the_commit() -> None:
     progress = OffsetTracker(0)
     progress.record_read([4], 10)
 

@@ -1,4 +1,4 @@
-"""Which queue a message goes to: tables."""
+"""Tests of how a producer chooses a queue."""
 
 from dledger_py.client.produce.queue_choice import RoundRobin, by_key
 from dledger_py.client.queues import Queue
@@ -7,7 +7,7 @@ A = [Queue("t", "broker-a", number) for number in range(2)]
 B = [Queue("t", "broker-b", number) for number in range(2)]
 
 
-def test_a_key_always_means_the_same_queue() -> None:
+def test_a_key_always_maps_to_the_same_queue() -> None:
     queues = [*A, *B]
 
     assert by_key(queues, "*") == queues[42 % 4]
@@ -15,7 +15,7 @@ def test_a_key_always_means_the_same_queue() -> None:
     assert by_key(queues, "a-very-long-tag-name-to-go-negative") == queues[1504546191 % 4]
 
 
-def test_without_a_key_queues_take_turns() -> None:
+def test_messages_without_a_key_use_round_robin() -> None:
     round_robin = RoundRobin(3)
 
     assert [round_robin.choose([*A, *B]) for _ in range(5)] == [B[1], A[0], A[1], B[0], B[1]]

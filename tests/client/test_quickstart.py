@@ -1,4 +1,4 @@
-"""The quickstart runs against a fake broker."""
+"""Tests that the quickstart example runs against a fake broker."""
 
 import importlib.util
 from pathlib import Path
@@ -22,7 +22,7 @@ def load_example() -> ModuleType:
 
 
 @on_both_loops
-async def test_it_sends_and_consumes_every_message() -> None:
+async def test_the_quickstart_sends_and_consumes_every_message() -> None:
     quickstart = load_example()
     async with running_cluster(queues=4) as cluster:
         cluster.names.route(quickstart.TOPIC, cluster.broker, queues=4)
@@ -34,5 +34,5 @@ async def test_it_sends_and_consumes_every_message() -> None:
 
 
 @pytest.fixture(autouse=True)
-def _told(capsys: pytest.CaptureFixture[str]) -> None:
-    """What it prints is for people; it stays out of the test run's output."""
+def _hide_output(capsys: pytest.CaptureFixture[str]) -> None:
+    """Keep the example's output out of the test run's output."""

@@ -1,4 +1,4 @@
-"""Which member reads which queue: a table, and the invariants over random groups."""
+"""Tests of queue assignment, with examples and with invariants over random consumer groups."""
 
 import pytest
 from hypothesis import given
@@ -24,7 +24,9 @@ def queues_of(count: int, topic: str = "orders", broker: str = "broker-a") -> li
         (0, 2, [[], []]),
     ],
 )
-def test_shares_are_those_of_java(queues: int, members: int, shares: list[list[int]]) -> None:
+def test_queue_assignment_matches_the_java_client(
+    queues: int, members: int, shares: list[list[int]]
+) -> None:
     names = [f"client-{place}" for place in range(members)]
 
     found = [allocate_evenly(queues_of(queues), names, name) for name in names]
@@ -46,7 +48,7 @@ def test_queues_are_ordered_by_topic_then_broker_then_number() -> None:
     )
 
 
-def test_a_client_that_is_not_a_member_keeps_its_queues() -> None:
+def test_a_client_missing_from_the_consumer_list_keeps_its_queues() -> None:
     assert allocate_evenly(queues_of(4), ["other"], "me") is None
     assert allocate_evenly(queues_of(4), [], "me") is None
 
@@ -56,7 +58,7 @@ def test_a_client_that_is_not_a_member_keeps_its_queues() -> None:
     members=st.sets(st.text(min_size=1, max_size=5), min_size=1, max_size=9),
     order=st.randoms(use_true_random=False),
 )
-def test_every_queue_has_exactly_one_reader_whatever_the_order(
+def test_every_queue_has_exactly_one_consumer_regardless_of_input_order(
     queue_count: int, members: set[str], order: object
 ) -> None:
     queues = queues_of(queue_count)

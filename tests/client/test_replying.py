@@ -1,4 +1,4 @@
-"""Requests, and the replies that brokers push."""
+"""Tests of request-reply messaging."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -27,12 +27,12 @@ def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @define
 class ReplyBroker:
-    """A broker that pushes replies when it is told to."""
+    """A broker that pushes replies when the test tells it to."""
 
     cluster: Cluster
     replies: list[Frame] = field(factory=list)
     pushed: list[Frame] = field(factory=list)
-    """What the requester answered."""
+    """The requester's responses to the pushed replies."""
     refuse: int = 0
 
     def __attrs_post_init__(self) -> None:
@@ -73,7 +73,7 @@ class ReplyBroker:
 
     @property
     def asked(self) -> dict[str, str]:
-        """The properties of the last request."""
+        """Return the properties of the last request."""
         return decode(self.cluster.broker.requests_of(SEND)[-1].fields["i"])
 
     @property
@@ -120,7 +120,7 @@ async def test_a_request_waits_for_the_reply_with_its_id() -> None:
     first = decode_heartbeat(broker.cluster.broker.requests_of(BEAT)[0].body)
     order = [frame.code for frame in broker.cluster.broker.requests]
     assert order.index(BEAT) < order.index(SEND)
-    assert [each.group_name for each in first.producer_data_set] == ["python-producer"]
+    assert [producer.group_name for producer in first.producer_data_set] == ["python-producer"]
 
 
 @on_both_loops
@@ -135,7 +135,7 @@ async def test_a_request_without_a_reply_times_out() -> None:
 
 
 @on_both_loops
-async def test_a_request_that_is_refused_waits_for_nothing() -> None:
+async def test_a_rejected_request_does_not_wait_for_a_reply() -> None:
     async with harness() as (broker, mq):
         broker.cluster.broker.handlers[SEND] = lambda peer, frame: encode_response(
             frame, 13, remark="no"
@@ -146,7 +146,7 @@ async def test_a_request_that_is_refused_waits_for_nothing() -> None:
 
 
 @on_both_loops
-async def test_the_broker_is_beaten_once_for_a_connection() -> None:
+async def test_one_heartbeat_is_sent_per_connection() -> None:
     async with harness(timeout_s=1.5) as (broker, mq):
         for _ in range(2):
             with pytest.raises(NoReply):
@@ -196,7 +196,7 @@ async def test_a_consumer_replies_to_the_requester() -> None:
 
 
 @on_both_loops
-async def test_a_reply_to_a_requester_that_is_gone_fails_at_once() -> None:
+async def test_a_reply_to_a_disconnected_requester_fails_immediately() -> None:
     async with harness(timeout_s=60) as (broker, mq):
         broker.refuse = 1
         broker.cluster.store.append("t", 0, b"ping", "REPLY_TO_CLIENT\x01x\x02CLUSTER\x01c\x02")
@@ -208,7 +208,7 @@ async def test_a_reply_to_a_requester_that_is_gone_fails_at_once() -> None:
 
 
 @on_both_loops
-async def test_what_is_no_request_cannot_be_answered() -> None:
+async def test_replying_to_an_ordinary_message_fails() -> None:
     async with harness() as (broker, mq):
         broker.cluster.store.append("t", 0, b"plain")
         async with mq.consumer("g", "t", from_="first") as messages:

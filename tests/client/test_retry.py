@@ -1,4 +1,4 @@
-"""When to try again: tables."""
+"""Tests of retry decisions and backoff."""
 
 import pytest
 
@@ -26,7 +26,9 @@ from dledger_py.client.transport.retry import BackOff, RetryDecision
         (-7, RetryDecision.GIVE_UP),
     ],
 )
-def test_a_send_is_judged_by_its_code(code: int, verdict: RetryDecision) -> None:
+def test_the_response_code_determines_whether_a_send_is_retried(
+    code: int, verdict: RetryDecision
+) -> None:
     assert retry.classify_send(code) is verdict
 
 
@@ -39,11 +41,13 @@ def test_a_send_is_judged_by_its_code(code: int, verdict: RetryDecision) -> None
         (29, RetryDecision.GIVE_UP),
     ],
 )
-def test_a_read_is_judged_by_its_code(code: int, verdict: RetryDecision) -> None:
+def test_the_response_code_determines_whether_a_read_is_retried(
+    code: int, verdict: RetryDecision
+) -> None:
     assert retry.classify_read(code) is verdict
 
 
-def test_another_member_is_asked_after_some_codes_only() -> None:
+def test_only_some_response_codes_switch_to_another_member() -> None:
     assert [code for code in range(2000) if retry.member_failed(code)] == [1, 14]
 
 
@@ -51,7 +55,7 @@ def test_another_member_is_asked_after_some_codes_only() -> None:
     "failures, shortest_s, longest_s",
     [(1, 0.01, 0.02), (2, 0.02, 0.04), (3, 0.04, 0.08), (5, 0.1, 0.2), (1000, 0.1, 0.2)],
 )
-def test_pauses_double_up_to_a_limit_and_are_spread_by_half(
+def test_the_backoff_doubles_up_to_a_limit_and_has_jitter(
     failures: int, shortest_s: float, longest_s: float
 ) -> None:
     back_off = BackOff()

@@ -1,4 +1,4 @@
-"""Routes as values: what name servers of both kinds send, and the template topic's."""
+"""Tests of parsing routes from both kinds of name server, including the template topic's route."""
 
 import json
 
@@ -33,7 +33,7 @@ def route_body(members: dict[str, str], *, read: int = 2, write: int = 3, perm: 
     ).encode()
 
 
-def test_a_route_names_queues_and_members_leader_first() -> None:
+def test_a_route_lists_queues_and_members_with_the_leader_first() -> None:
     route = parse_route("t", route_body({"2": "h:2", "0": "h:0", "3": "h:3"}))
 
     assert route.groups["broker-a"].leader == "h:0"
@@ -42,7 +42,7 @@ def test_a_route_names_queues_and_members_leader_first() -> None:
     assert len(route.write_queues) == 3
 
 
-def test_a_group_without_a_leader_is_still_written_to() -> None:
+def test_a_broker_group_without_a_leader_is_still_writable() -> None:
     route = parse_route("t", route_body({"2": "h:2", "3": "h:3"}))
 
     assert route.groups["broker-a"].leader is None
@@ -50,13 +50,15 @@ def test_a_group_without_a_leader_is_still_written_to() -> None:
 
 
 @pytest.mark.parametrize("perm, read, write", [(6, 2, 3), (4, 2, 0), (2, 0, 3), (0, 0, 0)])
-def test_permissions_open_and_close_queues(perm: int, read: int, write: int) -> None:
+def test_permissions_determine_the_readable_and_writable_queues(
+    perm: int, read: int, write: int
+) -> None:
     route = parse_route("t", route_body({"0": "h:0"}, perm=perm))
 
     assert (len(route.read_queues), len(route.write_queues)) == (read, write)
 
 
-def test_a_topic_created_on_use_gets_at_most_four_queues() -> None:
+def test_an_auto_created_topic_gets_at_most_four_queues() -> None:
     template = parse_route("TBW102", route_body({"0": "h:0"}, read=8, write=8, perm=7))
 
     route = inherit("new", template)
@@ -67,11 +69,11 @@ def test_a_topic_created_on_use_gets_at_most_four_queues() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b'{"brokerDatas":[{}]}'])
-def test_a_body_that_is_no_route_is_named(body: bytes) -> None:
+def test_an_invalid_route_body_is_reported(body: bytes) -> None:
     with pytest.raises(ValueError, match="route for topic 't' is malformed"):
         parse_route("t", body)
 
 
-def test_a_broker_id_that_is_no_number_is_named() -> None:
+def test_a_non_numeric_broker_id_is_reported() -> None:
     with pytest.raises(ValueError, match="route for topic 't' is malformed"):
         parse_route("t", route_body({"x": "h:0"}))

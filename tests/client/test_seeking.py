@@ -1,4 +1,4 @@
-"""Continuing at another offset: one member in one queue, or a whole group."""
+"""Tests of seeking in one queue, and of resetting the offsets of a consumer group."""
 
 import json
 from datetime import UTC, datetime
@@ -39,7 +39,9 @@ async def offsets(messages: Consumer, count: int) -> list[int]:
 @pytest.mark.parametrize(
     "to, expected", [(4, [4, 5]), (0, [0, 1]), ("first", [0, 1]), (AT, [3, 4])]
 )
-def test_a_member_continues_at_the_offset_it_seeks(to: int | From, expected: list[int]) -> None:
+def test_a_consumer_continues_at_the_offset_that_it_seeks_to(
+    to: int | From, expected: list[int]
+) -> None:
     @on_both_loops
     async def goes_on() -> None:
         async with connected() as (cluster, mq):
@@ -48,7 +50,7 @@ def test_a_member_continues_at_the_offset_it_seeks(to: int | From, expected: lis
                 assert await offsets(messages, 2) == [0, 1]
                 left = await anext(messages)
                 await messages.seek(PLACE, to)
-                left.ack()  # means nothing any more
+                left.ack()  # This has no effect after the seek.
                 assert await offsets(messages, 2) == expected
 
             assert cluster.store.committed["g", "t", 0] == expected[-1] + 1
@@ -58,7 +60,7 @@ def test_a_member_continues_at_the_offset_it_seeks(to: int | From, expected: lis
 
 
 @on_both_loops
-async def test_the_last_message_is_the_next_one_to_come() -> None:
+async def test_seeking_to_last_delivers_only_new_messages() -> None:
     async with connected() as (cluster, mq):
         fill(cluster)
         async with mq.consumer("g", "t", from_="first") as messages:
@@ -71,7 +73,7 @@ async def test_the_last_message_is_the_next_one_to_come() -> None:
 
 
 @on_both_loops
-async def test_a_held_pull_does_not_keep_a_member_from_going_back() -> None:
+async def test_a_long_poll_does_not_block_seeking_backwards() -> None:
     async with connected() as (cluster, mq):
         fill(cluster)
         async with mq.consumer("g", "t", from_="first") as messages:
@@ -82,7 +84,7 @@ async def test_a_held_pull_does_not_keep_a_member_from_going_back() -> None:
 
 
 @on_both_loops
-async def test_only_what_is_assigned_can_be_moved() -> None:
+async def test_seek_requires_an_assigned_queue_and_a_valid_position() -> None:
     async with connected() as (cluster, mq):
         fill(cluster)
         async with mq.consumer("g", "t", from_="first") as messages:
@@ -96,7 +98,7 @@ async def test_only_what_is_assigned_can_be_moved() -> None:
 
 
 @pytest.mark.parametrize("to, told", [("first", "0"), ("last", "-1"), (AT, "1700000000003")])
-def test_a_group_is_moved_by_its_broker(to: From, told: str) -> None:
+def test_the_broker_resets_the_offsets_of_a_consumer_group(to: From, told: str) -> None:
     asked: list[Frame] = []
 
     def reset(peer: Peer, frame: Frame) -> bytes:

@@ -1,4 +1,4 @@
-"""Messages that failed go back to the broker: retries, redelivery, commits."""
+"""Tests of sending failed messages back to the broker: retries, redelivery and commits."""
 
 import anyio
 import pytest
@@ -25,7 +25,7 @@ def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @define
 class Returns:
-    """A broker that takes messages back, or does not."""
+    """A fake broker handler that accepts or rejects messages that are sent back."""
 
     cluster: Cluster
     code: int = 0
@@ -45,7 +45,7 @@ class Returns:
 
     @property
     def levels(self) -> list[tuple[str, str]]:
-        return [(each["originMsgId"], each["delayLevel"]) for each in self.fields]
+        return [(request["originMsgId"], request["delayLevel"]) for request in self.fields]
 
     @property
     def committed(self) -> int | None:
@@ -53,7 +53,7 @@ class Returns:
 
 
 async def consumed(mq: Client, count: int, fail: str = "u1", **how: object) -> list[Message]:
-    """Consume in a loop that fails for one message."""
+    """Consume messages in a loop whose handler fails for one message."""
     found = []
     async with mq.consumer("g", "t", from_="first", **how) as messages:  # type: ignore[arg-type]
         async for message in messages:
@@ -67,7 +67,7 @@ async def consumed(mq: Client, count: int, fail: str = "u1", **how: object) -> l
 
 
 @on_both_loops
-async def test_a_failed_message_goes_back_and_the_offset_passes_it() -> None:
+async def test_a_failed_message_is_sent_back_and_the_offset_advances() -> None:
     async with connected() as (cluster, mq):
         returns = Returns(cluster)
         await consumed(mq, 3)
@@ -80,12 +80,12 @@ async def test_a_failed_message_goes_back_and_the_offset_passes_it() -> None:
 
 
 @on_both_loops
-async def test_the_consumer_sets_the_maximum_of_retries() -> None:
+async def test_the_consumer_sets_the_maximum_number_of_retries() -> None:
     async with connected() as (cluster, mq):
         returns = Returns(cluster)
         await consumed(mq, 3, max_reconsume_times=0)
 
-        assert [each["maxReconsumeTimes"] for each in returns.fields] == ["0"]
+        assert [request["maxReconsumeTimes"] for request in returns.fields] == ["0"]
 
 
 @on_both_loops
@@ -97,14 +97,14 @@ async def test_retry_after_becomes_a_delay_level() -> None:
             (await anext(messages)).nack(retry_after=7)
             third = await anext(messages)
             third.reject()
-            third.ack()  # only the first call counts
+            third.ack()  # Only the first call takes effect.
 
         assert sorted(returns.levels) == [("u0", "0"), ("u1", "3"), ("u2", "-1")]
         assert returns.committed == 3
 
 
 @on_both_loops
-async def test_what_the_broker_does_not_take_back_is_delivered_again_from_here() -> None:
+async def test_a_message_is_redelivered_locally_if_its_send_back_fails() -> None:
     async with connected() as (cluster, mq):
         returns = Returns(cluster, code=26)
         fails = [True, True]
@@ -125,7 +125,7 @@ async def test_what_the_broker_does_not_take_back_is_delivered_again_from_here()
 
 
 @on_both_loops
-async def test_a_message_on_its_way_back_counts_and_holds_its_offset() -> None:
+async def test_a_pending_send_back_counts_towards_concurrency_and_delays_the_commit() -> None:
     async with connected() as (cluster, mq):
         returns = Returns(cluster, answers=False)
         async with mq.consumer("g", "t", from_="first", concurrency=1) as messages:
@@ -135,7 +135,7 @@ async def test_a_message_on_its_way_back_counts_and_holds_its_offset() -> None:
             assert scope.cancelled_caught
 
             returns.answers = True
-            await cluster.broker.drop_all()  # the answer that never came is asked for again
+            await cluster.broker.drop_all()  # The request without a response is retried.
             assert (await anext(messages)).message_id == "u1"
 
         assert [level for _, level in returns.levels] == ["0", "0"]
@@ -143,7 +143,7 @@ async def test_a_message_on_its_way_back_counts_and_holds_its_offset() -> None:
 
 
 @on_both_loops
-async def test_leaving_waits_for_what_is_on_its_way_back() -> None:
+async def test_closing_waits_for_pending_send_backs() -> None:
     async with connected() as (cluster, mq):
         returns = Returns(cluster)
         async with mq.consumer("g", "t", from_="first") as messages:
@@ -167,7 +167,7 @@ async def test_an_acknowledgement_after_leaving_the_group_has_no_effect() -> Non
         assert returns.committed == 0
 
 
-def test_leaving_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_does_not_wait_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consumer_module, "CLOSE_S", 0.05)
 
     async def main() -> None:
@@ -183,7 +183,7 @@ def test_leaving_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @on_both_loops
-async def test_a_cancelled_block_is_no_failure() -> None:
+async def test_a_cancelled_block_does_not_count_as_a_failure() -> None:
     async with connected() as (cluster, mq):
         returns = Returns(cluster)
         async with mq.consumer("g", "t", from_="first", concurrency=1) as messages:
@@ -202,7 +202,7 @@ async def test_a_cancelled_block_is_no_failure() -> None:
 
 
 @on_both_loops
-async def test_what_comes_back_is_counted_by_the_broker() -> None:
+async def test_the_retry_count_comes_from_the_broker() -> None:
     async with connected() as (cluster, mq):
         cluster.names.route(RETRIES, cluster.broker)
         cluster.store.append(RETRIES, 0, b"again", "RETRY_TOPIC\x01t\x02UNIQ_KEY\x01u9\x02", 2)
@@ -218,12 +218,12 @@ async def test_what_comes_back_is_counted_by_the_broker() -> None:
     "after_s, level",
     [(0, 1), (1, 1), (1.01, 2), (10, 3), (30.5, 5), (60, 5), (600, 14), (7200, 18), (10**9, 18)],
 )
-def test_a_span_is_rounded_up_to_a_level(after_s: float, level: int) -> None:
+def test_a_duration_is_rounded_up_to_a_delay_level(after_s: float, level: int) -> None:
     assert level == delay_level(after_s)
 
 
 @pytest.mark.parametrize("span", [-1, float("nan")])
-def test_spans_below_zero_are_none(span: float) -> None:
+def test_a_negative_retry_delay_is_rejected(span: float) -> None:
     async def main() -> None:
         async with connected() as (cluster, mq):
             Returns(cluster)

@@ -1,4 +1,4 @@
-"""One client for the life of a process: it connects when it is used, and in each process anew."""
+"""Tests of the process-wide client, which connects on first use and reconnects after a fork."""
 
 import socket
 import subprocess
@@ -34,7 +34,7 @@ def test_threads_share_the_connection_that_the_first_call_opens(servers: Servers
 
 
 def test_a_call_that_cannot_connect_fails_and_the_next_one_tries_again() -> None:
-    with socket.socket() as reserved:  # it does not listen
+    with socket.socket() as reserved:  # The socket does not listen.
         reserved.bind(("127.0.0.1", 0))
         mq = SharedClient(f"127.0.0.1:{reserved.getsockname()[1]}", startup_wait_s=0)
         for _ in range(2):
@@ -58,7 +58,7 @@ mq.send("t", b"parent again")
 """
 
 
-def test_a_forked_child_connects_anew_and_both_exit_in_good_order(servers: Servers) -> None:  # noqa: F811
+def test_a_forked_child_reconnects_and_both_processes_exit_cleanly(servers: Servers) -> None:  # noqa: F811
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", FORKS, servers.address],
         capture_output=True,
@@ -71,7 +71,7 @@ def test_a_forked_child_connects_anew_and_both_exit_in_good_order(servers: Serve
     assert len(servers.cluster.broker.requests_of(SEND)) == 3
 
 
-def test_a_consumer_that_is_stopped_ends_after_the_message_in_work(servers: Servers) -> None:  # noqa: F811
+def test_a_stopped_consumer_finishes_its_current_message(servers: Servers) -> None:  # noqa: F811
     servers.fill(3)
     mq = SharedClient(servers.address)
     handled = []

@@ -1,4 +1,4 @@
-"""Consuming and pulling by SQL92 expressions."""
+"""Tests of consuming and pulling with SQL92 filter expressions."""
 
 import json
 
@@ -41,8 +41,13 @@ async def test_an_sql_expression_is_sent_in_heartbeats_and_pulls() -> None:
         assert (asked["subString"], asked["expressionType"]) == ("amount > 5", "SQL92")
         (told,) = decode_heartbeat(cluster.broker.requests_of(BEAT)[0].body).consumer_data_set
         assert {
-            (each.topic, each.sub_string, each.expression_type, frozenset(each.tags_set))
-            for each in told.subscription_data_set
+            (
+                subscription.topic,
+                subscription.sub_string,
+                subscription.expression_type,
+                frozenset(subscription.tags_set),
+            )
+            for subscription in told.subscription_data_set
         } == {
             ("t", "amount > 5", "SQL92", frozenset()),
             ("u", "a || b", "TAG", frozenset("ab")),
@@ -72,7 +77,7 @@ def test_an_invalid_expression_fails_with_the_brokers_reason(code: int) -> None:
 
 
 @on_both_loops
-async def test_a_broker_that_cannot_check_tells_it_by_the_first_pull() -> None:
+async def test_a_broker_that_cannot_validate_an_expression_fails_the_first_pull() -> None:
     async with connected() as (cluster, mq):
         cluster.broker.handlers[PULL] = lambda peer, frame: encode_response(frame, 23, remark=WRONG)
         async with mq.consumer("g", {"t": Sql("amount >")}) as messages:
@@ -81,7 +86,7 @@ async def test_a_broker_that_cannot_check_tells_it_by_the_first_pull() -> None:
 
 
 @on_both_loops
-async def test_pulls_take_expressions() -> None:
+async def test_pull_accepts_an_expression() -> None:
     async with connected() as (cluster, mq):
         await mq.pull("t", 0, 0, tags=Sql("a IS NULL"))
 
@@ -90,6 +95,6 @@ async def test_pulls_take_expressions() -> None:
 
 
 @pytest.mark.parametrize("expression", ["", "  ", None])
-def test_an_empty_expression_is_refused(expression: str) -> None:
+def test_an_empty_expression_is_rejected(expression: str) -> None:
     with pytest.raises(ValueError, match="non-empty string"):
         Sql(expression)

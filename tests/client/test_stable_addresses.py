@@ -1,4 +1,4 @@
-"""A client whose route has only a stable address keeps a working connection to it."""
+"""Tests that a client keeps a working connection when its route has only a stable address."""
 
 import json
 from contextlib import asynccontextmanager
@@ -34,7 +34,7 @@ async def open_cluster(*, stable=True):
 
 
 def connect_idle_producer(cluster):
-    """It sends nothing, but brokers must be able to ask it about transactions."""
+    """Connect a producer that sends nothing but must be reachable for transaction check-backs."""
 
     async def check(message):
         return TransactionState.UNKNOWN
@@ -55,7 +55,7 @@ async def test_an_idle_producer_reconnects_even_if_its_heartbeat_was_pending():
                 await cluster.broker.drop_all()
 
 
-async def test_an_idle_producer_leaves_a_silent_member(monkeypatch):
+async def test_an_idle_producer_disconnects_from_an_unresponsive_member(monkeypatch):
     monkeypatch.setattr(stable_addresses, "PROBE_S", 0.02)
     monkeypatch.setattr(stable_addresses, "SILENT_S", 0.02)
     monkeypatch.setattr(connection_module, "SILENT_S", 0.02)
@@ -67,7 +67,7 @@ async def test_an_idle_producer_leaves_a_silent_member(monkeypatch):
 
 
 @pytest.mark.parametrize("stable", [True, False])
-async def test_a_single_broker_is_not_taken_for_a_stable_address(stable):
+async def test_a_single_broker_is_not_mistaken_for_a_stable_address(stable):
     async with open_cluster(stable=stable) as cluster, connect(cluster.names.address) as mq:
         await mq.queues("t")
 
@@ -90,7 +90,7 @@ async def test_a_consumer_moves_to_a_new_connection_when_the_old_one_is_about_to
             assert 2 == len(broker.peers)
 
 
-async def test_a_server_that_stops_just_after_a_last_response_is_given_up(monkeypatch):
+async def test_a_server_that_hangs_just_after_a_response_is_abandoned(monkeypatch):
     monkeypatch.setattr(connection_module, "SILENT_S", 0.02)
     monkeypatch.setattr(connection_module, "ALIVE_S", 0.0)
     server = FakeServer()
@@ -106,7 +106,7 @@ async def test_a_server_that_stops_just_after_a_last_response_is_given_up(monkey
         assert connection.closed
 
 
-def test_pauses_stay_short_while_a_load_balancer_looks_for_the_leader():
+def test_the_backoff_stays_short_while_a_load_balancer_looks_for_the_leader():
     for error in (Unreachable("a:1", "refused"), ConnectionLost("reset")):
         pauses_s = [retry.consumer_pause_s(error, failures, 0.5) for failures in range(1, 70)]
 

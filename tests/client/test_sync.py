@@ -1,4 +1,4 @@
-"""The client without async: the same names, in threads."""
+"""Tests of the synchronous client, which has the same API as the async client."""
 
 import inspect
 import os
@@ -45,7 +45,7 @@ def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @define
 class Servers:
-    """Fake ones, in a thread of their own."""
+    """Fake servers that run in a separate thread."""
 
     portal: BlockingPortal
     cluster: Cluster
@@ -80,7 +80,7 @@ def public(kind: type) -> set[str]:
     return {name for name in vars(kind) if not name.startswith("_")}
 
 
-def test_the_names_are_those_of_the_async_client() -> None:
+def test_the_api_matches_the_async_client() -> None:
     assert public(sync.Client) == public(async_client.Client)
     for name in public(async_client.Client):
         assert parameters(getattr(sync.Client, name)) == parameters(
@@ -113,12 +113,12 @@ def test_sending_and_consuming(servers: Servers, backend: Any) -> None:
         assert seen[0] == (b"one", receipt.message_id, "x")
         assert mq.committed_offset("g", "t", 0) == 3
         assert mq.max_offset("t", 0) == 3
-        assert [each.body for each in mq.pull("t", 0, 1).messages] == [b"two", b"three"]
+        assert [message.body for message in mq.pull("t", 0, 1).messages] == [b"two", b"three"]
     assert "dledger client" not in {thread.name for thread in threading.enumerate()}
 
 
 @BACKENDS
-def test_a_block_that_fails_gives_its_message_back(servers: Servers, backend: Any) -> None:
+def test_an_exception_in_the_block_returns_the_message(servers: Servers, backend: Any) -> None:
     servers.fill(2)
     with sync.connect(servers.address, backend=backend) as mq:
         attempts = []
@@ -163,7 +163,7 @@ def test_several_threads_share_one_consumer(servers: Servers) -> None:
 
 
 @BACKENDS
-def test_transactions_and_their_check(servers: Servers, backend: Any) -> None:
+def test_transactions_and_check_backs(servers: Servers, backend: Any) -> None:
     broker = TransactionBroker(servers.cluster)
     checked = []
 
@@ -191,7 +191,7 @@ def test_transactions_and_their_check(servers: Servers, backend: Any) -> None:
     assert [unique_id for unique_id, _ in checked] == ["u"]
 
 
-def test_errors_are_those_of_the_async_client(servers: Servers) -> None:
+def test_errors_match_the_async_client(servers: Servers) -> None:
     with (
         sync.connect(servers.address) as mq,
         mq.consumer("g", {"t": Sql("a >")}) as messages,
@@ -216,7 +216,9 @@ def test_errors_are_those_of_the_async_client(servers: Servers) -> None:
 
 
 @BACKENDS
-def test_a_thread_that_still_consumes_gets_client_closed(servers: Servers, backend: Any) -> None:
+def test_a_thread_that_is_still_consuming_gets_client_closed(
+    servers: Servers, backend: Any
+) -> None:
     raised: list[BaseException] = []
     joined = threading.Event()
 
@@ -240,8 +242,8 @@ def test_a_thread_that_still_consumes_gets_client_closed(servers: Servers, backe
     assert len(raised) == 1
 
 
-def test_a_request_is_answered(servers: Servers) -> None:
-    """By a consumer of the same client: the broker hands the reply on."""
+def test_a_request_gets_its_reply(servers: Servers) -> None:
+    """A consumer of the same client replies, and the broker forwards the reply."""
     replied = []
 
     def reply(peer: Any, frame: Any) -> bytes:
@@ -315,7 +317,7 @@ with connect(sys.argv[1]) as mq:
 """
 
 
-def test_ctrl_c_ends_the_wait_and_commits(servers: Servers) -> None:
+def test_ctrl_c_interrupts_the_wait_and_commits(servers: Servers) -> None:
     servers.fill(1)
     done = subprocess.run(
         [sys.executable, "-c", INTERRUPTED, servers.address],

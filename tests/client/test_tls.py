@@ -1,4 +1,4 @@
-"""What the client says when TLS fails."""
+"""Tests of the client's TLS errors and settings."""
 
 import ssl
 
@@ -22,7 +22,7 @@ from tests.runtime.test_client_tls import settings_in
         (trusting(signed_by=OTHER_CA), "requires a trusted client certificate"),
     ],
 )
-async def test_a_failure_of_tls_names_its_cause(tmp_path, tls, says):
+async def test_a_tls_error_names_its_cause(tmp_path, tls, says):
     settings = settings_in(tmp_path, mode="enforcing", client_certificates="required")
     async with serving(None, tls=ClientTls(settings)) as served:
         with pytest.raises(TlsFailed, match=says):
@@ -30,8 +30,8 @@ async def test_a_failure_of_tls_names_its_cause(tmp_path, tls, says):
                 pass
 
 
-async def test_a_connection_that_ends_in_the_handshake_may_be_tried_again():
-    """A broker that is killed at that moment must not end its consumers."""
+async def test_a_disconnection_during_the_handshake_is_retryable():
+    """A broker that is killed during the handshake must not stop its consumers."""
     context = trusting()
     context.options |= ssl.OP_IGNORE_UNEXPECTED_EOF
     async with serving(None) as served:
@@ -43,7 +43,7 @@ async def test_a_connection_that_ends_in_the_handshake_may_be_tried_again():
     assert caught.value.retryable
 
 
-def test_the_environment_switches_tls_on_with_verification(tmp_path, monkeypatch):
+def test_the_environment_enables_tls_with_verification(tmp_path, monkeypatch):
     assert find_context(None) is None
     monkeypatch.setenv("DLEDGER_TLS_CA", str(tmp_path / "ca.pem"))
     with pytest.raises(InvalidSetting, match="No such file"):

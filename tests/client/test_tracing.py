@@ -1,4 +1,4 @@
-"""Message trace, read as RocketMQ's tools would."""
+"""Tests of message tracing. They read the traces as RocketMQ's tools do."""
 
 import io
 import logging
@@ -35,16 +35,16 @@ async def traced(**how: Any) -> AsyncIterator[tuple[Cluster, Client]]:
 
 
 def told(cluster: Cluster, message_id: str) -> Trace:
-    """The trace of a message, found by key as tools find it."""
-    records = [decode_record(each) for each in cluster.store.queues.get((TOPIC, 0), [])]
+    """Return the trace of a message, found by key as RocketMQ's tools find it."""
+    records = [decode_record(stored) for stored in cluster.store.queues.get((TOPIC, 0), [])]
     bodies = [
-        each.body for each in records if message_id in decode(each.properties)["KEYS"].split()
+        record.body for record in records if message_id in decode(record.properties)["KEYS"].split()
     ]
     return trace_of(message_id, bodies)
 
 
 @on_both_loops
-async def test_a_message_is_traced_from_its_send_to_its_end() -> None:
+async def test_a_message_is_traced_from_send_to_consumption() -> None:
     async with traced() as (cluster, mq):
         receipt = await mq.send("t", b"body", tag="paid", keys=["o-1"])
         async with mq.consumer("g", "t", from_="first") as messages:
@@ -78,13 +78,15 @@ async def test_a_failed_send_is_traced_as_failed() -> None:
         cluster.broker.handlers[SEND] = cluster.broker.store_one
         await mq._tracer.flush()  # type: ignore[union-attr]
 
-        assert [each.outcome for each in told(cluster, receipt.message_id).consumed] == ["failed"]
+        assert [consumed.outcome for consumed in told(cluster, receipt.message_id).consumed] == [
+            "failed"
+        ]
         (sent,) = told(cluster, refused.value.unique_id).sent
         assert (sent.success, sent.broker_address) == (False, "")
 
 
 @on_both_loops
-async def test_kinds_batches_transactions_and_recalls() -> None:
+async def test_message_types_batches_transactions_and_recalls_are_traced() -> None:
     async with traced() as (cluster, mq):
         cluster.broker.handlers[37] = lambda peer, frame: encode_response(frame, 0)
         cluster.broker.handlers[370] = lambda peer, frame: encode_response(frame, 0)
@@ -93,42 +95,45 @@ async def test_kinds_batches_transactions_and_recalls() -> None:
         batch = await mq.send_batch("t", [b"12", Outgoing(body=b"123", keys="k")])
         async with mq.transaction("t", b"x") as transaction:
             pass
-    records = [decode_record(each) for each in cluster.store.queues[TOPIC, 0]]
-    assert [decode(each.properties).get("TAGS") for each in records] == [None]
+    records = [decode_record(stored) for stored in cluster.store.queues[TOPIC, 0]]
+    assert [decode(record.properties).get("TAGS") for record in records] == [None]
 
     def of(message_id: str) -> Trace:
         return told(cluster, message_id)
 
-    assert [of(each.message_id).sent[0].kind for each in (ordered, delayed)] == ["order", "delay"]
-    assert [of(each.message_id).sent[0].body_bytes for each in batch] == [2, 3]
-    assert [of(each.message_id).sent[0].offset_message_id for each in batch] == [
-        each.offset_message_id for each in batch
+    assert [of(receipt.message_id).sent[0].kind for receipt in (ordered, delayed)] == [
+        "order",
+        "delay",
+    ]
+    assert [of(receipt.message_id).sent[0].body_bytes for receipt in batch] == [2, 3]
+    assert [of(receipt.message_id).sent[0].offset_message_id for receipt in batch] == [
+        receipt.offset_message_id for receipt in batch
     ]
     assert of("k").unreadable == 0
     half = of(transaction.message_id)
     assert half.sent[0].kind == "half"
-    assert [(each.state, each.after_check) for each in half.transactions] == [
+    assert [(transaction.state, transaction.after_check) for transaction in half.transactions] == [
         ("COMMIT_MESSAGE", False)
     ]
 
 
 @on_both_loops
-async def test_many_records_go_in_several_messages() -> None:
+async def test_many_trace_records_are_split_across_messages() -> None:
     async with traced() as (cluster, mq):
         receipts = await mq.send_batch(
             "t", [Outgoing(body=b"x", keys=(f"{number}" * 90,)) for number in range(250)]
         )
-    assert all(len(told(cluster, each.message_id).sent) == 1 for each in receipts)
+    assert all(len(told(cluster, receipt.message_id).sent) == 1 for receipt in receipts)
     keys = [
-        len(decode(decode_record(each).properties)["KEYS"])
-        for each in cluster.store.queues[TOPIC, 0]
+        len(decode(decode_record(stored).properties)["KEYS"])
+        for stored in cluster.store.queues[TOPIC, 0]
     ]
     assert len(keys) > 2
     assert max(keys) <= message_trace.KEYS_CHARACTERS
 
 
 @on_both_loops
-async def test_a_trace_that_cannot_be_sent_is_complained_of_once_and_fails_nothing() -> None:
+async def test_a_failure_to_send_a_trace_is_logged_once_and_is_harmless() -> None:
     text = io.StringIO()
     handler = logging.StreamHandler(text)
     logging.getLogger("dledger_py.client").addHandler(handler)
@@ -152,7 +157,7 @@ async def test_a_trace_that_cannot_be_sent_is_complained_of_once_and_fails_nothi
 
 
 @on_both_loops
-async def test_without_being_asked_nothing_is_traced() -> None:
+async def test_tracing_is_off_by_default() -> None:
     async with (
         running_cluster() as cluster,
         connect(cluster.names.address) as mq,

@@ -1,4 +1,4 @@
-"""Transactions: commit and roll-back of a block, and the answers when the broker asks."""
+"""Tests of transactions: commit, rollback and responses to check-backs."""
 
 import io
 import logging
@@ -34,14 +34,14 @@ HALF = "half"
 
 @define
 class TransactionBroker:
-    """A broker that keeps half messages, and asks about them when told to."""
+    """A broker that stores half messages, and sends check-backs when the test tells it to."""
 
     cluster: Cluster
     halves: dict[int, bytes] = field(factory=dict)
     ended: list[tuple[int, str, bool]] = field(factory=list)
-    """(log position, verdict, whether it was asked for)"""
+    """Tuples of the log position, the verdict, and whether a check-back requested the verdict."""
     lost: int = 0
-    """So many verdicts get no answer."""
+    """The number of verdicts that get no response."""
     code: int = 0
 
     def __attrs_post_init__(self) -> None:
@@ -69,7 +69,7 @@ class TransactionBroker:
         return encode_response(frame, self.code, remark="no such half" if self.code else None)
 
     async def ask(self, position: int) -> None:
-        """Ask every connected client."""
+        """Send a check-back to every connected client."""
         fields = {"tranStateTableOffset": "0", "commitLogOffset": str(position), "bname": "b"}
         for peer in self.cluster.broker.peers:
             request = encode_request(CHECK, 1, fields, self.halves[position], one_way=True)
@@ -93,7 +93,7 @@ def properties_of_half(broker: TransactionBroker) -> dict[str, str]:
 
 
 @on_both_loops
-async def test_a_block_that_ends_well_commits() -> None:
+async def test_a_successful_block_commits() -> None:
     async with harness(producer_group="payers") as (broker, mq):
         async with mq.transaction("t", b"pay", tag="new", keys=["o-1"]) as transaction:
             assert broker.ended == []
@@ -106,7 +106,7 @@ async def test_a_block_that_ends_well_commits() -> None:
 
 
 @on_both_loops
-async def test_a_block_that_fails_rolls_back_and_its_error_goes_on() -> None:
+async def test_an_exception_in_the_block_rolls_back_and_propagates() -> None:
     async with harness() as (broker, mq):
         with pytest.raises(ZeroDivisionError):
             async with mq.transaction("t", b"pay"):
@@ -128,7 +128,7 @@ async def test_a_cancelled_block_rolls_back() -> None:
 
 
 @on_both_loops
-async def test_a_cancelled_commit_was_sent() -> None:
+async def test_a_cancelled_commit_is_still_sent() -> None:
     async with harness() as (broker, mq):
         with anyio.CancelScope() as scope:
             async with mq.transaction("t", b"pay"):
@@ -149,7 +149,7 @@ async def test_a_block_can_roll_back_without_an_error() -> None:
 
 
 @on_both_loops
-async def test_a_block_does_not_begin_without_its_half_and_the_verdict_is_rolled_back() -> None:
+async def test_an_uncertain_half_message_skips_the_block_and_is_rolled_back() -> None:
     async with harness(timeout_s=1, producer_group="payers") as (broker, mq):
 
         def swallow(peer: Peer, frame: Frame) -> None:
@@ -166,7 +166,7 @@ async def test_a_block_does_not_begin_without_its_half_and_the_verdict_is_rolled
 
 
 @on_both_loops
-async def test_a_half_that_is_stored_weakly_is_rolled_back() -> None:
+async def test_a_half_message_stored_with_weak_durability_is_rolled_back() -> None:
     async with harness() as (broker, mq):
 
         def weakly(peer: Peer, frame: Frame) -> bytes:
@@ -182,7 +182,7 @@ async def test_a_half_that_is_stored_weakly_is_rolled_back() -> None:
 
 
 @on_both_loops
-async def test_an_unconfirmed_commit_is_uncertain_and_repeated_when_the_broker_asks() -> None:
+async def test_an_unconfirmed_commit_is_uncertain_and_is_repeated_on_check_back() -> None:
     async with harness(timeout_s=1) as (broker, mq):
         broker.lost = 1
         with pytest.raises(CommitUncertain, match="do not undo the block's work") as raised:
@@ -197,7 +197,7 @@ async def test_an_unconfirmed_commit_is_uncertain_and_repeated_when_the_broker_a
 
 
 @on_both_loops
-async def test_a_half_that_is_gone_is_not_asked_for_until_the_deadline() -> None:
+async def test_a_commit_of_a_missing_half_message_fails_before_the_deadline() -> None:
     async with harness(timeout_s=60) as (broker, mq):
         broker.code = 1
         with pytest.raises(CommitUncertain, match="1: no such half"):
@@ -208,8 +208,8 @@ async def test_a_half_that_is_gone_is_not_asked_for_until_the_deadline() -> None
 
 
 @on_both_loops
-async def test_a_commit_whose_answer_was_lost_succeeds_if_its_message_is_found() -> None:
-    """After a change of leader, the half message is gone and its end is not remembered."""
+async def test_a_commit_whose_response_was_lost_succeeds_if_its_message_is_found() -> None:
+    """After a leader change, the broker has neither the half message nor a record of its outcome."""
     queries = []
 
     def query(peer: Peer, frame: Frame) -> bytes:
@@ -230,8 +230,8 @@ async def test_a_commit_whose_answer_was_lost_succeeds_if_its_message_is_found()
 
 
 @on_both_loops
-async def test_a_lost_member_is_left_for_the_next_one() -> None:
-    """The commit goes to the next member that serves the group of the half message."""
+async def test_a_commit_fails_over_to_the_next_member() -> None:
+    """The commit goes to the next member of the broker group that stores the half message."""
     async with harness() as (broker, mq):
         other = FakeBroker(broker.cluster.store)
         other.handlers[END] = broker.end
@@ -246,14 +246,14 @@ async def test_a_lost_member_is_left_for_the_next_one() -> None:
 
 
 @on_both_loops
-async def test_while_the_block_runs_the_answer_is_not_known() -> None:
+async def test_a_check_back_reports_unknown_while_the_block_is_running() -> None:
     async def check(message: Message) -> TransactionState:
         pytest.fail("the client knows that it is under way")
 
     async with harness(producer_group="payers", check=check) as (broker, mq):
         async with mq.transaction("t", b"pay"):
             await broker.ask(0)
-            await mq._membership.heartbeat()  # answered after the question was heard
+            await mq._membership.heartbeat()  # This returns after the check-back has arrived.
             await anyio.wait_all_tasks_blocked()
             assert broker.ended == []
 
@@ -262,7 +262,7 @@ async def test_while_the_block_runs_the_answer_is_not_known() -> None:
 
 @on_both_loops
 async def test_the_result_of_the_check_is_sent_to_the_broker() -> None:
-    """A process that comes back is asked though it has not sent anything."""
+    """A restarted process receives check-backs although it has not sent any message."""
     seen: list[tuple[bytes, str, str]] = []
 
     async def check(message: Message) -> TransactionState:
@@ -280,17 +280,17 @@ async def test_the_result_of_the_check_is_sent_to_the_broker() -> None:
             for position in broker.halves:
                 await broker.ask(position)
             await cluster.broker.wait_for(lambda: len(broker.ended) == 2)
-            await mq._membership.heartbeat()  # answered after the last question was heard
+            await mq._membership.heartbeat()  # This returns after the last check-back arrives.
             await anyio.wait_all_tasks_blocked()
 
     assert sorted(broker.ended) == [(0, COMMIT, True), (1000, ROLLBACK, True)]
     assert sorted(seen) == [(b"pay", "t", state) for state in ("COMMIT", "ROLLBACK", "UNKNOWN")]
     heartbeat = decode_heartbeat(cluster.broker.requests_of(BEAT)[0].body)
-    assert [each.group_name for each in heartbeat.producer_data_set] == ["payers"]
+    assert [producer.group_name for producer in heartbeat.producer_data_set] == ["payers"]
 
 
 @pytest.mark.parametrize("answer", ["boom", None, True])
-def test_a_check_that_fails_leaves_it_open(answer: object) -> None:
+def test_a_failed_check_leaves_the_transaction_pending(answer: object) -> None:
     called = []
 
     async def check(message: Message) -> Any:
@@ -313,7 +313,7 @@ def test_a_check_that_fails_leaves_it_open(answer: object) -> None:
                 ) as mq:
                     await cluster.broker.wait_for(lambda: bool(cluster.broker.requests_of(BEAT)))
                     await broker.ask(0)
-                    await mq._membership.heartbeat()  # answered after the question was heard
+                    await mq._membership.heartbeat()  # This returns after the check-back arrives.
                     await anyio.wait_all_tasks_blocked()
                 assert broker.ended == []
         finally:
@@ -325,7 +325,7 @@ def test_a_check_that_fails_leaves_it_open(answer: object) -> None:
 
 
 @on_both_loops
-async def test_questions_about_another_group_are_not_ours() -> None:
+async def test_check_backs_for_another_producer_group_are_ignored() -> None:
     async with harness(timeout_s=1, producer_group="payers") as (broker, mq):
         broker.cluster.store.append("t", 0, b"x", "PGROUP\x01others\x02UNIQ_KEY\x01u\x02")
         broker.halves[0] = broker.cluster.store.queues["t", 0][-1]
@@ -338,7 +338,7 @@ async def test_questions_about_another_group_are_not_ours() -> None:
         assert broker.ended == []
 
 
-def test_a_check_needs_a_group_of_its_own() -> None:
+def test_a_check_function_requires_its_own_producer_group() -> None:
     async def check(message: Message) -> TransactionState:
         return TransactionState.UNKNOWN
 

@@ -1,4 +1,4 @@
-"""Unique ids: the layout tools read, and no repeats."""
+"""Tests of the layout and uniqueness of message ids."""
 
 import os
 
@@ -8,7 +8,7 @@ from dledger_py.client.environment import THIS_MACHINE
 from dledger_py.client.produce.unique_ids import UniqueIds
 
 
-def test_the_layout_is_javas() -> None:
+def test_the_layout_matches_the_java_client() -> None:
     made = UniqueIds("10.0.0.9").make()
 
     assert len(made) == 32
@@ -17,13 +17,13 @@ def test_the_layout_is_javas() -> None:
     assert int(made[8:12], 16) == os.getpid() & 0xFFFF
 
 
-def test_ten_thousand_ids_differ() -> None:
+def test_ten_thousand_ids_are_distinct() -> None:
     ids = UniqueIds("127.0.0.1")
 
     assert len({ids.make() for _ in range(10_000)}) == 10_000
 
 
-def test_a_forked_child_takes_a_prefix_of_its_own() -> None:
+def test_a_forked_child_uses_a_different_prefix() -> None:
     ids = UniqueIds("127.0.0.1")
     before = ids.make()
     reading, writing = os.pipe()
@@ -55,7 +55,7 @@ def test_ids_do_not_repeat_when_the_clock_is_set_back() -> None:
     ids = UniqueIds("127.0.0.1", evolve(THIS_MACHINE, now_s=lambda: now_s))
     first = ids.make()
     now_s += 1
-    for _ in range(0xFFFF):  # until the counter is where it was
+    for _ in range(0xFFFF):  # Advance until the counter wraps around.
         ids.make()
     now_s -= 1
 

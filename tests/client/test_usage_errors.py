@@ -1,4 +1,4 @@
-"""Common mistakes in calling the client raise errors that show the value and the remedy."""
+"""Tests that common mistakes in calling the client raise errors with the value and a remedy."""
 
 import re
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,4 @@
-"""Prints its process id and waits for ever."""
+"""A program that prints its process id and then waits forever."""
 
 import os
 import signal

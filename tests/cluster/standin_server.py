@@ -1,7 +1,7 @@
-"""A server in thirty lines: listens where its configuration says, and says so on the ready pipe.
+"""A stub server that listens on its configured address and signals this on the ready pipe.
 
-`--set behave=…` makes it misbehave: crash (ends with a message), silent (is never ready), deaf
-(ignores SIGTERM).
+`--set behave=…` makes it misbehave. With `crash` it exits with a message, with `silent` it never
+becomes ready, and with `deaf` it ignores SIGTERM.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""What another process can do to a cluster, here to one of stand-ins that this process runs."""
+"""Tests of controlling a cluster from another process, with stub servers as brokers."""
 
 import shutil
 from pathlib import Path
@@ -17,11 +17,11 @@ MODULES = {"namesrv": "dledger_py.namesrv", "broker": "standin_server"}
 
 
 async def ask(directory: Path, request: dict[str, str]) -> None:
-    """As another process would: from a thread that may block."""
+    """Send a request as another process would, from a thread that may block."""
     await trio.to_thread.run_sync(lambda: control.ask(directory, request, timeout_s=60))
 
 
-async def test_servers_are_shown_as_they_are(tmp_path: Path) -> None:
+async def test_the_current_state_of_each_server_is_shown(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with LocalCluster(tmp_path, nodes=2, modules=MODULES).running() as cluster:
             cluster.pause("n0")
@@ -37,7 +37,7 @@ async def test_servers_are_shown_as_they_are(tmp_path: Path) -> None:
     assert {server.state for server in attached.servers()} == {"down"}
 
 
-async def test_a_killed_broker_is_gone_and_the_keeper_reports_it(tmp_path: Path) -> None:
+async def test_a_killed_broker_exits_and_the_parent_process_reports_it(tmp_path: Path) -> None:
     ended: list[str] = []
     cluster = LocalCluster(
         tmp_path, nodes=1, modules=MODULES, on_exit=lambda name, _: ended.append(name)
@@ -59,7 +59,9 @@ async def test_a_killed_broker_is_gone_and_the_keeper_reports_it(tmp_path: Path)
     assert (pid, ended) == (before, ["n0"])
 
 
-async def test_a_copy_of_a_running_cluster_is_another_one_that_does_not_run(tmp_path: Path) -> None:
+async def test_a_copy_of_a_running_cluster_directory_is_a_separate_stopped_cluster(
+    tmp_path: Path,
+) -> None:
     original, copy = tmp_path / "original", tmp_path / "copy"
     with trio.fail_after(60):
         async with LocalCluster(original, nodes=1, modules=MODULES).running() as cluster:
@@ -78,7 +80,7 @@ async def test_a_copy_of_a_running_cluster_is_another_one_that_does_not_run(tmp_
 
 
 async def test_no_signal_reaches_an_unrelated_process(tmp_path: Path) -> None:
-    """The state file has a process id that another process uses."""
+    """The state file contains a process id that another process is using."""
     with trio.fail_after(60):
         async with LocalCluster(tmp_path, nodes=1, modules=MODULES).running() as cluster:
             attached = AttachedCluster.find(tmp_path)
@@ -99,7 +101,7 @@ async def test_no_signal_reaches_an_unrelated_process(tmp_path: Path) -> None:
             assert cluster.members["n0"].state == "running"
 
 
-async def test_the_keeper_starts_a_server_again_when_asked(tmp_path: Path) -> None:
+async def test_the_parent_process_restarts_a_server_on_request(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with (
             LocalCluster(tmp_path, nodes=1, modules=MODULES).running() as cluster,
@@ -122,12 +124,14 @@ async def test_the_keeper_starts_a_server_again_when_asked(tmp_path: Path) -> No
     assert started == "running"
 
 
-async def test_without_a_keeper_nothing_can_be_started(tmp_path: Path) -> None:
+async def test_no_server_can_be_started_without_the_parent_process(tmp_path: Path) -> None:
     with pytest.raises(NotRunning, match="dledger cluster up"):
         await ask(tmp_path, {"start": "n0"})
 
 
-async def test_the_socket_of_a_killed_keeper_is_no_obstacle(tmp_path: Path) -> None:
+async def test_a_stale_socket_of_a_killed_parent_process_does_not_prevent_startup(
+    tmp_path: Path,
+) -> None:
     (tmp_path / control.SOCKET_NAME).touch()
     with trio.fail_after(60):
         async with (

@@ -1,4 +1,4 @@
-"""A cluster's life with a real name server and stand-ins for brokers."""
+"""Tests of a local cluster's life cycle, with a real name server and stub brokers."""
 
 import os
 import signal
@@ -36,7 +36,7 @@ def cluster(directory: Path, **options: Any) -> LocalCluster:
 
 @asynccontextmanager
 async def registered(running: LocalCluster, node: str, term: int) -> AsyncIterator[None]:
-    """`node` is the leader as far as the name server knows."""
+    """Register `node` as the leader with the name server for the duration of the block."""
     host, port = parse_address(running.namesrv_address)
     request = routing.RegisterBroker(
         broker_name="broker-a",
@@ -56,7 +56,7 @@ def processes(state: ClusterState) -> list[ProcessId]:
     return [server.process for server in state.servers if server.process is not None]
 
 
-async def test_everything_serves_inside_the_block_and_nothing_outlives_it(tmp_path: Path) -> None:
+async def test_all_servers_run_inside_the_block_and_none_outlives_it(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path, nodes=3).running() as running:
             addresses = [running.namesrv_address, *(m.address for m in running.members.values())]
@@ -109,7 +109,7 @@ async def test_members_can_be_reached_through_proxies(tmp_path: Path) -> None:
     assert written["ledger"]["peers"] == {"n0": f"n1-to-n0:{n0.peer_port}", "n1": n1.peer_address}
 
 
-async def test_a_broker_that_is_added_later_joins_the_group(tmp_path: Path) -> None:
+async def test_a_broker_added_later_joins_the_broker_group(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path, nodes=2).running() as running:
             place = await running.add_broker("n2")
@@ -123,7 +123,7 @@ async def test_a_broker_that_is_added_later_joins_the_group(tmp_path: Path) -> N
             state = read_state(tmp_path)
             alive = [process.alive for process in processes(state)]
 
-    peers = {each.node: each.peer_address for each in running.layout.members}
+    peers = {member.node: member.peer_address for member in running.layout.members}
     assert written["ledger"] == {"peers": peers, "join": True}
     assert "n2" not in founder["ledger"]["peers"]
     assert list(running.members) == ["n0", "n1", "n2"]
@@ -131,7 +131,7 @@ async def test_a_broker_that_is_added_later_joins_the_group(tmp_path: Path) -> N
     assert processes(read_state(tmp_path)) == []
 
 
-async def test_an_error_in_the_block_leaves_it_as_it_is_and_stops_everything(
+async def test_an_exception_in_the_block_propagates_unchanged_and_stops_all_servers(
     tmp_path: Path,
 ) -> None:
     with trio.fail_after(60), pytest.raises(ZeroDivisionError):  # noqa: PT012 - the block is meant
@@ -142,7 +142,7 @@ async def test_an_error_in_the_block_leaves_it_as_it_is_and_stops_everything(
     assert not any(process.alive for process in alive)
 
 
-async def test_cancelling_the_block_stops_everything(tmp_path: Path) -> None:
+async def test_cancelling_the_block_stops_all_servers(tmp_path: Path) -> None:
     with trio.fail_after(60):
         with trio.CancelScope() as scope:
             async with cluster(tmp_path).running():
@@ -153,7 +153,7 @@ async def test_cancelling_the_block_stops_everything(tmp_path: Path) -> None:
     assert not any(process.alive for process in alive)
 
 
-async def test_a_server_that_fails_to_start_takes_the_others_along(tmp_path: Path) -> None:
+async def test_all_servers_are_stopped_if_one_fails_to_start(tmp_path: Path) -> None:
     broken = cluster(tmp_path, settings={"behave": "crash"})
 
     with trio.fail_after(60), pytest.raises(ServerFailed, match="the disk is full"):
@@ -163,7 +163,7 @@ async def test_a_server_that_fails_to_start_takes_the_others_along(tmp_path: Pat
     assert processes(read_state(tmp_path)) == []
 
 
-async def test_a_killed_server_comes_back_on_its_port(tmp_path: Path) -> None:
+async def test_a_killed_server_restarts_on_the_same_port(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path).running() as running:
             before = running.members["n0"]
@@ -178,7 +178,7 @@ async def test_a_killed_server_comes_back_on_its_port(tmp_path: Path) -> None:
     assert before.pid != after.pid
 
 
-async def test_the_next_cluster_in_the_directory_has_the_same_addresses(tmp_path: Path) -> None:
+async def test_a_restarted_cluster_keeps_its_addresses(tmp_path: Path) -> None:
     addresses = []
     with trio.fail_after(60):
         for _ in range(2):
@@ -188,7 +188,7 @@ async def test_the_next_cluster_in_the_directory_has_the_same_addresses(tmp_path
     assert addresses[0] == addresses[1]
 
 
-async def test_the_data_of_two_brokers_is_not_started_as_one(tmp_path: Path) -> None:
+async def test_a_two_broker_directory_cannot_be_started_with_one_broker(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path, nodes=2).running():
             pass
@@ -197,7 +197,7 @@ async def test_the_data_of_two_brokers_is_not_started_as_one(tmp_path: Path) -> 
                 raise AssertionError("not reached")
 
 
-async def test_a_directory_holds_one_running_cluster(tmp_path: Path) -> None:
+async def test_only_one_cluster_can_run_in_a_directory(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path).running():
             with pytest.raises(
@@ -207,7 +207,7 @@ async def test_a_directory_holds_one_running_cluster(tmp_path: Path) -> None:
                     raise AssertionError("not reached")
 
 
-async def test_a_taken_port_is_explained_before_anything_starts(tmp_path: Path) -> None:
+async def test_a_port_in_use_is_reported_before_any_server_starts(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         taken = other.getsockname()[1]
         ports = FixedPorts(namesrv=taken)
@@ -222,7 +222,7 @@ async def test_a_taken_port_is_explained_before_anything_starts(tmp_path: Path) 
     assert [] == os.listdir(tmp_path / "there")
 
 
-async def test_the_leader_is_whom_the_name_server_shows(tmp_path: Path) -> None:
+async def test_the_leader_is_read_from_the_name_server(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path, nodes=2).running() as running:
             leaderless = await running.leader()
@@ -236,7 +236,7 @@ async def test_the_leader_is_whom_the_name_server_shows(tmp_path: Path) -> None:
     assert (leaderless, first, second, killed, after) == (None, "n0", "n1", "n1", None)
 
 
-async def test_waiting_for_a_leader_in_vain_shows_the_logs(tmp_path: Path) -> None:
+async def test_a_timeout_while_waiting_for_a_leader_shows_the_logs(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path).running() as running:
             with pytest.raises(NoLeader) as caught:
@@ -246,7 +246,7 @@ async def test_waiting_for_a_leader_in_vain_shows_the_logs(tmp_path: Path) -> No
     assert "stand-in behaves well" in str(caught.value)
 
 
-async def test_a_paused_leader_does_not_count(tmp_path: Path) -> None:
+async def test_a_paused_leader_is_not_reported_as_the_leader(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path).running() as running, registered(running, "n0", 1):
             running.pause("n0")
@@ -258,7 +258,7 @@ async def test_a_paused_leader_does_not_count(tmp_path: Path) -> None:
     assert resumed == ("running", "n0")
 
 
-async def test_an_unexpected_end_of_a_server_is_reported(tmp_path: Path) -> None:
+async def test_an_unexpected_server_exit_is_reported(tmp_path: Path) -> None:
     ended = trio.Event()
     reports: list[tuple[str, int | None]] = []
 
@@ -276,13 +276,13 @@ async def test_an_unexpected_end_of_a_server_is_reported(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("nodes", [0, 10])
-async def test_a_senseless_number_of_nodes_is_refused(tmp_path: Path, nodes: int) -> None:
+async def test_an_invalid_number_of_nodes_is_rejected(tmp_path: Path, nodes: int) -> None:
     with pytest.raises(ClusterError, match="must be between 1 and 9"):
         async with cluster(tmp_path, nodes=nodes).running():
             raise AssertionError("not reached")
 
 
-async def test_an_unknown_node_is_refused_with_the_known_ones(tmp_path: Path) -> None:
+async def test_the_error_for_an_unknown_node_lists_the_known_nodes(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path).running() as running:
             with pytest.raises(ClusterError, match=r"no member 'n7' \(it has n0"):

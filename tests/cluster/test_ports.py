@@ -1,4 +1,4 @@
-"""Ports that stay reserved although no process listens on them."""
+"""Tests of ports that stay reserved while no process listens on them."""
 
 import os
 import socket
@@ -21,7 +21,7 @@ def listener(port: int = 0) -> socket.socket:
     return socket.create_server(("127.0.0.1", port))
 
 
-def test_a_reserved_port_can_be_served_again_and_again(reservations: PortReservations) -> None:
+def test_a_server_can_listen_on_a_reserved_port_repeatedly(reservations: PortReservations) -> None:
     port = reservations.take_any()
 
     for _ in range(2):
@@ -36,7 +36,7 @@ def test_two_servers_cannot_listen_on_one_reserved_port(reservations: PortReserv
         listener(port)
 
 
-def test_the_kernel_does_not_give_out_a_reserved_port(reservations: PortReservations) -> None:
+def test_the_kernel_does_not_assign_a_reserved_port(reservations: PortReservations) -> None:
     port = reservations.take_any()
 
     with socket.socket() as other_socket, pytest.raises(OSError, match="in use"):
@@ -44,12 +44,12 @@ def test_the_kernel_does_not_give_out_a_reserved_port(reservations: PortReservat
 
 
 @pytest.mark.parametrize("port", [-1, 0, 65_536])
-def test_a_port_that_does_not_exist_is_refused(reservations: PortReservations, port: int) -> None:
+def test_an_out_of_range_port_is_rejected(reservations: PortReservations, port: int) -> None:
     with pytest.raises(PortTaken, match=f"port {port} for n0 is out of range"):
         reservations.take(port, what="n0")
 
 
-def test_a_port_is_reserved_for_one_server(reservations: PortReservations) -> None:
+def test_a_port_can_be_reserved_for_only_one_server(reservations: PortReservations) -> None:
     port = reservations.take_any()
 
     with pytest.raises(
@@ -69,14 +69,14 @@ def test_the_vip_port_is_reserved_together_with_its_broker_port(
         pass
 
 
-def test_no_pair_shares_a_port_with_another(reservations: PortReservations) -> None:
-    """So many that the port below one of them is surely the upper one of another."""
+def test_reserved_port_pairs_do_not_overlap(reservations: PortReservations) -> None:
+    """The test reserves enough pairs that some candidate ports are adjacent."""
     upper = [reservations.take_any_with_vip() for _ in range(300)]
 
     assert len({*upper, *(port - 2 for port in upper)}) == 600
 
 
-def test_a_taken_port_is_explained(reservations: PortReservations) -> None:
+def test_a_port_in_use_is_explained(reservations: PortReservations) -> None:
     with listener() as other:
         port = other.getsockname()[1]
 
@@ -92,7 +92,7 @@ def test_a_free_port_has_no_holder(reservations: PortReservations) -> None:
     assert holder_of(reservations.take_any()) is None
 
 
-def test_all_of_several_ports_are_taken_or_none(reservations: PortReservations) -> None:
+def test_reserving_several_ports_is_all_or_nothing(reservations: PortReservations) -> None:
     free = reservations.take_any()
     reservations.release(free)
     with listener() as other:

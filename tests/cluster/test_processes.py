@@ -1,5 +1,4 @@
-"""Naming processes so that no signal reaches another one; and children that end with their
-parent."""
+"""Tests that signals never reach an unrelated process, and that children die with their parent."""
 
 import signal
 import subprocess
@@ -34,7 +33,9 @@ def test_a_running_process_is_signalled_and_waited_for(sleeper: subprocess.Popen
     assert sleeper.wait() == -signal.SIGTERM
 
 
-def test_another_process_with_the_same_id_is_left_alone(sleeper: subprocess.Popen[bytes]) -> None:
+def test_another_process_with_the_same_pid_is_not_signalled(
+    sleeper: subprocess.Popen[bytes],
+) -> None:
     named = ProcessId.of(sleeper.pid)
     assert named is not None
 
@@ -45,7 +46,7 @@ def test_another_process_with_the_same_id_is_left_alone(sleeper: subprocess.Pope
     assert sleeper.poll() is None
 
 
-def test_a_process_that_ended_but_was_not_waited_for_is_gone(
+def test_a_zombie_process_is_treated_as_exited(
     sleeper: subprocess.Popen[bytes],
 ) -> None:
     named = ProcessId.of(sleeper.pid)
@@ -75,7 +76,7 @@ def test_a_child_dies_with_its_parent_even_while_stopped() -> None:
         assert named.wait_ended(5)
 
 
-def test_a_child_without_its_parent_does_not_start() -> None:
+def test_a_child_does_not_start_if_its_parent_has_exited() -> None:
     child = [sys.executable, "-m", "dledger_py.cluster.child", "1", "sleeper"]
 
     ended = subprocess.run(child, capture_output=True, text=True, timeout=20, check=False)

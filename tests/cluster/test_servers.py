@@ -1,4 +1,4 @@
-"""One server process: ready, watched, stopped; and its errors."""
+"""Tests of starting, monitoring and stopping a server process, and of its errors."""
 
 import signal
 from collections.abc import AsyncIterator, Callable
@@ -40,7 +40,7 @@ async def nursery() -> AsyncIterator[trio.Nursery]:
             yield nursery
 
 
-async def test_a_started_server_serves_and_a_stopped_one_is_gone(
+async def test_a_server_accepts_connections_when_started_and_exits_when_stopped(
     make: Make, nursery: trio.Nursery
 ) -> None:
     server = make()
@@ -58,7 +58,7 @@ async def test_a_started_server_serves_and_a_stopped_one_is_gone(
     assert "stand-in behaves well" in server.tail()
 
 
-async def test_a_server_can_be_started_again(make: Make, nursery: trio.Nursery) -> None:
+async def test_a_server_can_be_restarted(make: Make, nursery: trio.Nursery) -> None:
     server = make()
 
     for _ in range(2):
@@ -67,7 +67,7 @@ async def test_a_server_can_be_started_again(make: Make, nursery: trio.Nursery) 
         assert server.exit_code == -signal.SIGKILL
 
 
-async def test_a_server_that_ends_at_once_shows_the_end_of_its_log(
+async def test_a_server_that_exits_immediately_shows_the_tail_of_its_log(
     make: Make, nursery: trio.Nursery
 ) -> None:
     server = make("crash")
@@ -80,7 +80,9 @@ async def test_a_server_that_ends_at_once_shows_the_end_of_its_log(
     assert not server.running
 
 
-async def test_a_server_that_never_serves_is_killed(make: Make, nursery: trio.Nursery) -> None:
+async def test_a_server_that_never_becomes_ready_is_killed(
+    make: Make, nursery: trio.Nursery
+) -> None:
     server = make("silent")
 
     with pytest.raises(ServerFailed, match=r"did not become ready within 0\.5 s"):
@@ -98,9 +100,7 @@ async def test_a_server_that_ignores_sigterm_is_killed(make: Make, nursery: trio
     assert server.exit_code == -signal.SIGKILL
 
 
-async def test_a_paused_server_can_be_stopped_in_good_order(
-    make: Make, nursery: trio.Nursery
-) -> None:
+async def test_a_paused_server_can_be_stopped_cleanly(make: Make, nursery: trio.Nursery) -> None:
     server = make()
     await server.start(nursery, timeout_s=30)
     server.pause()
@@ -110,7 +110,7 @@ async def test_a_paused_server_can_be_stopped_in_good_order(
     assert (server.exit_code, server.paused) == (0, False)
 
 
-async def test_an_unexpected_end_calls_on_exit(make: Make, nursery: trio.Nursery) -> None:
+async def test_an_unexpected_exit_calls_on_exit(make: Make, nursery: trio.Nursery) -> None:
     server = make()
     ended = trio.Event()
     expectations: list[bool] = []
@@ -135,11 +135,11 @@ async def test_an_unexpected_end_calls_on_exit(make: Make, nursery: trio.Nursery
 @pytest.mark.parametrize(
     "code, words", [(0, "exit code 0"), (-9, "signal SIGKILL"), (None, "an unknown exit code")]
 )
-def test_exits_in_words(code: int | None, words: str) -> None:
+def test_exit_codes_are_described_in_words(code: int | None, words: str) -> None:
     assert describe_exit(code) == words
 
 
-async def test_files_in_the_current_folder_are_not_taken_for_ours(
+async def test_files_in_the_current_directory_do_not_shadow_the_server_modules(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("namesrv", "broker", "trio", "attrs"):

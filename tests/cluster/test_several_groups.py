@@ -1,4 +1,4 @@
-"""Several groups on the same nodes, with a real name server and stand-ins for brokers."""
+"""Tests of several broker groups on the same nodes, with a real name server and stub brokers."""
 
 import json
 import socket
@@ -30,7 +30,7 @@ def cluster(directory: Path, *, nodes: int = 2, groups: int = 3) -> LocalCluster
 
 @asynccontextmanager
 async def registered(running: LocalCluster, leaders: dict[str, str]) -> AsyncIterator[None]:
-    """These lead, as far as the name server knows."""
+    """Register these leaders with the name server for the duration of the block."""
     wrapper = (
         b'{"topicConfigSerializeWrapper":{"dataVersion":{"stateVersion":1},"topicConfigTable":{}}}'
     )
@@ -46,7 +46,7 @@ async def registered(running: LocalCluster, leaders: dict[str, str]) -> AsyncIte
         yield
 
 
-async def test_each_node_has_a_member_of_each_group_on_a_port_of_its_own(tmp_path: Path) -> None:
+async def test_each_node_runs_a_member_of_each_group_on_a_separate_port(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path).running() as running:
             places = running.layout.members
@@ -55,13 +55,13 @@ async def test_each_node_has_a_member_of_each_group_on_a_port_of_its_own(tmp_pat
             config = load(BrokerConfig, tmp_path / "n1.toml")
 
     n0, n1 = places
-    for number, each in enumerate(config.by_group()):
-        assert each.broker_name == GROUPS[number]
-        assert each.members == {"n0": n0.addresses[number], "n1": n1.addresses[number]}
-        assert each.listen == n1.addresses[number]
-        assert each.ledger.peers == {"n0": n0.peer_address, "n1": n1.peer_address}
-        assert each.data_dir == tmp_path / "n1" / each.broker_name
-    preferred = [each.preferred_leader for each in config.by_group()]
+    for number, group_config in enumerate(config.by_group()):
+        assert group_config.broker_name == GROUPS[number]
+        assert group_config.members == {"n0": n0.addresses[number], "n1": n1.addresses[number]}
+        assert group_config.listen == n1.addresses[number]
+        assert group_config.ledger.peers == {"n0": n0.peer_address, "n1": n1.peer_address}
+        assert group_config.data_dir == tmp_path / "n1" / group_config.broker_name
+    preferred = [group_config.preferred_leader for group_config in config.by_group()]
     assert preferred == ["n0", "n1", "n0"]
     assert len({port for place in places for port in place.ports}) == 6
 
@@ -94,7 +94,7 @@ async def test_each_group_has_its_own_leader(tmp_path: Path) -> None:
     assert (preferred, waited) == (True, False)
 
 
-async def test_an_unknown_group_is_refused_with_the_known_ones(tmp_path: Path) -> None:
+async def test_the_error_for_an_unknown_group_lists_the_known_groups(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path, nodes=1).running() as running:
             with pytest.raises(
@@ -103,7 +103,7 @@ async def test_an_unknown_group_is_refused_with_the_known_ones(tmp_path: Path) -
                 await running.leader(group="x")
 
 
-async def test_the_next_cluster_has_the_same_addresses_and_only_the_same_groups(
+async def test_a_restarted_cluster_keeps_its_addresses_and_requires_the_same_groups(
     tmp_path: Path,
 ) -> None:
     addresses = []
@@ -121,7 +121,7 @@ async def test_the_next_cluster_has_the_same_addresses_and_only_the_same_groups(
 
 
 @pytest.mark.parametrize("groups", [0, 10])
-async def test_a_senseless_number_of_groups_is_refused(tmp_path: Path, groups: int) -> None:
+async def test_an_invalid_number_of_groups_is_rejected(tmp_path: Path, groups: int) -> None:
     with pytest.raises(ClusterError, match="must be between 1 and 9"):
         async with cluster(tmp_path, groups=groups).running():
             raise AssertionError("not reached")
@@ -136,13 +136,15 @@ async def test_a_senseless_number_of_groups_is_refused(tmp_path: Path, groups: i
         ("orders", 2, ("orders-a", "orders-b")),
     ],
 )
-def test_groups_are_named_by_letters(first: str, count: int, expected: tuple[str, ...]) -> None:
+def test_group_names_use_consecutive_letters(
+    first: str, count: int, expected: tuple[str, ...]
+) -> None:
     assert group_names(first, count) == expected
 
 
 @define
 class Reservations:
-    """Takes every port."""
+    """Fake port reservations that grant every port."""
 
     host: str = "127.0.0.1"
     taken: list[int] = field(factory=list)
@@ -153,7 +155,7 @@ class Reservations:
         return port
 
 
-def test_fixed_ports_of_nine_nodes_with_nine_groups_do_not_meet() -> None:
+def test_the_fixed_ports_of_nine_nodes_with_nine_groups_do_not_collide() -> None:
     reservations = Reservations()
     nodes = tuple(f"n{number}" for number in range(9))
     _, members = reserve_fixed(
@@ -169,7 +171,7 @@ def test_fixed_ports_of_nine_nodes_with_nine_groups_do_not_meet() -> None:
     assert [member.peer_port for member in members[:2]] == [10912, 10922]
 
 
-def test_a_state_file_that_knows_of_no_groups_means_one(tmp_path: Path) -> None:
+def test_a_state_file_without_groups_describes_a_single_group(tmp_path: Path) -> None:
     server = {"peer_address": "127.0.0.1:3", "log_path": "x.log", "process": None}
     document = {
         "version": 1,

@@ -1,4 +1,4 @@
-"""The console over HTTP, on an embedded cluster. `make test-console` adds a browser."""
+"""Tests of the console over HTTP, on an embedded cluster. `make test-console` uses a browser."""
 
 from contextlib import asynccontextmanager
 from itertools import product
@@ -36,7 +36,7 @@ def changes(monkeypatch):
 
 @asynccontextmanager
 async def open_orders(key_file=None):
-    """Yields a visitor and an Admin of a cluster with the topic Orders and the group billing."""
+    """Yield a visitor and an `Admin` for a cluster with the topic Orders and the group billing."""
     settings = {"access.mode": "enforcing", "access.key_file": key_file} if key_file else {}
     async with (
         open_cluster(Options(settings=settings)) as cluster,
@@ -62,7 +62,7 @@ async def test_a_sent_message_is_logged_found_and_shown_as_text(changes):
 
         (change,) = changes
         assert ("console.changed", "send_message") == (change["event"], change["action"])
-        searches = [f"/messages?topic=Orders&q={each}" for each in ("o-1", change["message_id"])]
+        searches = [f"/messages?topic=Orders&q={query}" for query in ("o-1", change["message_id"])]
         for path in (*searches, "/topic?name=Orders", f"/topic/queue?{QUEUE}", address):
             page = await visitor.wait_for(path, MARKUP)
             assert b"<i>" not in page.body
@@ -73,7 +73,7 @@ async def test_a_sent_message_is_logged_found_and_shown_as_text(changes):
         assert "application/octet-stream" == download.headers["Content-Type"]
 
 
-async def test_a_dead_letter_is_followed_and_reaches_its_group_again():
+async def test_a_dead_letter_can_be_traced_and_resent_to_its_group():
     async with (
         open_orders() as (visitor, admin),
         connect(admin.name_servers, timeout_s=30) as client,
@@ -91,7 +91,7 @@ async def test_a_dead_letter_is_followed_and_reaches_its_group_again():
         await visitor.wait_for("/topic?name=%25RETRY%25billing", "unpaid")
 
 
-async def test_a_reset_does_what_its_preview_says():
+async def test_an_offset_reset_matches_its_preview():
     async with open_orders() as (visitor, _):
         await visitor.submit("/topic/send", topic="Orders", body="one")
         for target, preview, lag in [
@@ -114,7 +114,7 @@ async def test_lists_are_paged_and_filtered(monkeypatch):
         assert "Application 1 " in (await visitor.get("/groups")).text
 
 
-async def test_bad_fields_are_explained():
+async def test_invalid_form_fields_are_explained():
     good = {"topic": "Orders", "group": "billing", "broker": "broker-a", "queue": 0, "to": "time"}
     bad = [
         dict.fromkeys(("name", "topic", "q", "node"), "订单 <i>"),
@@ -131,7 +131,7 @@ async def test_bad_fields_are_explained():
         await visitor.wait_for("/consensus/remove?broker=broker-a&node=n0", "the only voter")
 
 
-async def test_foreign_hosts_and_forms_are_refused(changes):
+async def test_foreign_hosts_and_cross_site_forms_are_rejected(changes):
     async with open_orders() as (visitor, _):
         for host, status in [("other.test", 421), ("console.test:1", 200), ("[::1]:1", 200)]:
             page = await visitor.get("/topic/send", Host=host)
@@ -147,7 +147,7 @@ async def test_foreign_hosts_and_forms_are_refused(changes):
 
 async def signed_in(port, user):
     visitor = Visitor(port)
-    with trio.fail_after(60):  # until the name server knows the user
+    with trio.fail_after(60):  # Retry until the name server knows the user.
         while True:
             page = await visitor.submit("/sign-in?next=//other.test", user=user, secret="a secret")
             if page.status == 303:
@@ -156,9 +156,11 @@ async def signed_in(port, user):
             await trio.sleep(0.5)
 
 
-async def test_each_user_sees_and_changes_what_the_cluster_allows(tmp_path, monkeypatch, changes):
+async def test_each_user_can_view_and_change_only_what_its_policies_allow(
+    tmp_path, monkeypatch, changes
+):
     ClusterKeys.create(tmp_path / "key")
-    monkeypatch.setenv("DLEDGER_ACCESS_KEY", "root")  # not to be lent to visitors
+    monkeypatch.setenv("DLEDGER_ACCESS_KEY", "root")  # Visitors must not get this key.
     monkeypatch.setenv("DLEDGER_SECRET_KEY", "a secret")
     async with open_orders(tmp_path / "key") as (visitor, admin):
         await admin.create_user("ada", "a secret")
@@ -189,7 +191,7 @@ async def test_each_user_sees_and_changes_what_the_cluster_allows(tmp_path, monk
         assert 303 == (await same_cookie.get("/")).status
 
 
-async def test_pages_say_that_no_name_server_answers(reserved_port):
+async def test_pages_report_that_no_name_server_responds(reserved_port):
     async with open_console(f"127.0.0.1:{reserved_port}") as port:
         assert "cannot be reached" in (await Visitor(port).get("/")).text
         assert 503 == (await Visitor(port).get("/topics")).status

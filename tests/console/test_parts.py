@@ -1,4 +1,4 @@
-"""Bodies, charts, sessions and silent servers, without a cluster."""
+"""Tests of body views, charts, sessions and unresponsive servers, without a cluster."""
 
 import time
 import zlib
@@ -28,7 +28,7 @@ BODIES = {
 
 
 @pytest.mark.parametrize("stored, flag, view, start", list(BODIES.values()), ids=list(BODIES))
-def test_a_body_gets_its_view_and_is_bounded(stored, flag, view, start):
+def test_a_body_is_shown_in_a_suitable_view_with_a_size_limit(stored, flag, view, start):
     body = bodies.format_body(SimpleNamespace(stored_body=stored, sys_flag=flag), "auto")
 
     assert (view, start) == (body.view, body.text[: len(start)])
@@ -57,7 +57,7 @@ def event(at_ms, key, subject, term):
     )
 
 
-def test_the_time_line_has_terms_and_outages():
+def test_the_timeline_shows_terms_and_outages():
     events = [
         event(0, "leader.elected", "n0", 1),
         event(30, "leader.lost", "n0", 1),
@@ -108,7 +108,7 @@ async def test_sessions_are_bounded_and_expire(nursery, mock_clock, reserved_por
         return table.begin(SimpleNamespace(user=user, close=lambda: None))
 
     def alive(cookies):
-        return sum(table.viewer_of(each) is not table.anonymous for each in cookies)
+        return sum(table.viewer_of(cookie) is not table.anonymous for cookie in cookies)
 
     assert sessions.USER_SESSIONS_MAX == alive([begin("ada") for _ in range(20)])
     cookies = [begin(f"user-{number}") for number in range(100)]
@@ -129,7 +129,7 @@ class HangingPool:
         return "answer"
 
 
-async def test_a_server_that_hangs_is_waited_for_once(nursery, autojump_clock):
+async def test_the_console_waits_for_a_hung_server_only_once(nursery, autojump_clock):
     pool = HangingPool()
     connections = ConsoleConnections(pool, nursery)
     group = BrokerData(cluster="c", broker_name="a", broker_addrs={0: "n0", 1: "n1"})
@@ -137,7 +137,7 @@ async def test_a_server_that_hangs_is_waited_for_once(nursery, autojump_clock):
         with pytest.raises(Unreachable):
             await connections.ask("n0", None, b"", 1)
 
-    assert 1 == trio.current_time()  # of the virtual clock
+    assert 1 == trio.current_time()  # This is virtual time.
     assert {1: "n1"} == connections.answering([group])[0].broker_addrs
     pool.resumed.set()
     await trio.sleep(1)

@@ -1,4 +1,4 @@
-"""A console in this process, and an HTTP client that keeps its cookie."""
+"""Runs a console in this process, and provides an HTTP client that keeps its cookie."""
 
 import html
 import re
@@ -15,7 +15,7 @@ from dledger_py.console import serve
 
 @asynccontextmanager
 async def open_console(name_servers, **options):
-    """Yields the port."""
+    """Run a console and yield its port."""
 
     async def run():
         await serve(listener, name_servers, **options)
@@ -56,7 +56,7 @@ class Visitor:
         return await trio.to_thread.run_sync(self._request, "POST", path, body, headers)
 
     async def submit(self, path, **fields):
-        """Opens a form, fills it in and sends it."""
+        """Open a form, fill it in and submit it."""
         form = await self.get(path)
         return await self.post(path.partition("?")[0], form.fields | fields)
 

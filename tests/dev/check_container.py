@@ -1,4 +1,4 @@
-"""`make test-container`: the image, and clients in other network namespaces. Needs root."""
+"""`make test-container`: checks the image, and clients in other network namespaces. Needs root."""
 
 import os
 import subprocess
@@ -16,7 +16,10 @@ def run(*command):
 
 @pytest.fixture
 def machines():
-    """What runs a command on machine 0, 1 or 2. Machine N reaches only machine 0, as 10.0.N.1."""
+    """Yield the command prefixes that run a program on machine 0, 1 or 2.
+
+    Machine N can reach only machine 0, at 10.0.N.1.
+    """
     with ExitStack() as stack:
         pids = []
         for _ in range(3):
@@ -42,7 +45,7 @@ def check_all_send_and_consume(machines, topic):
         assert 3 == len(set(run(*machine, *DLEDGER, *consume.split()).split()))
 
 
-def test_clients_of_each_network_get_addresses_that_they_reach(machines):
+def test_clients_in_each_network_get_reachable_addresses(machines):
     with dev("--host", "0.0.0.0", "--nodes", "3", program=(*machines[0], *DLEDGER)):
         for node in ("n1", "n2"):
             run(*machines[1], *DLEDGER, "admin", "transferLeader", "-t", node, "-n10.0.1.1:9876")
@@ -50,14 +53,14 @@ def test_clients_of_each_network_get_addresses_that_they_reach(machines):
         run(*machines[2], *DLEDGER, "health", "-n10.0.2.1:9876")
 
 
-def test_an_advertised_host_is_for_outsiders_only(machines):
+def test_an_advertised_host_is_used_only_for_external_clients(machines):
     with dev("--host", "0.0.0.0", "--advertise", "10.9.9.9", program=(*machines[0], *DLEDGER)):
         run(*machines[0], *DLEDGER, "send", "T", "x", "-n127.0.0.1:9876")
         route = run(*machines[1], *DLEDGER, "admin", "topicRoute", "-tT", "-n10.0.1.1:9876")
         assert "10.9.9.9:10911" in route
 
 
-def test_the_image_serves_without_root(machines):
+def test_the_image_runs_without_root(machines):
     container = run("buildah", "from", "--pull-never", os.environ["IMAGE"])
     inside = (*machines[0], "buildah", "run", "--isolation", "chroot", container, "--")
     try:

@@ -1,4 +1,4 @@
-"""Runs `dledger dev`, and other programs, for the length of a block."""
+"""Runs `dledger dev` and other programs for the duration of a block."""
 
 import json
 import os
@@ -29,7 +29,7 @@ def running(*command, **options):
 
 
 def wait_line(process, part=""):
-    """The next line of its output that contains `part`."""
+    """Return the next line of the process's output that contains `part`."""
     before = ""
     while select.select([process.stdout], [], [], WAIT_S)[0]:
         if not (line := process.stdout.readline().decode()):
@@ -47,14 +47,14 @@ def stop(process):
 
 @contextmanager
 def dev(*arguments, program=DLEDGER, **options):
-    """Its addresses. It must end in order."""
+    """Run `dledger dev`, yield its addresses, and check that it exits cleanly."""
     with running(*program, "dev", "--json", *arguments, **options) as process:
         addresses = json.loads(wait_line(process))
         assert process.pid in lineage(addresses["pid"])
         try:
             yield addresses
         finally:
-            os.kill(addresses["pid"], signal.SIGTERM)  # buildah would turn it into a SIGKILL
+            os.kill(addresses["pid"], signal.SIGTERM)  # buildah would turn this into a SIGKILL.
             code = process.wait(WAIT_S)
         assert 0 == code
 
@@ -66,7 +66,7 @@ def lineage(pid):
 
 
 def wait_page(url, part):
-    """Fetch until the page has this text, which it may lack during an election."""
+    """Fetch the page until it contains the text, which may be missing during an election."""
     deadline = time.monotonic() + WAIT_S
     while time.monotonic() < deadline:
         try:

@@ -1,4 +1,4 @@
-"""`dledger dev` as its user runs it, and on the path for macOS."""
+"""Tests of `dledger dev` as a user runs it, including the code path for macOS."""
 
 import socket
 import sys
@@ -19,7 +19,7 @@ from tests.dev.running import DLEDGER, WAIT_S, dev, running, stop, wait_line, wa
 from tests.grpc import wire
 
 WITHOUT_LINUX = (sys.executable, str(Path(__file__).with_name("without_linux.py")))
-BODY = bytes(range(256)) * 12_000  # more than a socket takes at once
+BODY = bytes(range(256)) * 12_000  # This is more than a socket accepts in one call.
 FREE_PORTS = Arguments(
     **{field.name: None for field in fields(Arguments)}
     | {"nodes": 1, "host": "127.0.0.1", "port": 0, "settings": {}}
@@ -38,7 +38,7 @@ async def route_by_grpc_over_tls(address):
 
 
 @pytest.mark.e2e
-async def test_three_nodes_serve_without_the_calls_of_linux_and_keep_their_data(tmp_path):
+async def test_three_nodes_work_without_linux_system_calls_and_keep_their_data(tmp_path):
     options = ("--port", "0", "--nodes", "3", "--data", str(tmp_path))
     with dev(*options, program=WITHOUT_LINUX) as addresses, trio.fail_after(WAIT_S):
         async with connect(addresses["namesrv"], timeout_s=WAIT_S) as mq:
@@ -46,7 +46,7 @@ async def test_three_nodes_serve_without_the_calls_of_linux_and_keep_their_data(
             async with mq.consumer("first", "Orders", from_="first") as messages:
                 assert BODY == (await anext(messages)).body
         while not (await route_by_grpc_over_tls(addresses["grpc"])).message_queues:
-            pass  # an election
+            pass  # An election is in progress.
         wait_page(addresses["metrics"], "n2")
         wait_page(addresses["console"], "broker-a")
 
@@ -68,12 +68,12 @@ def taken():
 
 
 @pytest.mark.parametrize("option", ["port", "broker_port", "grpc_port", "metrics_port"])
-async def test_a_given_port_that_is_taken_ends_the_start(option, taken):
+async def test_startup_fails_if_a_requested_port_is_in_use(option, taken):
     with trio.fail_after(WAIT_S), pytest.raises(FailStop, match=f"{taken} .* in use"):
         await serve(evolve(FREE_PORTS, **{option: taken}))
 
 
-def test_a_usual_port_is_used_only_if_it_is_free_and_wanted(taken, reserved_port):
+def test_a_default_port_is_used_only_if_it_is_free_and_wanted(taken, reserved_port):
     usual = evolve(FREE_PORTS, port=9876)
 
     assert reserved_port == usual.choose_port("--grpc-port", None, reserved_port)
@@ -82,6 +82,6 @@ def test_a_usual_port_is_used_only_if_it_is_free_and_wanted(taken, reserved_port
 
 
 @pytest.mark.parametrize("name", ["flusch", "listen", "metrics.listen"])
-async def test_a_setting_that_cannot_take_effect_is_refused(name):
+async def test_a_setting_that_cannot_take_effect_is_rejected(name):
     with trio.fail_after(WAIT_S), pytest.raises(SettingsError, match=name):
         await serve(evolve(FREE_PORTS, settings={name: "127.0.0.1:0"}))

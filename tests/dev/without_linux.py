@@ -1,6 +1,7 @@
-"""`dledger`, in a Python from which everything is removed that only Linux has.
+"""Runs `dledger` in a Python interpreter from which all Linux-only features are removed.
 
-Trio and `selectors` keep epoll in a private copy of `select`, where on macOS they have kqueue.
+Trio and `selectors` keep epoll in a private copy of `select`, because on macOS they would have
+kqueue.
 """
 
 import errno
@@ -46,7 +47,7 @@ def remove_linux():
     for module, pattern in ONLY_LINUX.items():
         for name in filter(re.compile(pattern).fullmatch, dir(module)):
             delattr(module, name)
-    tempfile._O_TMPFILE_WORKS = False  # it has looked already
+    tempfile._O_TMPFILE_WORKS = False  # `tempfile` has already detected O_TMPFILE.
     access = os.access
     os.access = lambda path, *a, **k: not FOLDERS.match(str(path)) and access(path, *a, **k)
     sys.addaudithook(hide_folders)

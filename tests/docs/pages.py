@@ -1,4 +1,4 @@
-"""The manual's pages as data: their prose, links, anchors and code blocks."""
+"""Parses the manual's pages into prose, links, anchors and code blocks."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ class Page:
 
     @property
     def links(self) -> Iterator[str]:
-        """Targets of links to other files and headings of the repository."""
+        """The targets of links to other files and headings in the repository."""
         for target in _LINK.findall(_INLINE_CODE.sub("", self.prose)):
             if "://" not in target:
                 yield target
 
     @cached_property
     def anchors(self) -> frozenset[str]:
-        """The fragments that GitHub gives the headings."""
+        """The URL fragments that GitHub generates for the headings."""
         found: dict[str, int] = {}
         anchors = set()
         for heading in _HEADING.findall(self.prose):
@@ -49,20 +49,20 @@ class Page:
         return frozenset(anchors)
 
     def blocks(self, *languages: str) -> Iterator[str]:
-        """The code blocks in these languages, without their indentation."""
+        """Yield the code blocks in these languages, without their indentation."""
         for indentation, language, code in _FENCE.findall(self.text):
             if language in languages:
                 yield re.sub(f"^{indentation}", "", code, flags=re.MULTILINE)
 
     @property
     def inline_code(self) -> Iterator[str]:
-        """What stands between single backticks."""
+        """The text between single backticks."""
         for code in _INLINE_CODE.findall(self.prose):
             yield code.replace(r"\|", "|")
 
 
 def read(path: str) -> Page:
-    """The page at *path* in the repository."""
+    """Read the page at *path* in the repository."""
     return Page(path, (ROOT / path).read_text())
 
 

@@ -1,6 +1,6 @@
-"""The files for HAProxy and keepalived agree with the installation guide.
+"""Tests that the HAProxy and keepalived files agree with the installation guide.
 
-`make chaos SCENARIO=machines` runs them.
+`make chaos SCENARIO=machines` runs HAProxy and keepalived with these files.
 """
 
 import re
@@ -44,7 +44,9 @@ def configured(node: str, folder: Path) -> tuple[BrokerConfig, NamesrvConfig]:
 
 
 @pytest.mark.parametrize(("node", "host"), guide.ADDRESSES.items())
-def test_haproxy_connects_where_the_servers_listen(node: str, host: str, tmp_path: Path) -> None:
+def test_haproxy_connects_to_the_addresses_that_the_servers_listen_on(
+    node: str, host: str, tmp_path: Path
+) -> None:
     broker, namesrv = configured(node, tmp_path)
     probes = f"{host}:{port_of(broker.metrics.listen)}"
     expected = {
@@ -62,7 +64,7 @@ def test_haproxy_connects_where_the_servers_listen(node: str, host: str, tmp_pat
     assert f"peer {node} {host}:" in HAPROXY
 
 
-def test_the_servers_trust_the_proxy_header_and_always_get_one(tmp_path: Path) -> None:
+def test_the_servers_trust_the_proxy_header_and_always_receive_it(tmp_path: Path) -> None:
     for server in configured("n0", tmp_path):
         assert tuple(guide.ADDRESSES.values()) == server.proxy_protocol_from
     for backend in re.findall(r"default_backend (\w+)", HAPROXY):
@@ -82,7 +84,7 @@ def test_the_stable_address_is_haproxy_at_the_virtual_address(tmp_path: Path) ->
     assert f"`{guide.NAMESRV}`" in INSTALL.text
 
 
-def test_each_port_of_haproxy_is_documented_and_never_refuses() -> None:
+def test_each_haproxy_port_is_documented_and_never_refuses_connections() -> None:
     rules = (ROOT / "deploy/keepalived/clients.nft").read_text()
     (address, ports), (same, broker_ports) = re.findall(r"saddr (\S+) tcp sport \{(.*?)\}", rules)
     rows = re.findall(r"^\| (\d+) \| HAProxy:", INSTALL.text, re.MULTILINE)

@@ -1,4 +1,4 @@
-"""The page on the client names every argument, attribute and error."""
+"""Tests that the client's page documents every argument, attribute and error."""
 
 import inspect
 from collections.abc import Callable, Iterable
@@ -19,18 +19,20 @@ def not_named(names: Iterable[str]) -> list[str]:
 @pytest.mark.parametrize(
     "call", [client.connect, client.Client.send, client.Client.consumer, client.Client.pop_consumer]
 )
-def test_every_argument_is_named(call: Callable[..., object]) -> None:
+def test_every_argument_is_documented(call: Callable[..., object]) -> None:
     assert [] == not_named(set(inspect.signature(call).parameters) - {"self"})
 
 
-def test_every_attribute_of_messages_and_receipts_is_named() -> None:
+def test_every_attribute_of_messages_and_receipts_is_documented() -> None:
     received = [field.name for field in attrs.fields(client.Message) if field.repr or field.eq]
 
     assert [] == not_named([*received, "body", *client.Receipt.__struct_fields__])
 
 
-def test_every_error_is_named() -> None:
+def test_every_error_is_documented() -> None:
     exported = (getattr(client, name) for name in client.__all__)
-    errors = [each for each in exported if inspect.isclass(each) and issubclass(each, Exception)]
+    errors = [
+        value for value in exported if inspect.isclass(value) and issubclass(value, Exception)
+    ]
 
     assert [] == not_named(error.__name__ for error in errors)

@@ -1,4 +1,4 @@
-"""Every command that the manual shows exists, with the options that it shows."""
+"""Tests that every command and option shown in the manual exists."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MAKEFILE = (ROOT / "Makefile").read_text()
 
 
 def commands_of(page: Page) -> list[list[str]]:
-    """The words of each command, of console blocks and inline code."""
+    """Return the words of each command in the page's console blocks and inline code."""
     lines = [
         line[2:]
         for block in page.blocks("console")
@@ -40,7 +40,7 @@ def commands_of(page: Page) -> list[list[str]]:
 
 
 def wrong_with_dledger(words: list[str]) -> str | None:
-    """What keeps `dledger *words*` from running, besides files and servers."""
+    """Return the reason why this `dledger` command cannot run, ignoring files and servers."""
     words = words[: words.index("<")] if "<" in words else words
     command: click.Command = cli
     context = click.Context(cli, info_name="dledger")
@@ -62,7 +62,7 @@ def wrong_with_dledger(words: list[str]) -> str | None:
 
 
 def wrong_with_make(words: list[str]) -> str | None:
-    """Which target or variable the Makefile lacks."""
+    """Return a complaint if the Makefile does not have the target or variable."""
     for word in words:
         name, is_variable, _ = word.partition("=")
         if is_variable:
@@ -74,7 +74,7 @@ def wrong_with_make(words: list[str]) -> str | None:
 
 
 def wrong_with_python(words: list[str]) -> str | None:
-    """Which module or program does not exist."""
+    """Return a complaint if the module or program does not exist."""
     if words[0] == "-m":
         return None if find_spec(words[1]) else f"no module {words[1]}"
     return None if (ROOT / words[0]).is_file() else f"no file {words[0]}"
@@ -93,11 +93,11 @@ def wrong_commands(page: Page) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_the_commands_of_the_manual_exist_with_their_options(page: Page) -> None:
+def test_the_commands_and_options_in_the_manual_exist(page: Page) -> None:
     assert [] == wrong_commands(page)
 
 
-def test_commands_and_options_that_do_not_exist_are_noticed() -> None:
+def test_nonexistent_commands_and_options_are_detected() -> None:
     text = (
         "`dledger helth` `dledger health --fast` `cat x | dledger send Orders --lines`\n"
         "```console\n$ make clutter\n$ make cluster NODES_=3\n"

@@ -1,4 +1,4 @@
-"""The Python programs in the manual compile, and import what exists."""
+"""Tests that the Python programs in the manual compile and that their imports exist."""
 
 import ast
 from importlib import import_module
@@ -9,9 +9,9 @@ from tests.docs.pages import PAGES, Page
 
 
 def missing_imports(page: Page) -> list[str]:
-    """Names that a code block imports from this project and that are not there.
+    """Return the names that code blocks import from this project but that do not exist.
 
-    **Raises** SyntaxError for a block that is no Python; `await` may stand outside of a function.
+    **Raises** SyntaxError if a block is not valid Python. Top-level `await` is allowed.
     """
     missing = []
     for code in page.blocks("python"):
@@ -28,7 +28,7 @@ def test_python_in_the_manual_compiles_and_its_imports_exist(page: Page) -> None
     assert [] == missing_imports(page)
 
 
-def test_an_import_that_does_not_exist_is_noticed() -> None:
+def test_a_nonexistent_import_is_detected() -> None:
     text = "```python\nfrom dledger_py.client import connect, disconnect\n```\n"
 
     assert ["disconnect"] == missing_imports(Page("x.md", text))

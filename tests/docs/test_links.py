@@ -1,4 +1,4 @@
-"""Every link of the manual leads to a file and a heading that exist."""
+"""Tests that every link in the manual points to an existing file and heading."""
 
 import re
 from pathlib import Path
@@ -23,17 +23,17 @@ def broken_links(page: Page) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_lead_to_files_and_headings_that_exist(page: Page) -> None:
+def test_links_point_to_existing_files_and_headings(page: Page) -> None:
     assert [] == broken_links(page)
 
 
-def test_broken_links_and_anchors_are_noticed() -> None:
+def test_broken_links_and_anchors_are_detected() -> None:
     text = "# A title\n[a](no.md) [b](client.md#no) [c](#a-title) [d](client.md#errors) [e](#b)"
 
     assert ["no.md", "client.md#no", "#b"] == broken_links(Page("docs/x.md", text))
 
 
-def test_every_page_is_reached_by_a_link_to_it_or_to_its_folder() -> None:
+def test_every_page_or_its_directory_is_linked() -> None:
     linked = {
         ((ROOT / page.name).parent / link.partition("#")[0]).resolve()
         for page in PAGES
@@ -45,7 +45,7 @@ def test_every_page_is_reached_by_a_link_to_it_or_to_its_folder() -> None:
     assert [] == [name for name, path in paths.items() if not linked & {path, path.parent}]
 
 
-def test_pages_that_code_and_messages_name_exist() -> None:
+def test_pages_mentioned_in_code_and_messages_exist() -> None:
     folders = ("broker", "namesrv", "dledger_py", "chaos", "bench", "examples", "tests")
     named = {
         (name, str(path.relative_to(ROOT)))
@@ -55,4 +55,4 @@ def test_pages_that_code_and_messages_name_exist() -> None:
         for name in re.findall(r"\bdocs/[\w/-]+\.md\b", path.read_text())
     }
 
-    assert [] == sorted(each for each in named if not (ROOT / each[0]).is_file())
+    assert [] == sorted(reference for reference in named if not (ROOT / reference[0]).is_file())

@@ -1,4 +1,4 @@
-"""The manual names every setting, and only log events and source files that exist."""
+"""Tests that the manual lists every setting, and mentions only existing log events and files."""
 
 import re
 from collections.abc import Iterator
@@ -26,7 +26,7 @@ SOURCE = "\n".join(
 
 
 def settings_of(cls: type[attrs.AttrsInstance], prefix: str = "") -> Iterator[str]:
-    """Names of all settings, those of sections as `section.name`."""
+    """Yield the names of all settings. A setting in a section is named `section.name`."""
     for field in attrs.fields(attrs.resolve_types(cls)):
         if isinstance(field.type, type) and attrs.has(field.type):
             yield from settings_of(field.type, f"{prefix}{field.name}.")
@@ -35,15 +35,15 @@ def settings_of(cls: type[attrs.AttrsInstance], prefix: str = "") -> Iterator[st
 
 
 @pytest.mark.parametrize("config", [BrokerConfig, NamesrvConfig, ProxyConfig])
-def test_the_page_on_configuration_names_every_setting(config: type[attrs.AttrsInstance]) -> None:
+def test_the_configuration_page_lists_every_setting(config: type[attrs.AttrsInstance]) -> None:
     page = read("docs/operations/configuration.md")
     named = set(page.inline_code)
-    named |= {f"ledger.{name}" for name in named}  # these have a table of their own
+    named |= {f"ledger.{name}" for name in named}  # These have a separate table.
 
     assert [] == [setting for setting in settings_of(config) if setting not in named]
 
 
-def test_the_page_on_configuration_names_no_setting_that_does_not_exist() -> None:
+def test_the_configuration_page_lists_only_existing_settings() -> None:
     text = read("docs/operations/configuration.md").text
     settings = {*settings_of(BrokerConfig), *settings_of(NamesrvConfig), *settings_of(ProxyConfig)}
     named = [

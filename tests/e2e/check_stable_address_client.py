@@ -1,5 +1,7 @@
-"""How long each kind of call of the Python client pauses when the leader fails, with the members'
-addresses and through a stable address. `make test-stable-clients` runs it; it needs haproxy.
+"""Measures how long each kind of Python client call pauses when the leader fails.
+
+The pauses are measured with the members' addresses and through a stable address.
+`make test-stable-clients` runs this file, and needs HAProxy.
 """
 
 from collections import defaultdict
@@ -15,17 +17,18 @@ from tests.e2e.round_robin import open_round_robin_cluster, wait_healthy
 
 INTERVAL_S = 0.05
 REQUEST_TIMEOUT_S = 1.0
-"""A reply that is on its way through the failed member is lost, and costs this much."""
+"""The time that a requester loses when its reply is in flight through the failed member."""
 
 CALLS = ("send", "transaction", "request")
 CONSUMERS = ("pull", "ordered", "pop")
 LIMITS_S = {"stop": 2.5, "kill": 2.5, "pause": 6.5}
-"""Through a stable address. They leave room for a busy machine, and are far below the 22 s of a
-held pull's timeout and the 30 s between heartbeats."""
+"""The pause limits through a stable address. They allow for a busy machine, but are far below the
+22 s timeout of a long poll and the 30 s heartbeat interval.
+"""
 
 
 class Load:
-    """One client for each kind of call, and the times at which they succeeded."""
+    """Runs one client for each kind of call, and records when the calls succeed."""
 
     def __init__(self, namesrv):
         self.namesrv = namesrv
@@ -42,7 +45,7 @@ class Load:
             nursery.start_soon(self._reply)
 
     async def wait_flowing(self, after_s):
-        """Wait until every kind has succeeded a few times after this moment."""
+        """Wait until every kind of call has succeeded a few times after `after_s`."""
         with trio.fail_after(90):
             while not all(  # noqa: ASYNC110
                 sum(at_s > after_s for at_s in self.successes[kind]) >= 10
@@ -87,7 +90,7 @@ class Load:
     async def _reply(self):
         async with connect(self.namesrv) as client, client.consumer("reply", "Requests") as found:
             async for request in found:
-                with suppress(ClientError):  # the requester may have stopped waiting
+                with suppress(ClientError):  # The requester may have stopped waiting.
                     await request.reply(b"!")
                 request.ack()
 

@@ -1,4 +1,4 @@
-"""The load of the fault scenarios."""
+"""A fixture that sets the load of the fault scenarios."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from chaos.workloads import messages
 
 @pytest.fixture
 def sends_between_faults(monkeypatch: pytest.MonkeyPatch, exhaustive: bool) -> int:
-    """Lightens the load of a scenario that mostly waits for timeouts: the full one takes a core."""
+    """Reduce the load of a scenario that mostly waits for timeouts. The full load uses a core."""
     if not exhaustive:
         monkeypatch.setattr(messages, "PAUSE_S", 0.05)
         monkeypatch.setattr(load, "SENDS_AT_LEAST", 50)

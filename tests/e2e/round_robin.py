@@ -1,6 +1,6 @@
-"""A local cluster behind HAProxy, which picks the ready members in turn and cuts no connection.
+"""A local cluster behind HAProxy, which picks ready members in turn and never cuts a connection.
 
-That is the least helpful load balancer that a stable address supports.
+This is the simplest load balancer that a stable address supports.
 """
 
 import shutil
@@ -35,7 +35,7 @@ listen brokers
 
 @asynccontextmanager
 async def open_round_robin_cluster(folder: Path) -> AsyncIterator[LocalCluster]:
-    """Yields the cluster once `dledger health` finds nothing."""
+    """Yield the cluster once `dledger health` reports no findings."""
     haproxy = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
     if haproxy is None:
         pytest.fail("haproxy is needed: apt-get install haproxy")

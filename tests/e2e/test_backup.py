@@ -1,4 +1,4 @@
-"""Real processes: everything is destroyed but a backup, or all members but one."""
+"""Tests of recovering real processes from a backup, or from the only surviving member."""
 
 import shutil
 import sys
@@ -26,7 +26,7 @@ GROUP = "billing"
 
 
 async def dledger(*arguments: str | Path) -> str:
-    """What `dledger log …` prints when it ends well."""
+    """Run `dledger log …`, check that it succeeds, and return its output."""
     ended: CompletedProcess[bytes] = await trio.run_process(
         [sys.executable, "-m", "dledger_py.cli", "log", *map(str, arguments)],
         capture_stdout=True,
@@ -38,7 +38,7 @@ async def dledger(*arguments: str | Path) -> str:
 
 
 async def consumed(mq: Client, count: int) -> set[bytes]:
-    """The next messages of the group."""
+    """Consume and return the bodies of the consumer group's next messages."""
     bodies = set()
     async with mq.consumer(GROUP, {TOPIC: "*"}) as messages:
         async for message in messages:
@@ -50,11 +50,11 @@ async def consumed(mq: Client, count: int) -> set[bytes]:
 
 
 def logs_of(directory: Path, nodes: Iterable[str]) -> list[list[bytes]]:
-    """The entries of each member, as they lie in its files."""
+    """Return the entries of each member as they are stored in its files."""
     return [[p.read_bytes()[4096:] for p in sorted((directory / n).glob("*.log"))] for n in nodes]
 
 
-async def test_what_a_live_backup_holds_outlives_everything_else(tmp_path: Path) -> None:
+async def test_a_live_backup_restores_a_destroyed_cluster(tmp_path: Path) -> None:
     old, new, backup = tmp_path / "old", tmp_path / "new", tmp_path / "backup"
     nodes = node_names(3)
     with trio.fail_after(DEADLINE_S):
@@ -80,7 +80,7 @@ async def test_what_a_live_backup_holds_outlives_everything_else(tmp_path: Path)
             async with connect(cluster.namesrv_address, timeout_s=30) as mq:
                 found = await stored(mq)
                 more = await send_some(mq, 10, "and on")
-                assert set(more) == await consumed(mq, 10)  # the group goes on where it was
+                assert set(more) == await consumed(mq, 10)  # The group resumes at its offset.
                 killed = await cluster.kill_leader()
                 await cluster.wait_leader(other_than=killed)
                 assert_all_there(receipts | more, await stored(mq))
@@ -89,7 +89,7 @@ async def test_what_a_live_backup_holds_outlives_everything_else(tmp_path: Path)
     assert_all_there(receipts, found)
 
 
-async def test_the_last_of_three_is_rescued_and_joined_by_a_new_one(tmp_path: Path) -> None:
+async def test_the_last_of_three_members_is_rescued_and_a_new_member_joins(tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     with trio.fail_after(DEADLINE_S):
         async with LocalCluster(old).running() as cluster:
@@ -120,7 +120,7 @@ async def test_the_last_of_three_is_rescued_and_joined_by_a_new_one(tmp_path: Pa
 
 @asynccontextmanager
 async def joined(cluster: LocalCluster, node: str) -> AsyncIterator[None]:
-    """While a new member runs, from when it has a vote on."""
+    """Run a new member, and enter the block once it is a voter."""
     reservations = PortReservations()
     place = MemberPlace(
         node=node,
@@ -145,7 +145,7 @@ async def joined(cluster: LocalCluster, node: str) -> AsyncIterator[None]:
                 starting.start_soon(partial(server.start, nursery, timeout_s=60))
                 await admin.add_member(node, place.peer_address)
             while not await has_vote(admin, node):
-                pass  # each question is a round trip through both
+                pass  # Each query is a round trip through both members.
             yield
         finally:
             with trio.CancelScope(shield=True):
@@ -155,5 +155,5 @@ async def joined(cluster: LocalCluster, node: str) -> AsyncIterator[None]:
 
 async def has_vote(admin: Admin, node: str) -> bool:
     return any(
-        (each.node, each.membership) == (node, "voter") for each in await admin.raft_status()
+        (member.node, member.membership) == (node, "voter") for member in await admin.raft_status()
     )

@@ -1,4 +1,4 @@
-"""The leader cut off from its peers, in small: real processes, and the checkers of the long run."""
+"""A short run of the chaos scenario that cuts the leader off from its peers, with real processes."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from chaos import cut_off
 pytestmark = pytest.mark.e2e
 
 GAP_MAX_S = 10
-"""Far above what is right, for a busy machine. The long run checks the time."""
+"""A generous limit that allows for a busy machine. The full chaos run checks the timing."""
 
 
 @pytest.mark.sampled(1)

@@ -1,4 +1,4 @@
-"""The client's delays and recalls, with a killed leader in between."""
+"""Tests of delayed and recalled messages across a leader kill."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -12,7 +12,7 @@ DEADLINE_S = 120
 TOPIC = "Orders"
 
 
-async def test_what_is_delayed_comes_in_time_and_what_is_recalled_does_not(
+async def test_delayed_messages_arrive_on_time_and_recalled_messages_do_not_arrive(
     rocketmq_cluster: AsyncRocketMQ,
 ) -> None:
     with trio.fail_after(DEADLINE_S):
@@ -31,5 +31,5 @@ async def test_what_is_delayed_comes_in_time_and_what_is_recalled_does_not(
                 await mq.recall(at_once)
 
     found = await rocketmq_cluster.messages(TOPIC)
-    assert [b"at once", b"at a time", b"after a span"] == [each.body for each in found]
+    assert [b"at once", b"at a time", b"after a span"] == [message.body for message in found]
     assert due <= found[1].stored_at

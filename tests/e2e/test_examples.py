@@ -1,4 +1,4 @@
-"""Every example runs to its end against three real brokers."""
+"""Tests that every example runs to completion against three real brokers."""
 
 import os
 import sys
@@ -32,9 +32,9 @@ async def run(
         failures[example.name] = f"exit {done.returncode}\n{said}{done.stderr.decode()}"
 
 
-async def test_every_example_runs_to_its_end(shared_cluster: LocalCluster) -> None:
+async def test_every_example_runs_to_completion(shared_cluster: LocalCluster) -> None:
     failures: dict[str, str] = {}
-    limiter = trio.CapacityLimiter(2)  # examples have deadlines of a second
+    limiter = trio.CapacityLimiter(2)  # Some examples have one-second deadlines.
     names = shared_cluster.namesrv_address
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:

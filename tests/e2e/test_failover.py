@@ -1,4 +1,4 @@
-"""Acknowledged messages survive the death of any one of three brokers."""
+"""Tests that acknowledged messages survive the failure of any one of three brokers."""
 
 from pathlib import Path
 
@@ -11,13 +11,13 @@ from dledger_py.cluster.local import LocalCluster
 pytestmark = pytest.mark.e2e
 
 DEADLINE_S = 180
-"""For a whole test: some 10 s of work on an idle machine."""
+"""The deadline for a whole test, which takes about 10 s on an idle machine."""
 
 TOPIC = "Orders"
 
 
 async def send_some(mq: Client, count: int, word: str) -> dict[bytes, Receipt]:
-    """Receipts by body, of messages that were acknowledged."""
+    """Send messages, and return the receipts of the acknowledged ones, keyed by body."""
     return {
         body: await mq.send(TOPIC, body, timeout_s=60)
         for body in (f"{word} {number}".encode() for number in range(count))
@@ -25,7 +25,7 @@ async def send_some(mq: Client, count: int, word: str) -> dict[bytes, Receipt]:
 
 
 async def stored(mq: Client) -> dict[tuple[int, int], bytes]:
-    """Every message of the topic by (queue, offset)."""
+    """Return every message in the topic, keyed by queue and offset."""
     found: dict[tuple[int, int], bytes] = {}
     for queue in await mq.queues(TOPIC):
         offset = await mq.min_offset(TOPIC, queue.queue_id)
@@ -40,7 +40,7 @@ async def stored(mq: Client) -> dict[tuple[int, int], bytes]:
 
 
 def assert_all_there(receipts: dict[bytes, Receipt], found: dict[tuple[int, int], bytes]) -> None:
-    """Every acknowledged message is where its receipt says."""
+    """Assert that every acknowledged message is at the queue and offset in its receipt."""
     missing = {
         body: receipt
         for body, receipt in receipts.items()
@@ -50,7 +50,7 @@ def assert_all_there(receipts: dict[bytes, Receipt], found: dict[tuple[int, int]
     assert missing == {}
 
 
-async def test_acknowledged_messages_survive_the_leader_and_a_restart(tmp_path: Path) -> None:
+async def test_acknowledged_messages_survive_a_leader_kill_and_a_restart(tmp_path: Path) -> None:
     receipts: dict[bytes, Receipt] = {}
     with trio.fail_after(DEADLINE_S):
         async with LocalCluster(tmp_path).running() as cluster:
@@ -94,7 +94,7 @@ async def test_nothing_is_acknowledged_without_a_majority(tmp_path: Path) -> Non
     assert_all_there(receipts, found)
 
 
-async def test_a_paused_leader_is_replaced_and_comes_back_as_a_follower(tmp_path: Path) -> None:
+async def test_a_paused_leader_is_replaced_and_rejoins_as_a_follower(tmp_path: Path) -> None:
     with trio.fail_after(DEADLINE_S):
         async with LocalCluster(tmp_path).running() as cluster:
             paused = await cluster.wait_leader()

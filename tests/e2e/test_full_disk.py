@@ -1,4 +1,4 @@
-"""Disks that run low and full, in small: real processes on small file systems."""
+"""A short run of the full-disk chaos scenario, with real processes on small file systems."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """A folder in which file systems can be mounted; without one the test is skipped."""
+    """Return a directory in which file systems can be mounted, or skip the test."""
     try:
         with small_disks(tmp_path / "try", size_bytes=1 << 20):
             return tmp_path
@@ -20,7 +20,7 @@ def directory(tmp_path: Path) -> Path:
         pytest.skip(str(error))
 
 
-async def test_a_leader_with_a_full_disk_refuses_writes_steps_down_ends_and_returns(
+async def test_a_leader_with_a_full_disk_rejects_writes_steps_down_exits_and_rejoins(
     directory: Path,
 ) -> None:
     told: list[str] = []
@@ -35,7 +35,7 @@ async def test_a_leader_with_a_full_disk_refuses_writes_steps_down_ends_and_retu
     assert any("exit code 70" in line for line in told)
 
 
-def test_a_small_disk_has_an_end_and_gives_its_space_back(directory: Path) -> None:
+def test_a_small_disk_fills_up_and_releases_its_space(directory: Path) -> None:
     with small_disks(directory / "disk", size_bytes=1 << 20) as disks:
         (disk,) = disks.values()
         empty = disk.free_bytes

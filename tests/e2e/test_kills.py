@@ -1,4 +1,4 @@
-"""The chaos scenario in small: real processes, SIGKILL, and the same checkers as the long run."""
+"""A short run of the chaos scenario that kills real processes, with the full run's checkers."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.e2e
     ],
     ids=["leader", "all members", "leader, flush async", "leaders of groups", "all groups"],
 )
-async def test_nothing_acknowledged_is_lost_and_no_offset_rewound(
+async def test_no_acknowledged_message_is_lost_and_no_offset_is_rewound(
     plan: leader_kills.Plan, tmp_path: Path
 ) -> None:
     verdict = await leader_kills.run(tmp_path, plan, say=print)

@@ -1,4 +1,4 @@
-"""Members added, removed and replaced under load: real processes, the checkers of the long run."""
+"""A short run of the chaos scenario that adds, removes and replaces members under load."""
 
 from pathlib import Path
 
@@ -10,8 +10,8 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.usefixtures("sends_between_faults")
-async def test_a_group_changes_its_members_under_load_and_loses_nothing(tmp_path: Path) -> None:
-    plan = membership.Plan(gap_max_s=10)  # the long run checks the time
+async def test_membership_changes_under_load_lose_no_messages(tmp_path: Path) -> None:
+    plan = membership.Plan(gap_max_s=10)  # The full chaos run checks the timing.
     told: list[str] = []
 
     verdict = await membership.run(tmp_path, plan, say=told.append)

@@ -1,4 +1,7 @@
-"""Consuming in order while the leader, which keeps the locks, is killed and members come and go."""
+"""Tests of ordered consumption while consumers come and go and the leader is killed.
+
+The leader holds the queue locks.
+"""
 
 from collections import defaultdict
 
@@ -13,7 +16,9 @@ KEYS = 8
 EVENTS = 30
 
 
-async def test_order_outlives_leaders_and_members(rocketmq_cluster: AsyncRocketMQ) -> None:
+async def test_order_is_preserved_across_leader_and_consumer_changes(
+    rocketmq_cluster: AsyncRocketMQ,
+) -> None:
     seen: defaultdict[str, list[int]] = defaultdict(list)
     busy: set[str] = set()
     overlaps: list[str] = []
@@ -48,7 +53,7 @@ async def test_order_outlives_leaders_and_members(rocketmq_cluster: AsyncRocketM
         names = rocketmq_cluster.address
         async with connect(names, timeout_s=30) as mq, trio.open_nursery() as nursery:
             await mq.send(TOPIC, b"k0 -1", group="k0")
-            nursery.start_soon(member, names, 20)  # leaves in the middle
+            nursery.start_soon(member, names, 20)  # This consumer leaves midway.
             nursery.start_soon(member, names, -1)
             async with trio.open_nursery() as senders:
                 for number in range(KEYS):

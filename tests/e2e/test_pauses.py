@@ -1,4 +1,4 @@
-"""Stopped members, in small: real processes, and the checkers of the long run."""
+"""A short run of the chaos scenario that pauses members, with real processes."""
 
 from pathlib import Path
 
@@ -9,10 +9,8 @@ from chaos import pauses
 pytestmark = pytest.mark.e2e
 
 
-async def test_members_that_stop_for_a_while_lose_nothing(
-    tmp_path: Path, sends_between_faults: int
-) -> None:
-    plan = pauses.Plan(times=2, pauses_s=(1.2,), gap_max_s=10)  # the long run checks the time
+async def test_pausing_members_loses_no_messages(tmp_path: Path, sends_between_faults: int) -> None:
+    plan = pauses.Plan(times=2, pauses_s=(1.2,), gap_max_s=10)  # The full run checks the timing.
 
     verdict = await pauses.run(tmp_path, plan, say=print)
 

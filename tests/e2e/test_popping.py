@@ -1,4 +1,4 @@
-"""The client pops from real brokers: more members than queues, failures, redelivery, order."""
+"""Tests of popping from real brokers: more consumers than queues, failures, redelivery, order."""
 
 from collections import Counter
 
@@ -12,7 +12,9 @@ TOPIC = "Jobs"
 JOBS = 40
 
 
-async def test_members_pop_what_they_can_handle(rocketmq_cluster: AsyncRocketMQ) -> None:
+async def test_consumers_pop_only_as_many_messages_as_they_can_handle(
+    rocketmq_cluster: AsyncRocketMQ,
+) -> None:
     done: Counter[bytes] = Counter()
     failed: Counter[bytes] = Counter()
     complete = trio.Event()
@@ -48,7 +50,7 @@ async def test_members_pop_what_they_can_handle(rocketmq_cluster: AsyncRocketMQ)
             async with mq.pop_consumer("slow", left, invisible_s=60) as messages:
                 first = await anext(messages)
                 await rocketmq_cluster.clock.advance(minutes=1)
-                again = await anext(messages)  # the first one was not acknowledged
+                again = await anext(messages)  # The first one was not acknowledged.
                 again.ack()
             async with mq.pop_consumer("giving-up", left) as messages:
                 (await anext(messages)).reject()
@@ -64,9 +66,11 @@ async def test_members_pop_what_they_can_handle(rocketmq_cluster: AsyncRocketMQ)
     assert b"7" == letter.body
 
 
-async def test_members_pop_in_order(rocketmq_cluster: AsyncRocketMQ) -> None:
-    """Each message of a queue is handled after the one before it, though some fail at first and the
-    leader dies. One whose acknowledgement was not heard may come again."""
+async def test_consumers_pop_in_order(rocketmq_cluster: AsyncRocketMQ) -> None:
+    """Each queue is handled in order, although some messages fail at first and the leader dies.
+
+    A message whose acknowledgement was lost may be redelivered.
+    """
     queues = 3
     last = dict.fromkeys(range(queues), -1)
     out: Counter[int] = Counter()

@@ -1,4 +1,4 @@
-"""A group that is moved while its member is connected, and a member that moves itself."""
+"""Tests of resetting a group's offsets while its consumer is connected, and of seeking."""
 
 from datetime import UTC, datetime
 
@@ -20,7 +20,7 @@ async def take(messages: Consumer, count: int) -> list[int]:
     return found
 
 
-async def test_members_follow_resets_and_seek(rocketmq_cluster: AsyncRocketMQ) -> None:
+async def test_consumers_follow_offset_resets_and_can_seek(rocketmq_cluster: AsyncRocketMQ) -> None:
     with trio.fail_after(DEADLINE_S):
         async with connect(rocketmq_cluster.address, timeout_s=30) as mq:
             for number in range(4):

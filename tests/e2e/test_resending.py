@@ -1,4 +1,4 @@
-"""The Python client's consumers get the dead letters that an operator sends again."""
+"""Tests that the Python client's consumers receive the dead letters that an operator resends."""
 
 import pytest
 import trio
@@ -28,7 +28,9 @@ async def test_a_resent_dead_letter_is_delivered(rocketmq: AsyncRocketMQ, kind, 
     assert (b"bad", "Orders", 0) == (again.body, again.topic, again.reconsume_times)
 
 
-async def test_in_order_a_failure_is_charged_to_the_failed_message(rocketmq: AsyncRocketMQ) -> None:
+async def test_an_ordered_consumer_counts_a_failure_against_the_failed_message(
+    rocketmq: AsyncRocketMQ,
+) -> None:
     seen = []
     with trio.fail_after(DEADLINE_S):
         async with connect(rocketmq.address) as mq:
@@ -46,7 +48,7 @@ async def test_in_order_a_failure_is_charged_to_the_failed_message(rocketmq: Asy
     assert [(b"bad", 0), (b"bad", 1), (b"bad", 2), (b"good", 0)] == seen
 
 
-async def test_a_resent_letter_does_not_displace_messages_that_wait_in_order(rocketmq) -> None:
+async def test_a_resent_dead_letter_does_not_displace_waiting_ordered_messages(rocketmq) -> None:
     with trio.fail_after(DEADLINE_S):
         async with connect(rocketmq.address) as mq:
             for body in (b"bad", b"first", b"second"):
@@ -65,7 +67,7 @@ async def test_a_resent_letter_does_not_displace_messages_that_wait_in_order(roc
     assert (b"second", 0) == (second.body, second.reconsume_times)
 
 
-async def test_a_popped_letter_that_moves_to_a_pulling_group_is_resent_to_it(rocketmq) -> None:
+async def test_a_popped_dead_letter_is_resent_to_a_group_that_switched_to_pulling(rocketmq) -> None:
     with trio.fail_after(DEADLINE_S):
         async with connect(rocketmq.address) as mq:
             await mq.send("Orders", b"bad")
@@ -85,7 +87,7 @@ async def test_a_popped_letter_that_moves_to_a_pulling_group_is_resent_to_it(roc
     assert "%RETRY%pulls" == again.queue.topic
 
 
-async def test_a_letter_that_its_group_would_never_pop_is_refused(rocketmq) -> None:
+async def test_a_dead_letter_that_its_group_would_never_pop_is_not_resent(rocketmq) -> None:
     with trio.fail_after(DEADLINE_S):
         async with connect(rocketmq.address) as mq:
             await mq.send("Orders", b"bad")

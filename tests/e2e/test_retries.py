@@ -1,4 +1,4 @@
-"""Failed messages are redelivered, or become dead letters, while the leader is killed."""
+"""Tests that failed messages are redelivered or dead-lettered across a leader kill."""
 
 from collections import Counter
 
@@ -12,7 +12,7 @@ TOPIC = "Payments"
 MESSAGES = 60
 
 
-async def test_failed_messages_outlive_leaders(rocketmq_cluster: AsyncRocketMQ) -> None:
+async def test_failed_messages_survive_leader_changes(rocketmq_cluster: AsyncRocketMQ) -> None:
     handled: Counter[bytes] = Counter()
     failed: Counter[bytes] = Counter()
     complete = trio.Event()
@@ -43,7 +43,7 @@ async def test_failed_messages_outlive_leaders(rocketmq_cluster: AsyncRocketMQ) 
                     await rocketmq_cluster.assert_dead_letter("till", b"%d" % number)
                 nursery.cancel_scope.cancel()
 
-    letters = {each.body for each in await rocketmq_cluster.dead_letters("till")}
+    letters = {dead_letter.body for dead_letter in await rocketmq_cluster.dead_letters("till")}
     bodies = {b"%d" % number for number in range(MESSAGES)}
     assert bodies == set(failed)
     assert {body for body in bodies if int(body) % 10 == 9} == letters

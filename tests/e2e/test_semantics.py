@@ -1,5 +1,7 @@
-"""Delays, transactions, order and retries while the leader dies, in small: real processes, and the
-checkers of the long run."""
+"""A short run of the chaos scenario for delays, transactions, ordering and retries.
+
+It kills the leader of a cluster of real processes, and uses the full run's checkers.
+"""
 
 from pathlib import Path
 
@@ -10,7 +12,9 @@ from chaos import semantics
 pytestmark = pytest.mark.e2e
 
 
-async def test_the_next_leader_delivers_delays_retries_and_transactions(tmp_path: Path) -> None:
+async def test_the_next_leader_delivers_delayed_retried_and_transactional_messages(
+    tmp_path: Path,
+) -> None:
     plan = semantics.Plan(times=1, far=False, between_s=0)
 
     verdict = await semantics.run(tmp_path, plan, say=print)

@@ -1,4 +1,4 @@
-"""A local cluster serves its stable address, whichever member leads."""
+"""Tests that a local cluster's stable address works whichever member is the leader."""
 
 import os
 import signal
@@ -36,10 +36,11 @@ async def test_a_client_that_never_refreshes_its_route_survives_a_killed_leader(
                 killed = await cluster.kill_leader()
                 with pytest.raises(ConnectionLost):
                     await connection.call(GetFeatureLevel())
-            async with open_connection(host, port - 2) as vip_channel:  # during the election
+            # An election is in progress.
+            async with open_connection(host, port - 2) as vip_channel:
                 after = await send(vip_channel, "Orders", properties=second)
             successor = await cluster.kill_leader()
-            async with open_connection(host, port) as connection:  # to the last member
+            async with open_connection(host, port) as connection:  # This reaches the last member.
                 pulled = await pull(connection, "Orders")
 
     assert [{0: f"{host}:{port}"}] == [group.broker_addrs for group in route.broker_datas]

@@ -1,4 +1,4 @@
-"""The client's transactions, with a killed leader between the half message and its end."""
+"""Tests of transactions whose leader is killed between the half message and the outcome."""
 
 import os
 import sys
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.e2e
 DEADLINE_S = 120
 TOPIC = "Orders"
 
-# A process that dies in its transaction: argv is the name server's address.
+# A program that dies during its transaction. Its argument is the name server's address.
 DIES = f"""
 import os, sys, anyio
 from dledger_py.client import connect
@@ -39,7 +39,9 @@ async def take(messages: Consumer, count: int) -> list[bytes]:
     return found
 
 
-async def test_transactions_outlive_leaders_and_producers(rocketmq_cluster: AsyncRocketMQ) -> None:
+async def test_transactions_survive_leader_and_producer_failures(
+    rocketmq_cluster: AsyncRocketMQ,
+) -> None:
     asked: list[str] = []
 
     async def check(message: Message) -> TransactionState:

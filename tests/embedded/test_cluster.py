@@ -1,4 +1,4 @@
-"""An embedded cluster: its faults, its errors, and what it leaves behind."""
+"""Tests of an embedded cluster: fault injection, errors and cleanup."""
 
 import asyncio
 import errno
@@ -17,7 +17,7 @@ from dledger_py.embedded.network import Network
 
 @pytest.mark.rocketmq(**{"ledger.election_timeout_ms": 300})
 @pytest.mark.parametrize("fault", ["pause", "partition"])
-def test_the_others_replace_a_silent_leader(rocketmq_cluster, fault):
+def test_an_unresponsive_leader_is_replaced(rocketmq_cluster, fault):
     cluster = rocketmq_cluster
     old = cluster.wait_leader()
     for other in set(cluster.nodes) - {old}:
@@ -32,7 +32,7 @@ def test_the_others_replace_a_silent_leader(rocketmq_cluster, fault):
     cluster.assert_delivered("Orders", b"x")
 
 
-async def test_a_data_folder_keeps_messages_and_serves_one_cluster(tmp_path):
+async def test_a_data_directory_keeps_messages_and_is_exclusive_to_one_cluster(tmp_path):
     options = Options(data_dir=tmp_path)
     for expected in range(2):
         async with open_cluster(options) as cluster, connect(cluster.address, timeout_s=30) as mq:
@@ -42,7 +42,7 @@ async def test_a_data_folder_keeps_messages_and_serves_one_cluster(tmp_path):
                     pass
 
 
-async def test_an_error_of_the_block_comes_out_as_it_is_and_nothing_is_left():
+async def test_an_exception_in_the_block_propagates_unchanged_and_the_cluster_is_cleaned_up():
     before = set(threading.enumerate())
     with pytest.raises(KeyError):  # noqa: PT012
         async with open_cluster() as cluster:
@@ -52,7 +52,7 @@ async def test_an_error_of_the_block_comes_out_as_it_is_and_nothing_is_left():
     assert not await trio.Path(cluster.group.member("n0").config.data_dir.parent).exists()
 
 
-def test_a_call_under_asyncio_is_awaited_and_refused_after_the_end():
+def test_a_call_can_be_awaited_under_asyncio_and_fails_after_shutdown():
     async def main():
         async with ThreadedCluster() as cluster:
             assert "n0" == await cluster.wait_leader()
@@ -64,7 +64,7 @@ def test_a_call_under_asyncio_is_awaited_and_refused_after_the_end():
     asyncio.run(main())
 
 
-def test_a_failed_write_becomes_an_exception(monkeypatch):
+def test_a_failed_write_raises_an_exception(monkeypatch):
     def fail(*_arguments):
         raise OSError(errno.EIO, "the disk broke")
 
@@ -74,7 +74,7 @@ def test_a_failed_write_becomes_an_exception(monkeypatch):
         cluster.heal()
 
 
-def test_a_taken_port_is_named():
+def test_a_port_in_use_is_reported():
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         with pytest.raises(ClusterError, match=str(port)), ThreadedCluster(Options(grpc_port=port)):
@@ -89,14 +89,14 @@ def test_a_taken_port_is_named():
         ({"settings": {"retention_hour": 1}}, "did you mean retention_hours"),
     ],
 )
-def test_wrong_options_are_refused(options, text):
+def test_invalid_options_are_rejected(options, text):
     with pytest.raises(ValueError, match=text), ThreadedCluster(Options(**options)):
         pass
 
 
-def test_ports_are_not_chosen_again_so_a_leftover_client_reaches_nothing():
+def test_ports_are_not_reused_so_a_leftover_client_reaches_no_other_cluster():
     ports = []
-    for _ in range(600):  # the kernel alone would repeat a dozen
+    for _ in range(600):  # The kernel alone would repeat about a dozen of these ports.
         with closing(Network("127.0.0.1")) as network:
             ports.append(network.reserve("n0", "127.0.0.1"))
     assert len(ports) == len(set(ports))

@@ -1,4 +1,4 @@
-"""`make test-integrations`: the examples, run by their frameworks' own commands."""
+"""`make test-integrations`: runs the examples with their frameworks' own commands."""
 
 import json
 import os
@@ -32,7 +32,7 @@ def url_of(server):
     return re.search(r"http://[\d.]+:\d+", wait_line(server, "unning on http"))[0]
 
 
-def test_fastapi_sends_and_consumes_and_commits_at_its_end(address):
+def test_fastapi_sends_consumes_and_commits_on_shutdown(address):
     for order in ("o-1", "o-2"):
         with start(address, "uvicorn fastapi_app:app --port 0 --no-access-log") as server:
             url, deadline = url_of(server), time.monotonic() + WAIT_S
@@ -54,7 +54,7 @@ def test_a_flask_view_sends_to_its_worker(address):
         assert 0 == stop(worker)
 
 
-def test_a_celery_worker_runs_tasks_at_once_and_after_a_countdown(address):
+def test_a_celery_worker_runs_tasks_immediately_and_after_a_countdown(address):
     with start(address, "celery --app celery_app worker --concurrency 2") as worker:
         for picture, more in (("cat", ""), ("dog", "--countdown 2")):
             call = f'celery --app celery_app call celery_app.resize --args ["{picture}"] {more}'
@@ -64,9 +64,7 @@ def test_a_celery_worker_runs_tasks_at_once_and_after_a_countdown(address):
         assert 0 == stop(worker)
 
 
-def test_kombu_messages_come_again_until_settled_and_bad_ones_are_dead_letters(
-    address, monkeypatch
-):
+def test_kombu_redelivers_unsettled_messages_and_dead_letters_invalid_ones(address, monkeypatch):
     from kombu import Connection
 
     monkeypatch.syspath_prepend(FOLDER)
@@ -75,7 +73,7 @@ def test_kombu_messages_come_again_until_settled_and_bad_ones_are_dead_letters(
     with connect(address) as mq, connection, connection.SimpleQueue("a.b") as queue:
         mq.send("a|b", b"no JSON")
         queue.put("job")
-        assert "job" == queue.get(timeout=WAIT_S).payload  # as by a worker that hangs
+        assert "job" == queue.get(timeout=WAIT_S).payload  # Simulate a worker that hangs.
         queue.get(timeout=WAIT_S).requeue()
         queue.get(timeout=WAIT_S).reject()
         with mq.consumer("operator", "%DLQ%a|b-workers", from_="first") as letters:

@@ -1,4 +1,4 @@
-"""Random policies, requests and signatures, as questions for `mqadmin/…/Decisions.java`."""
+"""Generates random policies, requests and signatures as input for `mqadmin/…/Decisions.java`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import spelling
 
 for _module in iter_modules(commands.__path__):
-    import_module(f"{commands.__name__}.{_module.name}")  # declares its header classes
+    import_module(f"{commands.__name__}.{_module.name}")  # This declares its header classes.
 
 Question = dict[str, Any]
 
@@ -33,12 +33,12 @@ TOPICS = (
     f"{CLUSTER}_REPLY_TOPIC",
     "%RETRY%shop_orders",
     "%DLQ%shop",
-    *(f"%RETRY%{each}" for each in GROUPS),
+    *(f"%RETRY%{group}" for group in GROUPS),
 )
 
 
 def decision(random: Random) -> Question:
-    """Few names, so that several entries often apply."""
+    """Generate a policy decision. It uses few names, so that several entries often apply."""
     kind, name = random.choice(TYPES), random.choice(NAMES)
     resources = [
         *("*", f"{kind}:*", f"{kind}:{name}", f"{random.choice(TYPES)}:*"),
@@ -84,7 +84,7 @@ def signature(random: Random) -> Question:
 
 
 def request(random: Random, code: int, java_types: Mapping[str, str]) -> Question:
-    """With every field of our header class and of Apache's."""
+    """Generate a request with every field of our header class and of Apache's."""
     fields = {name: _value(random, name, kind) for name, kind in java_types.items()}
     ours = spelling(code)
     assert ours is not None, f"no header class for {code!r}"
@@ -130,7 +130,7 @@ def _body(random: Random, code: int) -> dict[str, object]:
             consumers = [
                 {
                     "groupName": name,
-                    "subscriptionDataSet": [{"topic": each} for each in _some(random, TOPICS)],
+                    "subscriptionDataSet": [{"topic": topic} for topic in _some(random, TOPICS)],
                 }
                 for name in _some(random, GROUPS)
             ]

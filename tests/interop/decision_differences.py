@@ -1,4 +1,4 @@
-"""Every intended difference between what a request needs here and at Apache's broker."""
+"""The intended differences between the permissions that requests need here and at Apache."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dledger_py.remoting.wire.codes import RequestCode as Code
 from dledger_py.remoting.wire.frame import Frame
 
 Needs = set[tuple[str, str]]
-"""Resources, each with the sorted actions of which one suffices."""
+"""A set of resources, each with its sorted actions. Any one of the actions is sufficient."""
 
 RETRY = "%RETRY%"
 READS, UPDATES = {(f"Cluster:{CLUSTER}", "Get")}, {(f"Cluster:{CLUSTER}", "Update")}
@@ -55,7 +55,8 @@ WITHOUT_RULE = {
     Code.CALL_SHARED_CLIENT: UPDATES,
     Code.PREPARE_TO_LEAD: UPDATES,
 }
-"""Apache lets every user send these, or does not know them; and what we demand."""
+"""The permissions that we require for requests that Apache allows to every user or does not know.
+"""
 
 SENT_TO_CLIENTS = {
     Code.CHECK_TRANSACTION_STATE,
@@ -64,7 +65,7 @@ SENT_TO_CLIENTS = {
     Code.GET_CONSUMER_STATUS_FROM_CLIENT,
     Code.PUSH_REPLY_MESSAGE_TO_CLIENT,
 }
-"""No server answers these; they need what an unknown code needs."""
+"""The requests that no server handles. They need the same permissions as an unknown code."""
 
 RETRY_TOPIC_UNCHECKED = {
     Code.PULL_MESSAGE: "Sub",
@@ -74,11 +75,13 @@ RETRY_TOPIC_UNCHECKED = {
     Code.QUERY_CONSUMER_OFFSET: "Get Sub",
     Code.UPDATE_CONSUMER_OFFSET: "Sub Update",
 }
-"""At Apache a consumer may read another group's retry topic. We demand this on that group."""
+"""The actions that we require on a consumer group to read its retry topic. Apache lets a consumer
+read another group's retry topic.
+"""
 
 
 def expected_needs(frame: Frame, apache: Needs, version: str) -> Needs:
-    """What we should need for a request of `decision_cases`, given what Apache needs."""
+    """Return the permissions that we should require for a request, given those Apache requires."""
     topics = _named(frame, "topic", "topicName", "t", *(("b",) if "a" in frame.fields else ()))
     groups = _named(frame, "consumerGroup", "groupName", "c")
     topic, group = next(iter(topics), ""), next(iter(groups), "")
@@ -90,30 +93,31 @@ def expected_needs(frame: Frame, apache: Needs, version: str) -> Needs:
             return _retry_as_group({(on.format(topic=topic, group=group), do) for on, do in rule})
         case code if code in RETRY_TOPIC_UNCHECKED:
             actions = RETRY_TOPIC_UNCHECKED[code]
-            retried = {(f"Topic:{each}", actions) for each in topics if each.startswith(RETRY)}
+            retried = {(f"Topic:{topic}", actions) for topic in topics if topic.startswith(RETRY)}
             return apache | _retry_as_group(retried)
         case Code.QUERY_MESSAGE | Code.END_TRANSACTION | Code.RECALL_MESSAGE:
-            # Only here does Apache take a retry topic for an ordinary topic.
+            # This is the only case in which Apache treats a retry topic as an ordinary topic.
             return _retry_as_group(apache)
         case Code.SEND_MESSAGE_V2 | Code.SEND_BATCH_MESSAGE if (
             version == "5.3.3" and topic.startswith(RETRY)
         ):
-            # 5.3.3 checks the group that the sender claims; 5.5.0 and we the topic's.
+            # 5.3.3 checks the group that the sender claims. We check the topic's group, like 5.5.0.
             return _retry_as_group({(f"Topic:{topic}", "Pub")})
         case Code.GET_ROUTEINFO_BY_TOPIC if topic in ("TBW102", f"{CLUSTER}_REPLY_TOPIC"):
-            # Clients ask for these by themselves, and Apache's name servers check nothing.
+            # Clients request these automatically, and Apache's name servers check no permissions.
             return set()
         case Code.ACK_MESSAGE | Code.CHANGE_MESSAGE_INVISIBLETIME if topic.startswith(
             prefix := f"{RETRY}{group}_"
         ):
-            # Apache takes pop's retry topic, %RETRY%group_topic, for that of a group "group_topic".
+            # Apache treats the pop retry topic %RETRY%group_topic as the retry topic of a group
+            # named "group_topic".
             return {(f"Topic:{topic.removeprefix(prefix)}", "Sub"), (f"Group:{group}", "Sub")}
         case _:
             return apache
 
 
 def _named(frame: Frame, *keys: str) -> list[str]:
-    """The values of these keys in the header, or else anywhere in the body."""
+    """Return the values of these keys from the header, or else from anywhere in the body."""
     in_header = [frame.fields[key] for key in keys if key in frame.fields]
     return in_header or re.findall(rf'"(?:{"|".join(keys)})": "([^"]*)"', frame.body.decode())
 

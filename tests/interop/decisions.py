@@ -1,5 +1,8 @@
-"""Our access control beside Apache's own classes, on random cases: what policies allow, what
-requests need, and signatures. Intended differences in needs are in `decision_differences.py`."""
+"""Compares our access control with Apache's own classes on random cases.
+
+The comparison covers policy decisions, required permissions and signatures. The intended
+differences in required permissions are listed in `decision_differences.py`.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ LIMIT_S = 180
 
 @frozen
 class Apache:
-    """The classes that come with one version of mqadmin."""
+    """The access control classes that come with one version of mqadmin."""
 
     tool: Program
     folder: Path
@@ -97,9 +100,12 @@ def _wrong_decisions(apache: Apache, random: Random) -> Iterator[str]:
 
 
 def _without_conflicts(apache: Apache, questions: Sequence[Question]) -> list[Question]:
-    """Leaves out those in which, as Apache says of each entry alone, both an Allow and a Deny of
-    the deciding policy apply. There 5.3.3 prefers the shorter prefix, and depends on the entries'
-    order; 5.5.0 and we take the most specific entry."""
+    """Remove the cases in which both an Allow and a Deny of the deciding policy apply.
+
+    Apache evaluates each entry separately to find these cases. In them, 5.3.3 prefers the shorter
+    prefix and depends on the order of the entries, whereas we use the most specific entry, like
+    5.5.0.
+    """
     entries, alone = [], []
     for number, question in enumerate(questions):
         for policy in question["acl"]["policies"]:

@@ -1,8 +1,8 @@
-"""What a client can do besides sending and consuming: one check after the other.
+"""Checks the features of a client other than plain sending and consuming, one at a time.
 
-Each check is a run of the client's program in the role `check`, which tries one feature against the
-cluster by itself and judges what came of it. Where it says `halfway`, the leader may be killed, or
-the program goes on undisturbed.
+Each check runs the client's program in the role `check`. The program tests one feature against the
+cluster and verifies the result itself. When it prints `halfway`, the driver either kills the leader
+or lets the program continue undisturbed.
 """
 
 from __future__ import annotations
@@ -27,27 +27,27 @@ from dledger_py.cluster.errors import ClusterError
 EVERY_SECOND = {"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": [1000]}}
 
 TRACES_TIMEOUT_S = 30.0
-"""For the records to come: clients send them from threads of their own."""
+"""How long to wait for trace records, which clients send from background threads."""
 
 
 @define
 class Check:
-    """One feature of one client. `disturb` is called when the program is halfway."""
+    """Tests one feature of one client. `disturb` is called when the program is halfway through."""
 
     program: Program
     name: str
     namesrv: str
     broker: str
-    """host:port of a member that is not killed."""
+    """The host:port of a member that is not killed."""
     folder: Path
     limit_s: int
     access: Access = OPEN
     disturb: Callable[[], Awaitable[object]] | None = None
     errors: list[str] = field(factory=list)
     _traced: dict[str, str] = field(factory=dict)
-    """Key to id."""
+    """The ids of the traced messages, by key."""
     _kept: dict[str, str] = field(factory=dict)
-    """Of those, what had all its records before the leader was killed."""
+    """The traced messages whose records were complete before the leader was killed."""
     _halfway: trio.Event = field(factory=trio.Event)
     _consumed: trio.Event = field(factory=trio.Event)
 
@@ -76,7 +76,11 @@ class Check:
     async def _play(self) -> None:
         for name in (
             self.topic,
-            *(f"{each}%{self.topic}" for each in grants.NAMESPACES if self.name == "namespace"),
+            *(
+                f"{namespace}%{self.topic}"
+                for namespace in grants.NAMESPACES
+                if self.name == "namespace"
+            ),
         ):
             await self.access.admin(self.namesrv).update_topic(
                 name, cluster="DefaultCluster", read_queues=4, write_queues=4
@@ -128,15 +132,18 @@ class Check:
             raise ScenarioFailed(f"{running.name}: it ended before its traces were checked")
 
     async def _check_traces(self, running: Running) -> None:
-        """The program waits for this: a client that shuts down drops the records that it holds."""
+        """Check the traces while the program waits, because a client drops unsent records on exit."""
         await self._consumed.wait()
         await self._wait_traces()
         assert running.process.stdin is not None
         await running.process.stdin.send_all(b"\n")
 
     async def _wait_traces(self) -> None:
-        """Wait for the records of what is traced. With a leader killed, some that were sent then
-        may be lost, for the clients try once: there must be those from before, and of the last."""
+        """Wait for the records of the traced messages.
+
+        Clients try only once to send a record, so records may be lost when the leader is killed. In
+        that case, only the records from before the kill and those of the last message are required.
+        """
         wanted = self._traced
         if self.disturb is not None and self._halfway.is_set():
             wanted = self._kept
@@ -146,7 +153,7 @@ class Check:
         await self._wait_traced(wanted)
 
     async def _wait_traced(self, wanted: Mapping[str, str]) -> None:
-        """Wait until the traces say of each of these that it was sent and consumed."""
+        """Wait until the traces show that each of these messages was sent and consumed."""
         for key, msg_id in wanted.items():
             found: object = None
             with trio.move_on_after(TRACES_TIMEOUT_S) as waiting:
@@ -154,9 +161,9 @@ class Check:
                     try:
                         found = told = await trace(self.access.admin(self.namesrv), msg_id)
                     except ClientError as error:
-                        found = error  # the new leader is not known yet
+                        found = error  # The new leader is not known yet.
                     else:
-                        if _is_whole(told):
+                        if _is_complete(told):
                             break
                     await trio.sleep(0.5)
             if waiting.cancelled_caught:
@@ -187,8 +194,8 @@ class Check:
                 pass
 
 
-def _is_whole(found: Trace) -> bool:
-    """Whether it tells of a send and of a consumption that went well, and can be read."""
+def _is_complete(found: Trace) -> bool:
+    """Check whether the trace is readable and shows a successful send and consumption."""
     sent, consumed = found.sent, found.consumed
     good = bool(sent and consumed) and sent[0].success and consumed[0].success
     return bool(good) and not found.unreadable

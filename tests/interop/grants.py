@@ -1,14 +1,14 @@
-"""What each program is allowed in a cluster that enforces access control."""
+"""The permissions of each program in a cluster that enforces access control."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 Grants = Mapping[str, str]
-"""Actions, separated by blanks, by resource."""
+"""The allowed actions, separated by spaces and keyed by resource."""
 
 NAMESPACES = ("MQ_INST_1", "MQ_INST_2")
-"""Of Java's and ali-ons' check, and of Go's."""
+"""The namespaces that the checks use: one for Java and ali-ons, and one for Go."""
 
 
 def of_role(role: str, topic: str, group: str) -> Grants:
@@ -18,20 +18,21 @@ def of_role(role: str, topic: str, group: str) -> Grants:
 
 
 def of_check(client: str, check: str, topic: str) -> Grants:
-    """A check sends and consumes; the names of its groups start with that of its topic."""
+    """Return the grants for a check, whose consumer group names start with its topic's name."""
     own, groups = f"Topic:{topic}", f"Group:{topic}-*"
     grants = {own: "Pub Sub", groups: "Sub"}
     match check:
         case "retry":
             grants[f"Topic:%DLQ%{topic}-retry"] = "Sub"
-        case "broadcast" if client == "python":  # it asks where the queues end
+        case "broadcast" if client == "python":  # It queries the queues' maximum offsets.
             grants[own] = "Pub Sub Get"
         case "trace":
             grants["Topic:RMQ_SYS_TRACE_TOPIC"] = "Pub"
         case "topics":
             grants[f"{own}-made"] = "Create Pub Delete"
-            grants["Cluster:DefaultCluster"] = "Get Update"  # to list and delete at the name server
-        case "pop":  # it sets its group's mode, and reads its progress
+            # It lists and deletes name server topics.
+            grants["Cluster:DefaultCluster"] = "Get Update"
+        case "pop":  # It sets its group's mode and reads the group's progress.
             grants = {own: "Pub Sub Get", groups: "Sub Get Update"}
         case "pop-calls":
             grants = {own: "Pub Sub Get", groups: "Sub Get"}

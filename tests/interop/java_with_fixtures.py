@@ -1,6 +1,7 @@
-"""Apache's Java clients against the pytest fixtures: `make interop CLIENTS=java SCENARIOS=fixture`.
+"""Tests Apache's Java clients against the pytest fixtures.
 
-The file's name keeps it out of `make test`.
+Run it with `make interop CLIENTS=java SCENARIOS=fixture`. The file's name keeps it out of `make
+test`.
 """
 
 import subprocess
@@ -18,13 +19,13 @@ DEADLINE_S = 180
 
 
 def test_the_remoting_client_sends_and_consumes_after_a_kill(rocketmq_cluster, tmp_path):
-    java = next(each for each in PROGRAMS if each.name == "java").command(tmp_path)
+    java = next(program for program in PROGRAMS if program.name == "java").command(tmp_path)
     common = ["--namesrv", rocketmq_cluster.address, "--topic", "Orders", "--count", "3"]
     subprocess.run([*java, "producer", *common, "--group", "shop"], check=True, timeout=DEADLINE_S)
     rocketmq_cluster.kill_leader()
     rocketmq_cluster.clock.advance(hours=2)
     consumer = [*java, "consumer", *common, "--group", "billing", "--count", "4"]
-    with subprocess.Popen(consumer, stdin=subprocess.PIPE):  # it ends with its input
+    with subprocess.Popen(consumer, stdin=subprocess.PIPE):  # It exits when its input is closed.
         for number in range(3):
             key = f"shop-{number:06}"
             rocketmq_cluster.assert_delivered("Orders", key=key, to="billing", timeout_s=DEADLINE_S)
@@ -33,7 +34,7 @@ def test_the_remoting_client_sends_and_consumes_after_a_kill(rocketmq_cluster, t
 @pytest.fixture
 async def app(rocketmq, tmp_path):
     home = tmp_path / "home"
-    await rocketmq.clock.advance(days=1)  # the client's clock is behind from now on
+    await rocketmq.clock.advance(days=1)  # From here on, the client's clock lags behind.
     with trio.fail_after(DEADLINE_S):
         async with open_driver(LIBRARIES["java"].command(home), home) as driver:
             yield Application(
@@ -45,7 +46,7 @@ async def app(rocketmq, tmp_path):
             )
 
 
-async def test_a_grpc_message_is_delayed_and_its_invisible_time_ends(rocketmq, app):
+async def test_a_grpc_message_is_delayed_and_its_invisible_time_expires(rocketmq, app):
     await rocketmq.create_topic("orders", type="DELAY")
     await app.open("producer")
     await app.open("simple")
@@ -60,7 +61,7 @@ async def test_a_grpc_message_is_delayed_and_its_invisible_time_ends(rocketmq, a
     assert 1 == (await rocketmq.assert_delivered("orders", to="orders")).reconsume_times
 
 
-async def test_a_grpc_listener_fails_until_the_dead_letter(rocketmq, app):
+async def test_a_message_that_a_grpc_listener_keeps_failing_is_dead_lettered(rocketmq, app):
     attempts = []
 
     def listener(message):
@@ -74,7 +75,7 @@ async def test_a_grpc_listener_fails_until_the_dead_letter(rocketmq, app):
     assert [*range(1, 18)] == attempts
 
 
-async def test_a_grpc_producer_is_asked_about_its_transaction(rocketmq, app):
+async def test_a_grpc_producer_receives_a_transaction_check_back(rocketmq, app):
     await rocketmq.create_topic("orders", type="TRANSACTION")
     await app.open("producer", lambda message: "COMMIT")
     await app.send("open", half=True)

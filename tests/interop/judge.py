@@ -1,4 +1,4 @@
-"""Checks what the programs of one client have printed in a run. Pure."""
+"""Verifies the output of one client's programs in a run. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -10,28 +10,31 @@ from attrs import define, field
 from dledger_py.namesrv.write_only_names import SUFFIX as WRITE_ONLY_SUFFIX
 
 Place = tuple[int, int]
-"""Queue and offset, of one broker."""
+"""A queue id and an offset on one broker."""
 
 NOT_TOLD = -1
-"""The queue, where the client reports the offset only."""
+"""The queue id that is used when the client reports only the offset."""
 
 
 @define
 class History:
-    """What a producer and a consumer said. Times are those of the driver, in seconds."""
+    """The events that a producer and a consumer reported. Times are the driver's, in seconds."""
 
     acked: dict[str, Place] = field(factory=dict)
     acked_by: dict[str, str] = field(factory=dict)
-    """Key to broker."""
+    """The broker that acknowledged each key."""
     acked_at: list[float] = field(factory=list)
     replied: set[str] = field(factory=set)
-    """Requests whose reply came."""
+    """The keys of the requests that received a reply."""
     prepared: dict[str, int] = field(factory=dict)
-    """Half messages: key to number. Those with an even one are committed, the others rolled back;
-    two of four only when the producer is asked."""
+    """The number of each half message, by key. Even numbers are committed and odd numbers are
+    rolled back. Two of every four are decided only on check-back.
+    """
     checked: set[str] = field(factory=set)
     committed: dict[tuple[str, object], set[Place]] = field(factory=dict)
-    """Key and log position of the half message, to where its message was received."""
+    """The positions at which each committed message was received, keyed by the key and log position
+    of its half message.
+    """
     failed: dict[str, str] = field(factory=dict)
     received: dict[str, set[Place]] = field(factory=dict)
     deliveries: int = 0
@@ -39,12 +42,12 @@ class History:
     groups: int = 1
     """The number of broker groups in the cluster."""
     deduplicated: bool = True
-    """Whether messages have ids by which a group knows that it has stored them."""
+    """Whether messages have ids that a broker group can use to detect duplicates."""
     chosen: Callable[[str], bool] = lambda key: True
-    """Whether the consumer asked for the message of this key."""
+    """Returns whether the message with this key matches the consumer's subscription."""
 
     def take(self, line: dict[str, object], now: float) -> None:
-        """Remember one line of a program."""
+        """Record one line of a program's output."""
         match line:
             case {
                 "event": "acked",
@@ -65,7 +68,7 @@ class History:
             case {"event": "checked", "key": str(key)}:
                 self.checked.add(key)
             case {"event": "failed", "key": str(key), "error": error}:
-                earlier = self.failed.get(key)  # both sides of a conversation may report it
+                earlier = self.failed.get(key)  # Both requester and replier may report it.
                 self.failed[key] = f"{earlier}; {error}" if earlier else str(error)
             case {"event": "received", "key": str(key), "queue": int(queue), "offset": int(offset)}:
                 self.received.setdefault(key, set()).add((queue, offset))
@@ -81,7 +84,7 @@ class History:
 
     @property
     def missing(self) -> list[str]:
-        """Acknowledged and asked for, but not received where the sender was told."""
+        """The keys that were acknowledged and subscribed to, but not received at their position."""
         return [
             key for key, at in self.acked.items() if self.chosen(key) and not self._came(key, at)
         ]
@@ -95,8 +98,10 @@ class History:
 
     @property
     def repeated(self) -> list[str]:
-        """Stored more than once by one group, though it could be deduplicated. Of several groups,
-        each may have one."""
+        """The keys that one broker group stored more than once although it could deduplicate them.
+
+        If there are several broker groups, each may store one copy.
+        """
         if not self.deduplicated:
             return []
         copies_max = max(self.groups, self.brokers)  # The C++ client does not name the group.
@@ -104,12 +109,12 @@ class History:
 
     @property
     def unasked(self) -> list[str]:
-        """Received, though the consumer did not ask for them."""
+        """The keys that were received although they do not match the subscription."""
         return [key for key in self.received if not self.chosen(key)]
 
     @property
     def not_committed(self) -> list[str]:
-        """To be committed, and not received."""
+        """The keys that should have been committed but were not received."""
         return [
             key
             for key, number in self.prepared.items()
@@ -118,7 +123,7 @@ class History:
 
     @property
     def not_checked(self) -> list[str]:
-        """Transactions whose check did not arrive."""
+        """The keys of the transactions whose check-back did not arrive."""
         return [
             key
             for key, number in self.prepared.items()
@@ -127,7 +132,7 @@ class History:
 
     @property
     def brokers(self) -> int:
-        """How many brokers took messages."""
+        """The number of brokers that acknowledged messages."""
         return len(set(self.acked_by.values()))
 
     @property
@@ -138,7 +143,7 @@ class History:
 
 
 def problems(history: History, *, wanted: int, failures_allowed: bool) -> list[str]:
-    """What is wrong with the history; nothing if it is correct."""
+    """Return the problems in the history, or an empty list if it is correct."""
     found = list(history.errors)
     if len(history.acked) < wanted:
         found.append(f"only {len(history.acked)} of {wanted} sends were acknowledged")
@@ -160,9 +165,9 @@ def problems(history: History, *, wanted: int, failures_allowed: bool) -> list[s
 
 
 def conversation_problems(history: History, *, wanted: int, failures_allowed: bool) -> list[str]:
-    """What is wrong where one asks and another replies; nothing if it is correct.
+    """Return the problems in a request-reply history, or an empty list if it is correct.
 
-    A request that failed may have been consumed, and its reply come too late.
+    A failed request may still have been consumed, with a reply that arrived too late.
     """
     found = list(history.errors)
     if len(history.replied) < wanted:
@@ -176,7 +181,7 @@ def conversation_problems(history: History, *, wanted: int, failures_allowed: bo
 
 
 def transaction_problems(history: History, *, wanted: int, failures_allowed: bool) -> list[str]:
-    """What is wrong with the history of a transactional producer."""
+    """Return the problems in the history of a transactional producer."""
     found = list(history.errors)
     if len(history.prepared) < wanted:
         found.append(f"only {len(history.prepared)} of {wanted} sends were acknowledged")
@@ -190,7 +195,7 @@ def transaction_problems(history: History, *, wanted: int, failures_allowed: boo
     withdrawn = [key for key in history.received if history.prepared.get(key, 0) % 2]
     if withdrawn:
         found.append(f"{len(withdrawn)} rolled back and consumed: {_some(withdrawn)}")
-    # A send that was tried again after an unknown outcome may have left two half messages.
+    # A send that was retried after an unknown outcome may have left two half messages.
     twice = [key for (key, _half), places in history.committed.items() if len(places) > 1]
     if twice:
         found.append(f"{len(twice)} stored twice: {_some(twice)}")

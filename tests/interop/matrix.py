@@ -1,7 +1,7 @@
-"""Which feature of which client is tried, and how: `run.py --list`, and docs/from-rocketmq.md.
+"""The features that are tested with each client, for `run.py --list` and docs/from-rocketmq.md.
 
-A feature is *proven* by a scenario or a check of that name. Both have a calm run and one with the
-leader killed in the middle, unless said otherwise.
+A feature is *proven* by the scenario or check with the given name. Unless stated otherwise, each
+runs once undisturbed and once with the leader killed midway.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from attrs import field, frozen
 
 STEADY, SQL, REQUEST, TRANSACTIONS = "steady", "sql", "request", "transactions"
 SCENARIOS = frozenset({STEADY, SQL, REQUEST, TRANSACTIONS})
-"""These have programs of several roles; whatever else is a check."""
+"""The scenarios, which run programs in several roles. Every other name is a check."""
 
 FEATURES: Mapping[str, str] = {
     "send, consume by push": STEADY,
@@ -37,23 +37,23 @@ FEATURES: Mapping[str, str] = {
     "namespaces": "namespace",
     "retry policies of groups": "retry-policy",
 }
-"""What it is, and what proves it."""
+"""The description of each feature, and the scenario or check that proves it."""
 
 
 @frozen(kw_only=True)
 class Client:
-    """What a client is tried with. `lacks` says why not, by what would prove it."""
+    """The tests that run with a client. `lacks` gives the reason for each test that does not."""
 
     name: str
     title: str
     proven: frozenset[str]
     lacks: Mapping[str, str] = field(factory=dict)
     remarks: Mapping[str, str] = field(factory=dict)
-    """What is other than one would think, by what proves it."""
+    """Remarks on unexpected behaviour, keyed by scenario or check."""
     only_calm: frozenset[str] = frozenset()
-    """Scenarios that are not tried with the leader killed; `remarks` says why."""
+    """The scenarios that do not run with a leader kill. `remarks` gives the reason."""
     tracer_follows: bool = True
-    """Whether its traces come again once there is another leader."""
+    """Whether the client's tracing resumes after a leader change."""
 
 
 _EVERYWHERE = frozenset({STEADY, "tags", "delay", "retry", "orderly", "broadcast"})
@@ -136,7 +136,7 @@ CLIENTS = (JAVA, JAVA_55, JAVA_49, GO, NODE, PYTHON)
 
 
 def table(clients: Sequence[Client]) -> str:
-    """The features of the clients, in Markdown, with the reasons below."""
+    """Return a Markdown table of the clients' features, followed by the reasons."""
     notes: dict[str, int] = {}
 
     def cell(client: Client, proof: str) -> str:

@@ -1,7 +1,8 @@
-"""Apache's mqadmin against a cluster: one subcommand after the other, and what it has to print.
+"""Runs the subcommands of Apache's mqadmin against a cluster and checks their output.
 
-The subcommands run in one process (`mqadmin/`), each as if it had one of its own. A consumer of
-Java's client is online while they do. The table in docs/from-rocketmq.md says which are here.
+The subcommands run in one process (`mqadmin/`), but each behaves as if it had its own. A Java
+consumer is online while they run. The table in docs/from-rocketmq.md lists the subcommands that are
+covered.
 """
 
 from __future__ import annotations
@@ -23,30 +24,31 @@ from security import Access, SecureAccess, environment
 from dledger_py.cluster.local import LocalCluster
 
 COMMAND_LIMIT_S = 40.0
-"""Several wait some seconds for their own threads to end."""
+"""The timeout of a subcommand. Several wait a few seconds for their own threads to exit."""
 
 WAIT_LIMIT_S = 30.0
-"""For what a consumer or a name server has to learn first."""
+"""How long to retry a step that depends on a consumer or a name server learning of a change."""
 
 MESSAGES = 12
 
 
 @frozen
 class Step:
-    """A subcommand with its arguments, and patterns that its output must have, each on a line.
+    """A subcommand with its arguments, and patterns that must each match a line of its output.
 
-    Words in braces are known from the cluster, or are named groups of patterns before.
-    `routed` is the address with id 0 in routes, and `listed` the last one that mqadmin finds in a
-    cluster. Both are the stable address if there is one, or else the leader and a follower.
-    `AS USER SECRET` is no subcommand: it sets the credentials for those that follow.
+    Words in braces are replaced by facts about the cluster, or by named groups of earlier patterns.
+    `routed` is the address with id 0 in routes, and `listed` is the last address that mqadmin finds
+    in a cluster. Both are the stable address if there is one. Otherwise they are the leader and a
+    follower. `AS USER SECRET` is not a subcommand; it sets the credentials for the steps that
+    follow.
     """
 
     command: str
     expected: tuple[str, ...]
     eventually: bool = False
-    """Whether to ask again until it is so, as others have to do something first."""
+    """Whether to retry until the output matches, because another process has to act first."""
     needs_leader: bool = False
-    """Whether the output is only as expected if `routed` leads to the leader."""
+    """Whether the output matches only if `routed` points to the leader."""
 
 
 def step(
@@ -176,7 +178,7 @@ STEPS = (
     step("statsAll -t orders", r"^orders +shop +0 +\d\S+ +\d\S+ +12 +12 *$", eventually=True),
     step("cloneGroupOffset -s shop -d audit -t orders -o true", r"^clone group offset success"),
     step("brokerConsumeStats -b {routed}", r"^orders +audit +broker-a +3 +3 +3 +0 "),
-    # Resets: the consumer is online, and gets all of it again.
+    # Offset resets. The consumer is online, and receives all messages again.
     step(
         "resetOffsetByTime -g shop -t orders -s 0",
         *(rf"^broker-a +{queue} +0 *$" for queue in range(4)),
@@ -207,7 +209,7 @@ STEPS = (
     step("exportMetadata -c DefaultCluster -f {folder}", r"^export {folder}/metadata.json success"),
     step("exportConfigs -c DefaultCluster -f {folder}", r"^export {folder}/configs.json success"),
     step("exportMetrics -c DefaultCluster -f {folder}", r"^export {folder}/metrics.json success"),
-    # Replication and cleaning up.
+    # Replication and cleanup.
     step(
         "haStatus -c DefaultCluster",
         r"^#MasterAddr\s+{routed}$",
@@ -232,7 +234,7 @@ STEPS = (
     step("cleanExpiredCQ -c DefaultCluster", r"^success"),
     step("deleteExpiredCommitLog -c DefaultCluster", r"^success"),
     step("cleanUnusedTopic -c DefaultCluster", r"^success"),
-    # What is not there says what to do instead.
+    # Unsupported subcommands say what to do instead.
     step("resetMasterFlushOffset -b {follower} -o 0", r"CODE: 3 .* haStatus shows them"),
     step(
         "getColdDataFlowCtrInfo -b {leader}",
@@ -242,7 +244,7 @@ STEPS = (
         "setCommitLogReadAheadMode -b {leader} -m 1",
         r"CODE: 3 .*; the log is read in contiguous chunks",
     ),
-    # Away with it.
+    # Deletion.
     step(
         "deleteSubGroup -c DefaultCluster -g audit -r true", r"^delete subscription group \[audit\]"
     ),
@@ -257,18 +259,18 @@ FILES = {
     "topics.json": '[{"topicName":"listed-1","perm":6},{"topicName":"listed-2","perm":4}]',
     "groups.json": '[{"groupName":"listed","retryMaxTimes":3}]',
 }
-"""What some steps read from the folder."""
+"""The files that some steps read from the working directory."""
 
 
 @define
 class MQAdminRun:
-    """Every step in turn."""
+    """Runs every step in order."""
 
     cluster: LocalCluster
     folder: Path
     tool: Program
     java: Program
-    """The client of the same version."""
+    """The client with the same version as mqadmin."""
     access: Access
     steps: Sequence[Step]
     known: dict[str, str] = field(factory=dict)
@@ -292,8 +294,8 @@ class MQAdminRun:
                 await producer.wait_end(WAIT_LIMIT_S)
             async with self._client("consumer", {"count": 10**6}), self._started():
                 await self._consumed(1)
-                for each in self.steps:
-                    await self._do(each)
+                for next_step in self.steps:
+                    await self._do(next_step)
         except* ScenarioFailed as group:
             self.problems += [str(error) for error in group.exceptions]
         return Result(
@@ -320,11 +322,11 @@ class MQAdminRun:
             "folder": str(self.folder),
         }
 
-    async def _do(self, each: Step) -> None:
+    async def _do(self, current: Step) -> None:
         try:
-            command = each.command.format(**self.known)
+            command = current.command.format(**self.known)
         except KeyError as error:
-            self.problems.append(f"{each.command}: nothing before it told {error}")
+            self.problems.append(f"{current.command}: nothing before it told {error}")
             return
         if command.startswith("CONSUMED "):
             await self._consumed(int(command.split()[1]))
@@ -335,10 +337,10 @@ class MQAdminRun:
         deadline = trio.current_time() + WAIT_LIMIT_S
         while True:
             output = await self._ask(command)
-            missing = [pattern for pattern in each.expected if not self._find(pattern, output)]
+            missing = [pattern for pattern in current.expected if not self._find(pattern, output)]
             if not missing:
                 return
-            if not each.eventually or trio.current_time() > deadline:
+            if not current.eventually or trio.current_time() > deadline:
                 lines = "\n    ".join([f"no line matches {missing}", *output.splitlines()[:20]])
                 self.problems.append(f"{command}: {lines}")
                 return
@@ -371,14 +373,14 @@ class MQAdminRun:
             return text.decode(errors="replace").replace("\r", "")
         raise ScenarioFailed(f"{command}: no end within {COMMAND_LIMIT_S:g} s")
 
-    async def _consumed(self, often: int) -> None:
-        """Wait until every message of `orders` was consumed so often."""
+    async def _consumed(self, times: int) -> None:
+        """Wait until every message in `orders` has been consumed this many times."""
         with trio.move_on_after(WAIT_LIMIT_S):
-            while len(self.consumed) < MESSAGES or min(self.consumed.values()) < often:
+            while len(self.consumed) < MESSAGES or min(self.consumed.values()) < times:
                 self._news = trio.Event()
                 await self._news.wait()
             return
-        raise ScenarioFailed(f"not consumed {often} times: {self.consumed}")
+        raise ScenarioFailed(f"not consumed {times} times: {self.consumed}")
 
     def _hear(self, line: dict[str, object]) -> None:
         match line:
@@ -406,7 +408,7 @@ class MQAdminRun:
 
     @asynccontextmanager
     async def _client(self, role: str, options: dict[str, object]) -> AsyncIterator[Running]:
-        """Java's client, until the end of the block."""
+        """Run the Java client for the duration of the block."""
         folder = self.folder / role
         folder.mkdir()
         given = options | {
@@ -442,7 +444,7 @@ async def _killed_after(
             stdout=subprocess.PIPE,
             stderr=stderr,
             env=env,
-            cwd=folder,  # consumerStatus writes into it
+            cwd=folder,  # consumerStatus writes into this directory.
         )
     try:
         yield process

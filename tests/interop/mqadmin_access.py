@@ -1,4 +1,4 @@
-"""mqadmin's subcommands for users and policies, and the effect of each on the user `alice`."""
+"""Steps that test mqadmin's user and policy subcommands by their effect on the user `alice`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def _alice_sends(secret: str, expected: str) -> tuple[Step, ...]:
 
 
 def _alice_asks(secret: str, expected: str) -> tuple[Step, ...]:
-    """For the route: a producer does not tell why it has none."""
+    """Return steps that request the route, because a producer does not report why it has none."""
     return (
         step(f"AS alice {secret}"),
         step("topicRoute -t orders", expected, eventually=True),
@@ -28,7 +28,7 @@ def _without(text: str) -> str:
 
 SENT, REFUSED = r" SEND_OK ", r"CODE: 16 "
 EVERYWHERE = (r" to {routed} success", r" to {listed} success", _without("CODE"))
-"""With -c, mqadmin sends a change to each address it finds, and stops at the first refusal."""
+"""With -c, mqadmin sends a change to each address that it finds, and stops at the first error."""
 
 ACCESS_STEPS = (
     step("createUser -c DefaultCluster -u alice -p first-secret", *EVERYWHERE),
@@ -72,7 +72,7 @@ ACCESS_STEPS = (
     step("updateUser -b {leader} -u alice -t Super", REFUSED),
     step("createAcl -b {follower} -s User:alice -r * -a All -d Allow", REFUSED),
     step("AS operator {secret}"),
-    # Changes of a user.
+    # Changes to a user.
     step("updateUser -c DefaultCluster -u alice -p second-secret", *EVERYWHERE),
     *_alice_asks("first-secret", REFUSED),
     *_alice_sends("second-secret", SENT),

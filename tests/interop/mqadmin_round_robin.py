@@ -1,6 +1,6 @@
-"""Apache's mqadmin through HAProxy in round-robin mode, which `make test-stable-clients` runs.
+"""Tests Apache's mqadmin through HAProxy in round-robin mode.
 
-The file's name keeps it out of `make test`.
+`make test-stable-clients` runs it. The file's name keeps it out of `make test`.
 """
 
 from mqadmin import STEPS, MQAdminRun
@@ -10,7 +10,7 @@ from security import OPEN
 from tests.e2e.round_robin import open_round_robin_cluster
 
 
-async def test_every_step_holds_whichever_member_the_balancer_picks(tmp_path):
+async def test_every_step_passes_whichever_member_the_balancer_picks(tmp_path):
     java = next(program for program in PROGRAMS if program.name == "java")
     steps = [step for step in STEPS if not step.needs_leader]
     async with open_round_robin_cluster(tmp_path / "cluster") as cluster:

@@ -1,4 +1,4 @@
-"""The oldest release of each remoting client. They only start, send and consume."""
+"""The oldest release of each remoting client. These are tested only for sending and consuming."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ PYTHON_0315 = Program(
 
 
 def oldest_of(clients: Sequence[str], *, secure: bool) -> list[Program]:
-    """The programs that belong to these clients. Java cannot sign before 4.4.0."""
+    """Return the oldest releases of these clients. Java cannot sign requests before 4.4.0."""
     programs = {
         "java": JAVA_44 if secure else JAVA_40,
         "go": GO_200,

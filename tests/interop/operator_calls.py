@@ -1,7 +1,7 @@
-"""Requests of tools that a broker relays to a running consumer: its state, and consuming one
-message.
+"""Checks the admin requests that a broker relays to a running consumer.
 
-An answer that does not come from the consumer itself is an error.
+The requests query the consumer's state or make it consume one message. A response that does not
+come from the consumer itself is an error.
 """
 
 from __future__ import annotations
@@ -26,12 +26,14 @@ from dledger_py.remoting.wire.properties import KEYS, TAGS, encode
 DIRECT_KEY = "direct-000000"
 STORED_TIMEOUT_S = 15.0
 CONSUMED = ("CR_SUCCESS", 0)
-"""Java writes the name, Go the number."""
+"""Java writes the name, and Go writes the number."""
 
 
 async def ask_consumers(access: Access, namesrv: str, topic: str, group: str) -> list[str]:
-    """What is wrong with the answers of the group's consumers, asked through every member and
-    the stable address."""
+    """Query the group's consumers through every member and the stable address.
+
+    Return the problems with their responses.
+    """
     admin = access.admin(namesrv)
     route = await admin.topic_route(topic)
     members = (await admin.cluster_info()).broker_addr_table
@@ -49,7 +51,7 @@ async def ask_consumers(access: Access, namesrv: str, topic: str, group: str) ->
 
 
 async def send_one(access: Access, namesrv: str, topic: str) -> None:
-    """A message that is no request, to the leader of one of the topic's brokers."""
+    """Send an ordinary message to the leader of one of the topic's broker groups."""
     route = await access.admin(namesrv).topic_route(topic)
     async with access.open_connection(route.broker_datas[0].broker_addrs[0]) as leader:
         await _send(leader, topic)
@@ -66,7 +68,7 @@ async def _send(connection: Connection, topic: str) -> str:
 
 
 async def _wait_stored(connection: Connection, msg_id: str) -> None:
-    """A follower has the message a moment later."""
+    """Wait until the message is stored, which happens slightly later on a follower."""
     request = ViewMessage(offset=parse_offset_message_id(msg_id)[2])
     with trio.fail_after(STORED_TIMEOUT_S):
         while (await connection.call(request, accept=(0, 1))).code != 0:  # noqa: ASYNC110
@@ -82,8 +84,8 @@ async def _ask_through(connection: Connection, topic: str, group: str, msg_id: s
         running = await connection.call(
             GetConsumerRunningInfo(consumer_group=group, client_id=client.client_id)
         )
-        # Each language has a dialect of its own here, and brokers do not look into it. Go's client
-        # fails to write some figures (NaN), and says so.
+        # Each language uses its own format here, and brokers do not parse it. The Go client cannot
+        # serialise some values (NaN), and reports that in a remark.
         known = "json marshal error" in (running.remark or "")
         if not known and not (b'"subscriptionSet"' in running.body and subscribed in running.body):
             found.append(

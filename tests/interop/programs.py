@@ -1,4 +1,4 @@
-"""The client programs and what each can do. chaos/apache/programs.py builds the main six."""
+"""The client programs and their capabilities. chaos/apache/programs.py builds the main six."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from matrix import (
 )
 
 HERE = Path(__file__).parent
-sys.path.append(str(HERE.resolve().parents[1]))  # the package `chaos` is not installed
+sys.path.append(str(HERE.resolve().parents[1]))  # The package `chaos` is not installed.
 
 from chaos.apache.programs import BUILD, LAUNCHERS, call  # noqa: E402
 from chaos.apache.programs import BuildFailed as BuildFailed  # noqa: E402
 
 
 class Transport(Enum):
-    """The best that a client can do, and the mode that the servers have for it."""
+    """The most secure transport that a client supports, and the servers' TLS mode for it."""
 
     VERIFIED = "TLS enforcing; the client verifies the certificate's chain, not its host name"
     UNVERIFIED = "TLS enforcing; the client CANNOT VERIFY the certificate"
@@ -39,9 +39,12 @@ class Transport(Enum):
 
 @frozen(kw_only=True)
 class Program:
-    """One client. `command` is given the folder for what it writes; `creates_topics` tells whether
-    it relies on the broker to create them on use, `gives_ids` whether its messages have one by
-    which a broker detects what is sent again."""
+    """The test program for one client.
+
+    `command` receives the directory for the program's output. `creates_topics` is true if the
+    client relies on the broker to create topics on first use. `gives_ids` is true if its messages
+    have ids that let a broker detect duplicates.
+    """
 
     client: Client
     tools: tuple[str, ...]
@@ -51,7 +54,7 @@ class Program:
     gives_ids: bool = True
     transport: Transport = Transport.PLAIN
     unsigned_checks: tuple[str, ...] = ()
-    """In these the client ignores its credentials, so they need an open cluster."""
+    """The checks in which the client ignores its credentials, so they need an unsecured cluster."""
 
     @property
     def name(self) -> str:
@@ -59,9 +62,9 @@ class Program:
 
     @property
     def checks(self) -> list[str]:
-        """What its role `check` can try."""
+        """The features that the program can test in its role `check`."""
         proofs = FEATURES.values()
-        return [each for each in proofs if each in self.client.proven and each not in SCENARIOS]
+        return [proof for proof in proofs if proof in self.client.proven and proof not in SCENARIOS]
 
     def tries(self, scenario: str, *, killed: bool) -> bool:
         client = self.client
@@ -95,8 +98,8 @@ def _tool_jars(version: str) -> Path:
 def _mqadmin_command(folder: Path, jars: Path = BUILD / "mqadmin" / "lib") -> Sequence[str]:
     classpath = f"{BUILD / 'mqadmin' / 'mqadmin.jar'}:{jars}/*"
     own = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]
-    own.append(f"-Drocketmq.home.dir={folder}")  # it signs as conf/tools.yml there says
-    namesrv = "-Drocketmq.namesrv.addr=NAMESRV"  # filled in when the program starts
+    own.append(f"-Drocketmq.home.dir={folder}")  # It signs with the keys in conf/tools.yml.
+    namesrv = "-Drocketmq.namesrv.addr=NAMESRV"  # This is filled in when the program starts.
     return ["java", "-Xmx256m", *own, namesrv, "-cp", classpath, "interop.MQAdmin"]
 
 
@@ -116,7 +119,7 @@ PROGRAMS = (
     _program(JAVA_55, transport=Transport.VERIFIED),
     _program(JAVA_49, transport=Transport.VERIFIED),
     _program(GO, unsigned_checks=("topics",)),
-    # ali-ons refuses to send to a topic without a route
+    # ali-ons refuses to send to a topic without a route.
     _program(NODE, gives_ids=False, creates_topics=False),
     _program(PYTHON),
 )
@@ -129,7 +132,7 @@ GO_SNAPSHOT = Program(
     unsigned_checks=("topics",),
     command=lambda folder: [str(BUILD / "go213" / "interop")],
 )
-"""For runs with TLS, which 2.1.2 lacks."""
+"""The Go client for runs with TLS, which 2.1.2 does not support."""
 
 TOOLS = {
     "java": Program(
@@ -147,4 +150,4 @@ TOOLS = {
         command=partial(_mqadmin_command, jars=_tool_jars("5.5.0")),
     ),
 }
-"""Apache's mqadmin, no client that sends or consumes, by the program of the same version."""
+"""The versions of Apache's mqadmin, keyed by the client program with the same version."""

@@ -1,4 +1,4 @@
-"""Apache's proxy in front of a cluster, and a client of RocketMQ 5 that knows only the proxy."""
+"""Tests a RocketMQ 5 client through Apache's proxy in front of a cluster."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ CHECKS: Mapping[str, str] = {
     "delay": "DELAY",
     "transaction": "TRANSACTION",
 }
-"""What the client tries, each with a topic and a group of that name, and the topic's kind."""
+"""The client's checks and their topic types. Each has a topic and a consumer group of its name."""
 
 START_LIMIT_S = 180
 CHECK_LIMIT_S = 150
@@ -36,7 +36,7 @@ STARTED = b"rocketmq-proxy startup successfully"
 
 
 def build() -> None:
-    """The proxy with what it needs, and the client program."""
+    """Build the proxy with its dependencies, and the client program."""
     jars = f"-DoutputDirectory={BUILD / 'proxy'}"
     goal = ["dependency:copy-dependencies", "-DincludeScope=runtime", jars]
     call(["mvn", "-q", "-B", *goal], HERE / "proxy")
@@ -45,7 +45,7 @@ def build() -> None:
 
 @frozen(kw_only=True)
 class ProxyRun:
-    """Every check in turn, through one proxy."""
+    """Runs every check in order through one proxy."""
 
     cluster: LocalCluster
     folder: Path
@@ -66,7 +66,7 @@ class ProxyRun:
 
     @asynccontextmanager
     async def open_proxy(self) -> AsyncIterator[str]:
-        """Where it serves clients."""
+        """Run the proxy and yield its client endpoint."""
         ports = PortReservations()
         grpc, remoting = ports.take_any(), ports.take_any()
         settings = {
@@ -91,7 +91,7 @@ class ProxyRun:
                 stderr=subprocess.STDOUT,
                 env={"PATH": os.environ["PATH"], "ROCKETMQ_HOME": str(self.folder)},
                 check=False,
-                deliver_cancel=_kill,  # it takes long over its own end
+                deliver_cancel=_kill,  # A graceful shutdown takes a long time.
             )
             process = await nursery.start(start)
             assert process.stdout is not None

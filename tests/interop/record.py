@@ -1,9 +1,9 @@
-"""Record what unmodified clients say to a broker: `python tests/interop/record.py [CLIENT …]`.
+"""Record the requests of unmodified clients: `python tests/interop/record.py [CLIENT …]`.
 
-Each client sends and consumes, and tries some of its features, against a cluster of one broker,
-with a tap in between. What it asked the broker, byte for byte, and the shapes of the answers are
-kept in `recorded/CLIENT.json`; `test_recorded.py` asks a broker the same again. The frames of one
-kind are much alike, so only the first of each connection are kept.
+Each client sends, consumes and uses some of its features against a single broker, through a
+recording proxy (a tap). The exact bytes of its requests and the shapes of the responses are saved
+in `recorded/CLIENT.json`, which `test_recorded.py` replays. Frames of the same kind are very
+similar, so only the first few on each connection are kept.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ KEPT = dict.fromkeys(SENDS, SENDS_KEPT) | dict.fromkeys(PULLS, 8)
 OTHERS_KEPT = 2
 QUERY_OFFSET = 14
 STEADY = frozenset({0, 22})
-"""Codes of answers that do not depend on who came first: done, and nothing found."""
+"""The response codes that do not depend on timing: `SUCCESS` and `QUERY_NOT_FOUND`."""
 
 ONE_WAY = 2
 OURS = "PYTHON"
-"""The language that our own tools name."""
+"""The language that our own tools report."""
 
 _PREFIX = struct.Struct(">II")
 
@@ -54,12 +54,13 @@ class Exchange:
     body: bytes
     answer: dict[str, object] | None = None
     held: bool = False
-    """Perhaps: something was sent before it was answered."""
+    """Whether the request may have been suspended, because a message was sent before its response.
+    """
 
 
 @define
 class Recorder:
-    """Everything that was asked and answered through the taps of one client, in order."""
+    """Records all requests and responses that pass through the taps of one client, in order."""
 
     exchanges: list[Exchange] = field(factory=list)
     _connections: int = 0
@@ -70,10 +71,10 @@ class Recorder:
 
     def sent_after(self, exchange: Exchange) -> bool:
         later = self.exchanges[self.exchanges.index(exchange) + 1 :]
-        return any(json.loads(each.header)["code"] in SENDS for each in later)
+        return any(json.loads(other.header)["code"] in SENDS for other in later)
 
     def kept(self) -> list[Exchange]:
-        """The first of each kind, and only what was answered at once whatever came before."""
+        """Return the first exchanges of each kind whose responses do not depend on timing."""
         seen: Counter[tuple[object, ...]] = Counter()
         kept = []
         for exchange in self.exchanges:
@@ -86,7 +87,7 @@ class Recorder:
             if code in PULLS and (exchange.held or str(fields.get("queueOffset")) != "0"):
                 continue
             if code == QUERY_OFFSET and (exchange.answer or {}).get("code") == 0:
-                continue  # for what has been committed, which may be among what is not kept
+                continue  # The offset may come from a commit that is not kept.
             batch = str(fields.get("batch", fields.get("m")))
             kind = exchange.connection, code, header["flag"], batch
             seen[kind] += 1
@@ -97,7 +98,7 @@ class Recorder:
 
 @define
 class Tap:
-    """Passes frames on, and tells what it saw; `rewritten` may change the body of an answer."""
+    """Forwards and records frames. `rewritten` may change the body of a response."""
 
     target: tuple[str, int]
     recorder: Recorder | None = None
@@ -151,7 +152,7 @@ class Tap:
 
 
 async def frames(stream: trio.SocketStream) -> AsyncIterator[tuple[bytes, bytes]]:
-    """Header and body of every frame, until the connection ends."""
+    """Yield the header and body of every frame until the connection closes."""
     buffer = b""
     while True:
         while len(buffer) >= 8:
@@ -176,7 +177,7 @@ async def _pass_on(stream: trio.SocketStream, header: bytes, body: bytes) -> Non
 
 
 async def record(program: Program, folder: Path) -> list[Result]:
-    """Play what is to be recorded, and write it down if all went well."""
+    """Run the scenarios to be recorded, and save the recording if they all pass."""
     recorder = Recorder()
     results: list[Result] = []
     topics: list[str] = []
@@ -224,7 +225,7 @@ async def record(program: Program, folder: Path) -> list[Result]:
 
 
 def _file(client: str, topics: Sequence[str], exchanges: Sequence[Exchange]) -> str:
-    """One exchange a line."""
+    """Format a recording with one exchange per line."""
     lines = ",\n".join(json.dumps(_written(exchange)) for exchange in exchanges)
     head = f'"client": {json.dumps(client)},\n"topics": {json.dumps(topics)}'
     return f'{{{head},\n"exchanges": [\n{lines}\n]}}\n'

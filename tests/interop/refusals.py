@@ -1,5 +1,7 @@
-"""A producer whose credentials or TLS settings are wrong stores nothing; with the right ones the
-same producer does."""
+"""Checks that a producer with wrong credentials or TLS settings stores nothing.
+
+The same producer must succeed with the right settings.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +24,24 @@ LOGGED = {
     "wrong secret": "wrong signature",
     "no signature": "no access key",
 }
-"""Clients hide a name server's refusal behind "no route", so the reason is read in its log."""
+"""The expected log text for each case. Clients report a name server's denial as "no route", so the
+reason is read from the server's log.
+"""
 
 TRYING_S = 6
-"""Long enough for a JVM on a busy machine to open its TLS connections and be refused."""
+"""Long enough for a JVM on a busy machine to open its TLS connections and be rejected."""
 LIMIT_S = 90.0
 """A client whose connection is closed waits for several timeouts before its send fails."""
 
 
 def nothing_refused(program: Program, access: SecureAccess) -> Result:
-    """Clients pass over many refusals in silence, such as that of a commit. Not counted: the
-    driver's own requests, while it waits for the name server to learn a user."""
+    """Check that the servers logged no denial, because clients ignore many, such as for commits.
+
+    The driver's own requests are not counted. They are denied until the name server knows a new
+    user.
+    """
     own = ("request 105: unknown access key", f"'Topic:{PROBE}'")
-    problems = tuple(sorted(each for each in access.refusals() if not each.endswith(own)))
+    problems = tuple(sorted(refusal for refusal in access.refusals() if not refusal.endswith(own)))
     return Result(
         client=program.name,
         scenario="nothing refused",
@@ -57,7 +64,7 @@ class Refusals:
         )
         writer = await access.create_user("writer", {f"Topic:{TOPIC}": "Pub"})
         reader = await access.create_user("reader", {f"Topic:{TOPIC}": "Sub"})
-        # Wrong signatures lock a user out for a minute, so they get a user of their own.
+        # Wrong signatures lock a user out for a minute, so this case has a separate user.
         mistaken = await access.create_user("mistaken", {f"Topic:{TOPIC}": "Pub"})
         self.folder.mkdir()
         wrong = {
@@ -95,7 +102,9 @@ class Refusals:
             problems.append(f"{acked} acknowledged, {stored} stored, not {wanted}: {said[-600:]}")
         elif not wanted and '"event":"failed"' not in events:
             problems.append(f"the client reports no failed send: {said[-600:]}")
-        if case in LOGGED and not any(LOGGED[case] in each for each in self.access.refusals()):
+        if case in LOGGED and not any(
+            LOGGED[case] in refusal for refusal in self.access.refusals()
+        ):
             problems.append(f"no server has logged {LOGGED[case]!r}")
         return Result(
             client=self.program.name,

@@ -1,15 +1,18 @@
-"""Unmodified clients against a cluster of ours: `make interop`, or `python run.py --help`.
+"""Test unmodified clients against our cluster: `make interop`, or `python run.py --help`.
 
-Builds the programs, starts three brokers and a name server, and lets each client send and consume:
-steady first, then choosing by an SQL92 expression, then with the leader killed in the middle
-(failover); and requests and replies, both ways. Then each of its features is tried, and tried again
-with the leader killed halfway (killed), mqadmin is asked for all it can do, and a client of
-RocketMQ 5 consumes through Apache's proxy. The oldest release of each client sends and consumes.
-The gRPC clients come last. Ends with 0 if all that was acknowledged was consumed, every request was
-replied to, no pause was too long and every feature held, with 1 if not, with 2 if it could not be
-tried. Everything has a deadline.
+This program builds the client programs, and starts three brokers and a name server. Each client
+then sends and consumes in several scenarios: undisturbed (steady), with an SQL92 filter, and with
+the leader killed midway (failover). Request-reply is tested with and without a kill. Each feature
+of the client is then checked, and checked again with the leader killed halfway (killed). After
+that, the mqadmin subcommands run, a RocketMQ 5 client consumes through Apache's proxy, and the
+oldest release of each client sends and consumes. The gRPC clients run last. Every step has a
+deadline.
 
-With --secure the servers enforce access control and TLS, and each program is a normal user.
+The exit code is 0 if every acknowledged message was consumed, every request got a reply, no pause
+was too long and every feature worked. It is 1 if any of these failed, and 2 if the tests could not
+run.
+
+With --secure, the servers enforce access control and TLS, and each program is a normal user.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ FAILOVERS = {
     "request-failover": REQUEST,
     "transactions-failover": TRANSACTIONS,
 }
-"""With the leader killed in the middle."""
+"""The scenarios in which the leader is killed midway."""
 
 TOLD = tuple(
     name
@@ -68,30 +71,35 @@ FIXTURE, OLDEST, NAMES = "fixture", "oldest", write_only_names.SCENARIO
 OF_CLIENTS = (*TOLD, CHECKED, KILLED, REFUSED)
 SCENARIOS = (*OF_CLIENTS, OLDEST, MQADMIN, USERS, DECISIONS, PROXY, FIXTURE, NAMES, *grpc.SCENARIOS)
 GRPC = "grpc"
-"""Stands for all scenarios of the gRPC clients."""
+"""The name that selects all scenarios of the gRPC clients."""
 
 KINDS = {TRANSACTIONS: TransactionScenario}
 
 STEADY_LIMIT_S = 60
 CHECK_LIMIT_S = 120
-"""Go's ordered consumer does not unlock a queue that a rebalance takes from it: the queue rests
-until that lock is over, after 60 s; its next look may be 20 s later."""
+"""The time limit for a check. Go's ordered consumer does not unlock a queue that it loses in a
+rebalance, so the queue is idle until the lock expires after 60 s. The next attempt to lock it may
+be 20 s later.
+"""
 
 FAILOVER_LIMIT_S = 150
 """Without a stable address, a client needs up to 30 s to find the new leader."""
 
 PAUSE_MARGIN_S = 3.0
-"""Added to the limits of `make chaos`: these programs sleep for 0.5 s after a failed send, and
-several clusters and JVMs start on the same machine in the meantime."""
+"""The allowance added to the limits of `make chaos`. These programs sleep for 0.5 s after a failed
+send, and several clusters and JVMs start on the same machine in the meantime.
+"""
 
 REPLY_TIMEOUT_S = 10.0
 """A requester waits this long for a reply that was lost with the leader."""
 
 FAILOVER_INTERVAL_MS = 20
-"""Slow enough that the leader dies among the sends, not after them."""
+"""A send interval that is long enough for the leader to die during the sends, not after them."""
 
 SQL_INTERVAL_MS = 5
-"""Slow enough that the consumer waits for some of the messages, and skips others in its wait."""
+"""A send interval that is long enough for the consumer to wait for some messages, and to skip
+others while it waits.
+"""
 
 SQL_EXPRESSION = "TAGS = 'interop' AND third IN ('0', '1') AND number >= 10"
 
@@ -101,7 +109,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.list:
         print(table(CLIENTS))
         return 0
-    programs = [each for each in (*PROGRAMS, GO_SNAPSHOT) if each.name in options.clients]
+    programs = [program for program in (*PROGRAMS, GO_SNAPSHOT) if program.name in options.clients]
     if set(options.scenarios) <= {OLDEST, *grpc.SCENARIOS}:
         programs = []
     try:
@@ -111,7 +119,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return 0
         BUILD.mkdir(exist_ok=True)
         folder = Path(tempfile.mkdtemp(prefix="run-", dir=BUILD))
-        _say(f"logs and data are in {folder}")
+        _print(f"logs and data are in {folder}")
         results = trio.run(_run, options, programs, folder)
     except (BuildFailed, ClusterError) as error:
         print(f"interop: {error}", file=sys.stderr)
@@ -124,9 +132,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     if options.secure:
         for program in programs:
-            _say(f"{program.name}: access control enforcing; {program.transport.value}")
+            _print(f"{program.name}: access control enforcing; {program.transport.value}")
             for check in program.unsigned_checks:
-                _say(f"  left out: {check}, whose requests the client does not sign")
+                _print(f"  left out: {check}, whose requests the client does not sign")
     code = _report(results)
     if code == 0 and not options.keep:
         shutil.rmtree(folder)
@@ -138,7 +146,9 @@ async def _run(
 ) -> list[Result]:
     if options.namesrv is not None:
         return [
-            await _played(_told(program, STEADY, options, options.namesrv, folder))
+            await _run_scenario(
+                _message_scenario(program, STEADY, options, options.namesrv, folder)
+            )
             for program in programs
         ]
     results: list[Result] = []
@@ -152,15 +162,15 @@ async def _run(
     if _proxy_wanted(options):
         results += await _proxy(options, folder)
     if NAMES in options.scenarios and options.groups == 1 and not options.secure:
-        _say(f"{NAMES} …")
-        results += _with_problems_said(await write_only_names.run(programs, folder))
+        _print(f"{NAMES} …")
+        results += _print_problems(await write_only_names.run(programs, folder))
     if _fixture_wanted(options):
         results.append(await _fixture(folder))
     return results + await grpc.run(options, folder)
 
 
 async def _client(program: Program, options: argparse.Namespace, folder: Path) -> list[Result]:
-    """Most of a scenario's time is spent waiting, so `--jobs` clusters share the scenarios."""
+    """Run a client's scenarios on `--jobs` clusters, because scenarios spend most time waiting."""
     trials = [
         partial(_scenario, program, name, options)
         for name in TOLD
@@ -195,7 +205,7 @@ async def _client(program: Program, options: argparse.Namespace, folder: Path) -
                     )
                 )
             if job == 1 and REFUSED in options.scenarios and isinstance(access, SecureAccess):
-                _say(f"{program.name}: {REFUSED} …")
+                _print(f"{program.name}: {REFUSED} …")
                 last.extend(
                     await Refusals(program, access, folder / f"{program.name}-{REFUSED}").run()
                 )
@@ -203,11 +213,11 @@ async def _client(program: Program, options: argparse.Namespace, folder: Path) -
     async with trio.open_nursery() as nursery:
         for job in range(max(1, min(options.jobs, len(trials)))):
             nursery.start_soon(work, job + 1)
-    return [results[number] for number in sorted(results)] + _with_problems_said(last)
+    return [results[number] for number in sorted(results)] + _print_problems(last)
 
 
 def _setup(options: argparse.Namespace) -> Setup:
-    """Without a stable address, the producers of a single group rely on write-only names."""
+    """Return the set-up. A single group without a stable address uses write-only names."""
     return Setup(
         stable_address=options.stable_address,
         groups=options.groups,
@@ -218,7 +228,7 @@ def _setup(options: argparse.Namespace) -> Setup:
 def _pause_limit(program: Program, name: str, options: argparse.Namespace) -> Limit:
     own = limit(program.name, "kill", _setup(options))
     send_s = own.send_s
-    if FAILOVERS[name] == REQUEST:  # a reply waits for the replier, which is a consumer
+    if FAILOVERS[name] == REQUEST:  # A reply depends on the replier, which is a consumer.
         send_s = max(own.consumer_s, BEHAVIOURS[program.name].announce_s) + REPLY_TIMEOUT_S
     return Limit(send_s=send_s + PAUSE_MARGIN_S, consumer_s=own.consumer_s + PAUSE_MARGIN_S)
 
@@ -231,7 +241,7 @@ def _oldest_wanted(options: argparse.Namespace) -> list[Program]:
 async def _oldest(
     programs: Sequence[Program], options: argparse.Namespace, folder: Path
 ) -> list[Result]:
-    """They share a cluster, in which TLS is permissive."""
+    """Run the oldest releases on one shared cluster with permissive TLS."""
     async with open_cluster(
         folder / f"cluster-{OLDEST}",
         programs[0],
@@ -245,7 +255,7 @@ async def _oldest(
         ]
         if isinstance(access, SecureAccess):
             refused = evolve(nothing_refused(programs[0], access), client=OLDEST)
-            results += _with_problems_said([refused])
+            results += _print_problems([refused])
     return results
 
 
@@ -254,7 +264,7 @@ def _fixture_wanted(options: argparse.Namespace) -> bool:
 
 
 async def _fixture(folder: Path) -> Result:
-    _say("java: against the pytest fixtures …")
+    _print("java: against the pytest fixtures …")
     began_s = trio.current_time()
     tests = Path(__file__).with_name("java_with_fixtures.py")
     command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={folder / FIXTURE}", str(tests)]
@@ -269,41 +279,41 @@ async def _fixture(folder: Path) -> Result:
 
 
 def _proxy_wanted(options: argparse.Namespace) -> bool:
-    """It is Java's, as the client behind it is; and is tried with an open cluster only."""
+    """Check whether to test Apache's proxy, which needs Java and an unsecured cluster."""
     asked = PROXY in options.scenarios and options.namesrv is None and not options.secure
     return asked and "java" in options.clients
 
 
 async def _proxy(options: argparse.Namespace, folder: Path) -> list[Result]:
-    _say("java5: through Apache's proxy …")
+    _print("java5: through Apache's proxy …")
     cluster = LocalCluster(folder / "cluster-proxy", stable_address=options.stable_address)
     async with cluster.running():
         await cluster.wait_leaders()
         results = await ProxyRun(cluster=cluster, folder=folder / "proxy").run()
-    return _with_problems_said(results)
+    return _print_problems(results)
 
 
-def _with_problems_said(results: list[Result]) -> list[Result]:
+def _print_problems(results: list[Result]) -> list[Result]:
     for result in results:
         for problem in result.problems:
-            _say(f"  {result.scenario}: {problem}")
+            _print(f"  {result.scenario}: {problem}")
     return results
 
 
 def _tools_wanted(options: argparse.Namespace) -> list[str]:
-    """They are Java's, need its client beside them, and know one broker group by its name."""
+    """Return the mqadmin scenarios to run. They need the Java client and one broker group."""
     chosen = {MQADMIN, USERS, DECISIONS} & set(options.scenarios)
     asked = chosen and options.namesrv is None and options.groups == 1
     return [name for name in options.clients if name in TOOLS] if asked else []
 
 
 async def _tool(program: Program, options: argparse.Namespace, folder: Path) -> list[Result]:
-    """On clusters of its own: what the steps print depends on all that was done before."""
+    """Run mqadmin on separate clusters, because each step's output depends on earlier steps."""
     tool, results = TOOLS[program.name], []
     for name, steps, secure in ((MQADMIN, STEPS, options.secure), (USERS, ACCESS_STEPS, True)):
         if name not in options.scenarios:
             continue
-        _say(f"{tool.name}: {name} …")
+        _print(f"{tool.name}: {name} …")
         own = folder / f"{program.name}-{name}"
         data = folder / f"cluster-{own.name}"
         async with open_cluster(
@@ -312,9 +322,9 @@ async def _tool(program: Program, options: argparse.Namespace, folder: Path) -> 
             result = await MQAdminRun(cluster, own, tool, program, access, steps).run()
         results.append(evolve(result, scenario=f"{name}, {result.scenario}"))
     if DECISIONS in options.scenarios:
-        _say(f"{tool.name}: {DECISIONS}, --seed {options.seed} …")
+        _print(f"{tool.name}: {DECISIONS}, --seed {options.seed} …")
         results += await trio.to_thread.run_sync(decisions.compare, tool, folder, options.seed)
-    return _with_problems_said(results)
+    return _print_problems(results)
 
 
 async def _check(
@@ -338,7 +348,7 @@ async def _check(
         access=access,
         disturb=kill_leader if scenario == KILLED else None,
     )
-    result = await _played(check)
+    result = await _run_scenario(check)
     await _restart(cluster, killed)
     return result
 
@@ -355,9 +365,9 @@ async def _scenario(
 
     async def kill_leader() -> None:
         killed.append(await cluster.kill_leader())
-        _say(f"  killed the leader, {killed[-1]}")
+        _print(f"  killed the leader, {killed[-1]}")
 
-    scenario = _told(program, name, options, cluster.namesrv_address, folder)
+    scenario = _message_scenario(program, name, options, cluster.namesrv_address, folder)
     scenario.access = access
     scenario.history.groups = options.groups
     if name in FAILOVERS:
@@ -365,15 +375,15 @@ async def _scenario(
         scenario.interval_ms = FAILOVER_INTERVAL_MS
         scenario.limit_s = FAILOVER_LIMIT_S
         scenario.pause_limit = _pause_limit(program, name, options)
-    result = await _played(scenario)
+    result = await _run_scenario(scenario)
     await _restart(cluster, killed)
     return result
 
 
-def _told(
+def _message_scenario(
     program: Program, name: str, options: argparse.Namespace, namesrv: str, folder: Path
 ) -> Scenario:
-    """Programs that say what they send and consume."""
+    """Create a scenario whose programs report the messages that they send and consume."""
     proof = FAILOVERS.get(name, name)
     return KINDS.get(proof, Scenario)(
         program=program,
@@ -390,7 +400,7 @@ def _told(
 
 
 def _is_chosen(key: str) -> bool:
-    """What the expression says, by the key: a producer numbers its messages there."""
+    """Evaluate the SQL92 expression for a key, which contains the message's number."""
     number = int(key.rpartition("-")[2])
     return number % 3 < 2 and number >= 10
 
@@ -402,12 +412,12 @@ async def _restart(cluster: LocalCluster, killed: Sequence[str]) -> None:
     await cluster.wait_preferred()
 
 
-async def _played(scenario: Scenario | Check) -> Result:
+async def _run_scenario(scenario: Scenario | Check) -> Result:
     title = scenario.scenario if isinstance(scenario, Check) else scenario.name
-    _say(f"{scenario.program.name}: {title} …")
+    _print(f"{scenario.program.name}: {title} …")
     result = await scenario.run()
     for problem in result.problems:
-        _say(f"  {scenario.program.name}, {title}: {problem}")
+        _print(f"  {scenario.program.name}, {title}: {problem}")
     return result
 
 
@@ -420,14 +430,14 @@ def _build_all(options: argparse.Namespace, programs: Sequence[Program]) -> None
     for name in _tools_wanted(options):
         _build(TOOLS[name])
     if _proxy_wanted(options) or grpc.DIFFERENTIAL in grpc.wanted(options):
-        _say("building the proxy and its client …")
+        _print("building the proxy and its client …")
         build_proxy()
 
 
 def _build(program: Program) -> None:
     if program.missing_tools:
         raise BuildFailed(f"{program.name} needs {' and '.join(program.missing_tools)} in PATH")
-    _say(f"building the {program.name} programs …")
+    _print(f"building the {program.name} programs …")
     program.build()
 
 
@@ -435,17 +445,17 @@ def _report(results: Sequence[Result]) -> int:
     console = Console(width=150)
     told = [result for result in results if result.history is not None]
     if told:
-        console.print(_table_of_told(told))
+        console.print(_scenario_table(told))
     checked = [result for result in results if result.history is None]
     if checked:
-        console.print(_table_of_checked(checked))
+        console.print(_feature_table(checked))
     failed = sum(bool(result.problems) for result in results)
     print(f"{len(results) - failed} passed, {failed} failed")
     return 1 if failed or not results else 0
 
 
-def _table_of_told(results: Sequence[Result]) -> Table:
-    """Who sent and consumed what."""
+def _scenario_table(results: Sequence[Result]) -> Table:
+    """Build the table of the messages that each client sent and consumed."""
     table = Table("client", "scenario", title="Unmodified clients")
     columns = (
         "brokers",
@@ -479,8 +489,8 @@ def _table_of_told(results: Sequence[Result]) -> Table:
     return table
 
 
-def _table_of_checked(results: Sequence[Result]) -> Table:
-    """Which features of which client held."""
+def _feature_table(results: Sequence[Result]) -> Table:
+    """Build the table of the feature checks that each client passed."""
     clients = list(dict.fromkeys(result.client for result in results))
     table = Table("feature", *clients, title="Features")
     cells = {
@@ -531,7 +541,7 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     return options
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     print(text, flush=True)
 
 

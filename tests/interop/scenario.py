@@ -1,4 +1,4 @@
-"""One client sends and consumes, perhaps disturbed; its programs are started, heard and ended."""
+"""Runs one client's producer and consumer programs, optionally with a fault in between."""
 
 from __future__ import annotations
 
@@ -28,18 +28,21 @@ READY_TIMEOUT_S = 90.0
 ROUTE_TIMEOUT_S = 15.0
 END_TIMEOUT_S = 15.0
 CONSUME_TIMEOUT_S = 75.0
-"""For what was acknowledged to arrive after the last send. A client asks for a new leader every
-30 s, and its consumer may need two rounds: one for the route, one to share out the queues."""
+"""How long to wait for acknowledged messages after the last send. A client looks up the leader
+every 30 s, and its consumer may need two rounds: one for the route and one to rebalance.
+"""
 
 TRANSACTIONS_TIMEOUT_S = 150.0
-"""For every transaction to end: a half message is checked after 6 s, and every 30 s from then on;
-a new leader knows a producer by its heartbeat, up to 30 s after that has asked for the route."""
+"""How long to wait for every transaction to end. A half message is checked after 6 s and then every
+30 s. A new leader learns of a producer from its heartbeat, which can come up to 30 s after the
+producer has refreshed its route.
+"""
 
 TAIL_LINES = 12
 
 
 class ScenarioFailed(Exception):
-    """A program did not do its part; the message says which and shows the end of its logs."""
+    """A program failed. The message names the program and shows the end of its logs."""
 
 
 @frozen(kw_only=True)
@@ -47,16 +50,16 @@ class Result:
     client: str
     scenario: str
     history: History | None
-    """None where the program itself has judged."""
+    """The history, or None if the program verified the result itself."""
     duration_s: float
     problems: tuple[str, ...]
     consumer_pause_s: float | None = None
-    """After the leader was killed, where that is measured."""
+    """The pause after the leader was killed, if it was measured."""
 
 
 @define
 class Running:
-    """One client program that runs."""
+    """A running client program."""
 
     name: str
     process: trio.Process
@@ -86,7 +89,7 @@ class Running:
         raise self.failed(f"not ready within {READY_TIMEOUT_S:g} s")
 
     async def wait_end(self, timeout_s: float) -> None:
-        """Wait until the program has ended well, and its last line was read."""
+        """Wait until the program has exited successfully and its last line has been read."""
         with trio.move_on_after(timeout_s):
             code = await self.process.wait()
             await self._all_heard.wait()
@@ -103,8 +106,11 @@ class Running:
 
 @define
 class Scenario:
-    """`disturb` is called once, when a third of the sends are acknowledged. With `sql`, `history`
-    has to know what it chooses."""
+    """A run of a producer and a consumer.
+
+    `disturb` is called once, when a third of the sends have been acknowledged. If `sql` is set,
+    `history` must know which messages the expression selects.
+    """
 
     program: Program
     name: str
@@ -116,9 +122,9 @@ class Scenario:
     access: Access = OPEN
     disturb: Callable[[], Awaitable[object]] | None = None
     sql: str | None = None
-    """What the consumer subscribes to, instead of the tag."""
+    """The SQL92 expression that the consumer subscribes to instead of the tag."""
     converses: bool = False
-    """One asks and another replies, instead of one sending and another consuming."""
+    """Whether to run a requester and a replier instead of a producer and a consumer."""
     history: History = field(factory=History)
     pause_limit: Limit | None = None
     """The longest pauses that `disturb` may cause."""
@@ -152,7 +158,7 @@ class Scenario:
         )
 
     def _consumer_pause_s(self) -> float | None:
-        """None for transactions and requests, whose deliveries follow other rules."""
+        """Return the consumer's pause, or None for transactions and requests, which differ."""
         if self._disturbed_at_s is None or not self._stream.acknowledged:
             return None
         return effects(self._stream, [self._disturbed_at_s])[0].consumer_pause_s
@@ -177,7 +183,7 @@ class Scenario:
                 await self._finish(producer, consumer)
 
     async def _play_disturbed(self, topic: str, disturb: Callable[[], Awaitable[object]]) -> None:
-        """The consumer starts first, so that its start is not part of its pause."""
+        """Run with a fault. The consumer starts first, so its startup does not count as a pause."""
         await self.access.admin(self.namesrv).update_topic(topic, cluster="DefaultCluster")
         await self._wait_route(topic)
         history = self.history
@@ -204,7 +210,7 @@ class Scenario:
         await consumer.wait_end(END_TIMEOUT_S)
 
     async def _converse(self) -> list[str]:
-        """Requests and replies; then a tool asks the replier through every member."""
+        """Run requests and replies, and then query the replier through every member."""
         topic = f"interop-{self.program.name}-{self.name}"
         found: list[str] = []
         await self.access.admin(self.namesrv).update_topic(topic, cluster="DefaultCluster")
@@ -228,7 +234,7 @@ class Scenario:
         return found
 
     async def _wait_consuming(self, topic: str, replier: Running) -> None:
-        """Wait until the replier has its queues: Go's may take ten seconds for that."""
+        """Wait until the replier has its queues, which can take ten seconds with Go."""
         await send_one(self.access, self.namesrv, topic)
         with trio.move_on_after(READY_TIMEOUT_S):
             await self._wait(lambda: bool(self.history.received), replier)
@@ -236,7 +242,7 @@ class Scenario:
             raise replier.failed(f"it consumed nothing within {READY_TIMEOUT_S:g} s")
 
     async def _wait_route(self, topic: str) -> None:
-        """Wait until the name server knows `topic`: Go's consumer does not start before."""
+        """Wait until the name server knows `topic`. Go's consumer cannot start before that."""
         with trio.move_on_after(ROUTE_TIMEOUT_S):
             while topic not in await self.access.admin(self.namesrv).topic_list():  # noqa: ASYNC110
                 await trio.sleep(0.1)
@@ -245,7 +251,7 @@ class Scenario:
 
     @asynccontextmanager
     async def _started(self, role: str, topic: str) -> AsyncIterator[Running]:
-        """A program that is killed at the end of the block if it still runs."""
+        """Run a program, and kill it at the end of the block if it is still running."""
         folder = self.folder / role
         folder.mkdir(parents=True)
         group = f"{topic}-{role}"
@@ -253,8 +259,9 @@ class Scenario:
             "namesrv": self.namesrv,
             "topic": topic,
             "group": group,
-            # A consumer runs until it is told to end: it may also get sends that were reported
-            # as failed, and would stop short of the last acknowledged one.
+            # A consumer runs until it is told to stop. It may also receive messages whose sends
+            # were reported as failed, so a count would stop it before the last acknowledged
+            # message.
             "count": 0 if role == "consumer" else self.count,
             "interval-ms": self.interval_ms,
             "deadline-s": 10 * self.limit_s if role in ("consumer", "replier") else self.limit_s,
@@ -270,13 +277,13 @@ class Scenario:
             process = await trio.lowlevel.open_process(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, env=env
             )
-        running = Running(f"{self.program.name} {role}", process, folder, self._hear)
+        running = Running(f"{self.program.name} {role}", process, folder, self._handle_line)
         failure: Exception | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(running.listen)
             try:
                 yield running
-            except Exception as error:  # raised below: as it is, not as the nursery's group
+            except Exception as error:  # It is raised below, outside the nursery's exception group.
                 failure = error
             finally:
                 process.kill()
@@ -285,14 +292,14 @@ class Scenario:
         if failure is not None:
             raise failure
 
-    def _hear(self, line: dict[str, object]) -> None:
+    def _handle_line(self, line: dict[str, object]) -> None:
         now_s = time.monotonic()
         self.history.take(line, now_s)
         self._stream.record(line, now_s)
         self._news.set()
 
     async def _wait(self, condition: Callable[[], bool], program: Running) -> None:
-        """Wait until what was heard makes `condition` true, or `program` has ended."""
+        """Wait until the output makes `condition` true, or until `program` exits."""
         while not condition() and program.process.poll() is None:
             self._news = trio.Event()
             with trio.move_on_after(1):
@@ -301,7 +308,7 @@ class Scenario:
 
 @define
 class TransactionScenario(Scenario):
-    """Half messages, and what becomes of them."""
+    """A run that sends half messages and checks their outcomes."""
 
     def _problems(self, *, failures_allowed: bool) -> list[str]:
         history = self.history
@@ -334,8 +341,10 @@ class TransactionScenario(Scenario):
                 await program.wait_end(END_TIMEOUT_S)
 
     async def _wait_none_pending(self, admin: Admin) -> None:
-        """Wait until each transaction has ended: a message of one that was rolled back would have
-        come by then."""
+        """Wait until every transaction has ended.
+
+        A wrongly delivered message from a rolled-back transaction would have arrived by then.
+        """
         while any(  # noqa: ASYNC110
             state.table["transactionsPending"] != "0" for state in await admin.broker_status()
         ):

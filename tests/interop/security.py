@@ -1,4 +1,4 @@
-"""Clusters that are open, or enforce access control and TLS; and how programs get into them."""
+"""Starts unsecured clusters or clusters with access control and TLS, and admits programs to them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ from dledger_py.remoting.secret_files import create_secret_file
 from dledger_py.remoting.wire.schema import Request
 
 PROBE = "no-such-topic"
-"""Each user may ask for its route: the answer shows whether the name server has the policies."""
+"""A topic whose route every user may request. The response shows whether the name server has the
+user's policies.
+"""
 
 CHANGE_TIMEOUT_S = 30.0
 OK, TRY_AGAIN, NO_PERMISSION, NO_TOPIC = 0, 14, 16, 17
@@ -44,7 +46,7 @@ OK, TRY_AGAIN, NO_PERMISSION, NO_TOPIC = 0, 14, 16, 17
 
 @frozen
 class Access:
-    """To an open cluster."""
+    """Access to an unsecured cluster."""
 
     def admin(self, namesrv: str) -> Admin:
         return Admin(namesrv)
@@ -53,7 +55,7 @@ class Access:
         return open_connection(*parse_address(address))
 
     async def admit(self, user: str, grants: Grants) -> Mapping[str, str]:
-        """The environment of a program that may do what `grants` says."""
+        """Return the environment for a program that has the permissions in `grants`."""
         return os.environ
 
 
@@ -62,7 +64,10 @@ OPEN = Access()
 
 @frozen(kw_only=True)
 class SecureAccess(Access):
-    """The driver signs with the cluster's key; each program is a normal user of its own."""
+    """Access to a secured cluster.
+
+    The driver signs with the cluster key, and each program is a separate normal user.
+    """
 
     cluster: LocalCluster
     credentials: Credentials
@@ -82,7 +87,7 @@ class SecureAccess(Access):
         return environment(await self.create_user(user, grants), self.ca)
 
     async def create_user(self, name: str, grants: Grants, kind: str = "Normal") -> Credentials:
-        """Returns once the name server knows the user and its grants."""
+        """Create a user, and return once the name server knows the user and its grants."""
         user = Credentials(access_key=name, secret_key=secrets.token_hex(16))
         entries = tuple(
             PolicyEntryInfo(resource=resource, actions=tuple(actions.split()), decision="Allow")
@@ -101,7 +106,7 @@ class SecureAccess(Access):
         return user
 
     def refusals(self) -> set[str]:
-        """What the servers' logs say they have refused."""
+        """Return the denials in the servers' logs."""
         return {
             "user {user!r}, request {code}: {reason}".format_map(json.loads(line))
             for log in (self.cluster.directory / "logs").glob("*.log")
@@ -114,7 +119,7 @@ class SecureAccess(Access):
 
 
 def environment(user: Credentials | None, ca: Path | None) -> Mapping[str, str]:
-    """Makes a program sign as `user`, and use TLS and trust `ca` as far as its client can."""
+    """Return an environment in which a program signs as `user` and, if it can, trusts `ca`."""
     variables = dict(os.environ)
     if user is not None:
         variables |= {"INTEROP_ACCESS_KEY": user.access_key, "INTEROP_SECRET_KEY": user.secret_key}
@@ -138,7 +143,7 @@ async def open_cluster(
     write_only_names: bool = False,
     settings: Mapping[str, str] = {},
 ) -> AsyncIterator[tuple[LocalCluster, Access]]:
-    """A cluster with leaders. If `secure`, it is as strict as `program` can bear."""
+    """Run a cluster with elected leaders. If `secure`, it is as strict as `program` supports."""
     if secure:
         access = _secured(folder, program, groups)
         cluster = access.cluster

@@ -1,4 +1,4 @@
-"""The parts of an answer that are the same each time: code, fields, kind of body."""
+"""Extracts the stable parts of a response: its code, its field names and the kind of body."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def shape(header: Mapping[str, Any], body: bytes) -> dict[str, object]:
 
 
 def body_shape(body: bytes) -> object:
-    """The properties that all stored messages have, or the keys of a JSON object."""
+    """Return the properties common to all stored messages, or the keys of a JSON object."""
     if not body:
         return NOTHING
     try:
@@ -35,5 +35,5 @@ def body_shape(body: bytes) -> object:
         found = decode_records(body)
     except Malformed:
         return BYTES
-    common = set.intersection(*(set(properties.decode(each.properties)) for each in found))
+    common = set.intersection(*(set(properties.decode(record.properties)) for record in found))
     return {MESSAGES: sorted(common)}

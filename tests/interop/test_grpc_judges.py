@@ -1,4 +1,4 @@
-"""The judges of the gRPC runs find the failures that they are meant to find."""
+"""Tests that the checkers of the gRPC runs detect the failures that they are meant to detect."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The judge of client runs finds the failures that it is meant to find."""
+"""Tests that the checker of client runs detects the failures that it is meant to detect."""
 
 from __future__ import annotations
 
@@ -45,20 +45,20 @@ FAILED: dict[str, object] = {"event": "failed", "key": "f", "error": "no leader"
         ([acked("a"), received("a"), {"event": "surprise"}], "not understood"),
     ],
 )
-def test_a_problem_is_found(lines: list[dict[str, object]], problem: str) -> None:
+def test_a_delivery_problem_is_detected(lines: list[dict[str, object]], problem: str) -> None:
     (found,) = problems(history(*lines), wanted=1, failures_allowed=False)
 
     assert found.startswith(problem)
 
 
-def test_two_groups_may_each_store_what_a_client_tried_at_both() -> None:
+def test_two_broker_groups_may_each_store_a_message_that_was_sent_to_both() -> None:
     both = [received("a"), received("a", 1, 0), received("b")]
     taken = history(acked("a"), acked("b", broker="b"), *both)
 
     assert [] == problems(taken, wanted=2, failures_allowed=True)
 
 
-def test_the_size_of_the_cluster_counts_if_the_client_does_not_name_the_group() -> None:
+def test_the_number_of_groups_limits_copies_if_the_client_does_not_name_the_group() -> None:
     recorded = history(acked("a", broker=""), received("a"), received("a", 1, 0))
     with_one_group = recorded.repeated
     recorded.groups = 3
@@ -66,7 +66,7 @@ def test_the_size_of_the_cluster_counts_if_the_client_does_not_name_the_group() 
     assert (["a"], []) == (with_one_group, recorded.repeated)
 
 
-def test_only_what_was_asked_for_has_to_come_and_may() -> None:
+def test_exactly_the_subscribed_messages_must_arrive() -> None:
     taken = history(acked("a", 0, 1), acked("b", 0, 2), received("a", 0, 1))
     taken.chosen = "a".__eq__
     good = problems(taken, wanted=2, failures_allowed=False)
@@ -88,41 +88,43 @@ REPLIED: dict[str, object] = {"event": "replied", "key": "a"}
         ([received("a"), REPLIED, {"event": "error", "error": "other body"}], "other body"),
     ],
 )
-def test_a_problem_in_a_conversation_is_found(lines: list[dict[str, object]], problem: str) -> None:
+def test_a_request_reply_problem_is_detected(lines: list[dict[str, object]], problem: str) -> None:
     (found,) = conversation_problems(history(*lines), wanted=1, failures_allowed=False)
 
     assert found.startswith(problem)
 
 
-def test_requests_may_fail_while_the_leader_dies_and_then_be_replied_to() -> None:
+def test_requests_may_fail_during_a_failover_and_get_a_reply_later() -> None:
     taken = history(received("a"), FAILED, REPLIED, received("more"))
 
     assert [] == conversation_problems(taken, wanted=1, failures_allowed=True)
 
 
-def test_a_message_stored_twice_is_no_loss() -> None:
-    """Without an id, a retry after an answer that was lost stores it again; the told place must be
-    among them."""
+def test_a_message_stored_twice_is_not_a_loss() -> None:
+    """Without an id, a retry after a lost response stores the message again.
+
+    The acknowledged position must be among the received positions.
+    """
     taken = history(acked("a", 0, 7), received("a", 0, 5), received("a", 0, 7))
     taken.deduplicated = False
 
     assert [] == problems(taken, wanted=1, failures_allowed=False)
 
 
-def test_two_brokers_have_places_of_their_own() -> None:
+def test_positions_on_different_brokers_are_distinct() -> None:
     taken = history(acked("a"), acked("b", broker="b"), received("a"), received("b"))
 
     assert [] == problems(taken, wanted=2, failures_allowed=False)
     assert 2 == taken.brokers
 
 
-def test_failed_sends_are_fine_while_the_leader_dies() -> None:
+def test_failed_sends_are_allowed_during_a_failover() -> None:
     taken = history(acked("a"), FAILED, received("a"))
 
     assert [] == problems(taken, wanted=1, failures_allowed=True)
 
 
-def test_the_longest_pause_lies_between_two_acknowledgements() -> None:
+def test_the_longest_pause_is_measured_between_two_acknowledgements() -> None:
     taken = history(acked("a"), received("a"), received("a"), acked("b"), acked("c"))
 
     assert 3.0 == taken.longest_pause_s
@@ -150,13 +152,13 @@ CHECKED: dict[str, object] = {"event": "checked", "key": "k2"}
         ([prepared(1), {"event": "error", "error": "other body"}], "other body"),
     ],
 )
-def test_a_problem_of_transactions_is_found(lines: list[dict[str, object]], problem: str) -> None:
+def test_a_transaction_problem_is_detected(lines: list[dict[str, object]], problem: str) -> None:
     (found,) = transaction_problems(history(*lines), wanted=1, failures_allowed=False)
 
     assert found.startswith(problem)
 
 
-def test_transactions_that_ended_as_they_should_have_no_problems() -> None:
+def test_transactions_with_the_expected_outcomes_have_no_problems() -> None:
     taken = history(
         *(prepared(number) for number in range(4)),
         *(received(f"k{number}", 0, number) for number in (0, 2)),
@@ -170,7 +172,7 @@ def test_transactions_that_ended_as_they_should_have_no_problems() -> None:
     assert [] == transaction_problems(taken, wanted=4, failures_allowed=False)
 
 
-def test_an_offset_in_a_queue_that_was_not_told_is_a_place_of_its_own() -> None:
+def test_equal_offsets_in_unreported_queues_are_distinct_positions() -> None:
     taken = history(
         *(acked("a", NOT_TOLD, 0), acked("b", NOT_TOLD, 0)),
         *(received("a", 3, 0), received("b", 1, 0)),

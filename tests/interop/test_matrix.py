@@ -1,4 +1,4 @@
-"""The table of clients and features is whole, and the same in the documentation."""
+"""Tests that the table of clients and features is complete and matches the manual."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from tests.interop.matrix import CLIENTS, FEATURES, SCENARIOS, table
 PAGE = Path(__file__).parents[2] / "docs" / "from-rocketmq.md"
 
 
-def test_the_page_has_the_table_that_the_runs_are_made_from() -> None:
+def test_the_manual_contains_the_table_that_drives_the_runs() -> None:
     assert table(CLIENTS) in PAGE.read_text(), "python tests/interop/run.py --list"
 
 
-def test_what_is_not_proven_has_a_reason_and_nothing_else() -> None:
+def test_exactly_the_untested_features_have_a_reason() -> None:
     proofs = set(FEATURES.values())
 
     assert {client.name: proofs for client in CLIENTS} == {
@@ -27,6 +27,6 @@ def test_what_is_not_proven_has_a_reason_and_nothing_else() -> None:
     ]
 
 
-def test_what_is_only_tried_undisturbed_has_a_reason() -> None:
+def test_a_scenario_without_a_leader_kill_has_a_reason() -> None:
     for client in CLIENTS:
         assert client.only_calm <= SCENARIOS & client.proven & set(client.remarks), client.name

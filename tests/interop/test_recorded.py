@@ -1,6 +1,7 @@
-"""What real clients asked a broker once, byte for byte, is answered as it was then.
+"""Replays the recorded requests of real clients and checks that the responses are unchanged.
 
-`record.py` has written it down, with the shapes of the answers. So this needs none of the clients.
+`record.py` saved the requests and the shapes of the responses, so these tests do not need the
+clients.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Peer:
         await self.stream.send_all(size + header + body)
 
     async def answer(self, opaque: int) -> dict[str, object]:
-        """The shape of the answer; what the broker asks by itself meanwhile is left alone."""
+        """Return the shape of the response, ignoring any requests that the broker sends first."""
         while True:
             header, body = await self._frame()
             told = json.loads(header)
@@ -57,27 +58,27 @@ class Peer:
 
 
 @pytest.mark.parametrize("path", RECORDED, ids=lambda path: path.stem)
-async def test_what_a_client_asked_is_answered_as_then(path: Path, tmp_path: Path) -> None:
-    told = json.loads(path.read_text())  # noqa: ASYNC240
+async def test_recorded_requests_get_the_recorded_responses(path: Path, tmp_path: Path) -> None:
+    recording = json.loads(path.read_text())  # noqa: ASYNC240
     async with brokers(tmp_path, 1) as group:
         await group.start()
         leader = await group.wait_leader()
         async with dial(leader) as tool:
-            for topic in told["topics"]:
+            for topic in recording["topics"]:
                 await tool.call(
                     CreateTopic(topic=topic, read_queue_nums=16, write_queue_nums=16, perm=6)
                 )
         async with AsyncExitStack() as opened:
             peers: dict[int, Peer] = {}
-            for exchange in told["exchanges"]:
+            for exchange in recording["exchanges"]:
                 number = exchange["connection"]
                 if number not in peers:
                     stream = await trio.open_tcp_stream(*leader.address)
                     peers[number] = Peer(await opened.enter_async_context(stream))
-                await _again(peers[number], exchange)
+                await _replay(peers[number], exchange)
 
 
-async def _again(peer: Peer, exchange: dict[str, Any]) -> None:
+async def _replay(peer: Peer, exchange: dict[str, Any]) -> None:
     header = exchange["header"].encode()
     asked = json.loads(header)
     await peer.ask(header, base64.b64decode(exchange["body"]))
@@ -89,5 +90,5 @@ async def _again(peer: Peer, exchange: dict[str, Any]) -> None:
     assert exchange["answer"] == answer, exchange["header"]
 
 
-def test_there_are_recordings() -> None:
+def test_recordings_exist() -> None:
     assert RECORDED

@@ -1,7 +1,7 @@
-"""Apache's producers with write-only names and no stable address, while one member is killed.
+"""Tests Apache's producers with write-only names and no stable address while a member is killed.
 
-The member is the leader, and then the follower at the write-only name. It stays down until the
-producer has finished. The expected failures are those of docs/decisions/write-only-names.md.
+The killed member is first the leader, and then the follower at the write-only name. It stays down
+until the producer has finished. docs/decisions/write-only-names.md describes the expected failures.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ QUEUES = 4
 MESSAGES = 90
 LIMIT_S = 90
 INTERVAL_MS = 20
-"""Slow enough that the member dies between the first and the last send."""
+"""A send interval that is long enough for the member to die between the first and the last send."""
 
 RETRIES_SAME_NAME = frozenset({"go"})
 """Go 2.1.2 retries at the next queue, whatever its broker is (`producer/producer.go:331`)."""
@@ -34,8 +34,9 @@ RETRIED_MODES = ("sync", "async", "transaction")
 """Java does not retry one-way sends and sends with a selector."""
 
 TIMES_OUT_IN_FLIGHT = frozenset({"java49"})
-"""If another thread reconnects first, each mode's one send in flight waits until its timeout.
-With Java 5, only the asynchronous send in flight has been seen to do so."""
+"""If another thread reconnects first, the one send that each mode has in flight waits until its
+timeout. With Java 5, this has been observed only for the asynchronous send.
+"""
 
 
 async def run(programs: Sequence[Program], folder: Path) -> list[Result]:
@@ -97,7 +98,7 @@ def _producer(
 
 @define
 class _ProducerScenario(Scenario):
-    """The consumer starts after the producer has finished: the names do not help consumers."""
+    """A scenario whose consumer starts last, because write-only names do not help consumers."""
 
     async def _play(self) -> None:
         topic = f"interop-{self.program.name}-{self.name}"
@@ -125,7 +126,7 @@ async def _send_modes(
     folder: Path,
     kill: Callable[[], Awaitable[None]],
 ) -> Result:
-    """Java sends in every mode: no retried send fails, and no key changes its queue."""
+    """Check in each Java send mode that no retried send fails and no key changes its queue."""
     began = time.monotonic()
     topic = f"modes-{program.name}-{name}"
     await cluster.admin().update_topic(

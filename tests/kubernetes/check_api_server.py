@@ -1,4 +1,4 @@
-"""The API server, the controllers and the scheduler accept the chart's objects. No pod runs."""
+"""Checks that the API server, controllers and scheduler accept the chart. No pod runs."""
 
 import json
 from collections import Counter
@@ -52,7 +52,7 @@ def install_monitoring_kinds(cluster):
 
 
 def wait_placement(cluster, namespace):
-    """The number of brokers on each node, once the scheduler has decided. None means pending."""
+    """Wait for the scheduler, and return the number of brokers per node. None means pending."""
 
     def is_decided(pod):
         message = condition_of(pod, "PodScheduled").get("message", "")
@@ -69,7 +69,7 @@ def wait_placement(cluster, namespace):
 
 
 def identities(cluster, namespace):
-    """The objects that would lose data or their address if they were re-created."""
+    """Return the objects that would lose data or their address if they were re-created."""
     kinds = "statefulsets,services,persistentvolumeclaims"
     found = cluster.run("kubectl", "get", kinds, f"--namespace={namespace}", "--output=json")
     return {item["metadata"]["uid"] for item in json.loads(found.stdout)["items"]}

@@ -1,4 +1,4 @@
-"""What helm renders from the chart, and which values it refuses."""
+"""Checks what Helm renders from the chart, and which values it rejects."""
 
 import subprocess
 
@@ -42,7 +42,7 @@ def test_the_values_in_the_manual_are_accepted(example):
     assert render({}) != render(yaml.safe_load(example))
 
 
-def test_further_settings_keep_their_types(tmp_path):
+def test_additional_settings_keep_their_types(tmp_path):
     settings = {
         "retention_bytes": 1 << 40,
         "auto_create_topics": False,
@@ -66,7 +66,7 @@ def test_adding_a_group_does_not_restart_the_other_servers():
         assert before["StatefulSet", name] == after["StatefulSet", name]
 
 
-def test_a_load_balancer_opens_the_stable_port_and_the_one_two_below(tmp_path):
+def test_a_load_balancer_exposes_the_stable_port_and_its_vip_port(tmp_path):
     networks = ["10.0.8.0/24"]
     values = {
         "groups": [group(host="fd00::7", port=7002, annotations={"own": "1"})],
@@ -146,7 +146,7 @@ BAD_VALUES = [
 
 
 @pytest.mark.parametrize(("values", "message"), BAD_VALUES, ids=[case[1] for case in BAD_VALUES])
-def test_bad_values_are_refused_with_an_explanation(values, message):
+def test_invalid_values_are_rejected_with_an_explanation(values, message):
     done = helm_template(values)
 
     assert 0 != done.returncode

@@ -1,4 +1,4 @@
-"""The chart's pods run as processes, while a client uses them through kube-proxy's Services."""
+"""Runs the chart's pods as processes, while a client uses them through kube-proxy's Services."""
 
 import itertools
 import json
@@ -58,7 +58,7 @@ def traffic_without_failures(client, name_server, groups, record):
 
 @pytest.fixture
 def record(request, capsys):
-    """Shows a client's report in pytest's output."""
+    """Return a function that shows a client's report in pytest's output."""
 
     def show(report):
         with capsys.disabled():
@@ -68,12 +68,12 @@ def record(request, capsys):
 
 
 def client_in_cluster(kubelet):
-    """A client that reaches Services but no pod, so it depends on the stable address."""
+    """Create a client that can reach Services but no pod, so it depends on the stable address."""
     return closing(Sandbox(kubelet.folder / "client", names=kubelet.names, reaches=SERVICE_NETWORK))
 
 
 def client_outside(kubelet):
-    """A client that reaches only the node, and resolves none of the cluster's names."""
+    """Create a client that can reach only the node and cannot resolve the cluster's names."""
     names = kubelet.folder / "public-names"
     write_hosts(names, {EXTERNAL_HOST: NODE_ADDRESS})
     folder = kubelet.folder / "outside"
@@ -110,7 +110,7 @@ def kill_leader(kubelet, traffic, group, stateful_set):
 
 
 def assert_replaced_one_at_a_time(history, pods):
-    """Each pod stopped only after the one before it was ready again. Returns the pauses."""
+    """Assert that each pod stopped only after the previous one was ready, and return the pauses."""
     events = [event for event in history if event[0] in pods]
     expected = [(pod, change) for pod in reversed(pods) for change in ("stopping", "ready")]
     assert expected == [(pod, change) for pod, change, _ in events]
@@ -182,7 +182,7 @@ def test_an_upgrade_needs_a_healthy_group_and_can_add_a_member(cluster, tmp_path
         assert "4 of 4 voters" in helm_test(kubelet)
 
 
-def test_a_group_of_the_previous_manifest_keeps_its_messages(cluster, tmp_path):
+def test_an_upgrade_from_the_previous_manifest_keeps_the_messages(cluster, tmp_path):
     def in_namespace(path):
         text = path.read_text().replace(".dledger.svc", ".previous.svc")
         for spelling in ("namespace: dledger", 'namespace: "dledger"'):
@@ -223,7 +223,7 @@ SECURE = {
 
 
 def create_secrets(cluster, namespace, folder):
-    """Create the Secrets for `SECURE`, for the hosts in the chart's notes. Returns the CA."""
+    """Create the Secrets that `SECURE` needs for the hosts in the chart's notes. Return the CA."""
 
     def create(name, files):
         secret = {"metadata": {"name": name}, "stringData": files}

@@ -3,7 +3,7 @@ import pytest
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory):
-    """The control plane that all checks share. Each check has its own Kubernetes namespace."""
+    """Run the control plane that all checks share. Each check has its own Kubernetes namespace."""
     from tests.kubernetes.control_plane import open_control_plane
     from tests.kubernetes.sandbox import set_up_node
 

@@ -1,6 +1,6 @@
-"""Kubernetes' own control plane and kube-proxy, on the loopback address of this network namespace.
+"""Runs the real Kubernetes control plane and kube-proxy on this namespace's loopback address.
 
-The nodes and the persistent volumes are only objects. `kubelet.py` runs the pods.
+The nodes and the persistent volumes exist only as API objects. `kubelet.py` runs the pods.
 """
 
 import json
@@ -30,7 +30,7 @@ CONTROLLERS = (
 
 
 def wait_until(condition, what):
-    """Poll until `condition` returns something true, and return that."""
+    """Poll until `condition` returns a true value, and return that value."""
     deadline = time.monotonic() + WAIT_S
     while not (result := condition()):
         assert time.monotonic() < deadline, f"waited {WAIT_S} s until {what}"
@@ -39,13 +39,13 @@ def wait_until(condition, what):
 
 
 def condition_of(pod, kind):
-    """One of the conditions in a pod's status; empty if it has none of this kind."""
+    """Return the pod's status condition of this kind, or an empty dict if there is none."""
     conditions = pod["status"].get("conditions", [])
     return next((condition for condition in conditions if condition["type"] == kind), {})
 
 
 class ControlPlane:
-    """A client of the API server: directly, with kubectl and with helm."""
+    """A client that uses the API server directly, with kubectl or with Helm."""
 
     def __init__(self, folder):
         self.folder = folder
@@ -71,7 +71,7 @@ class ControlPlane:
         self.kubeconfig.write_text(json.dumps(config))
 
     def request(self, method, path, body=None):
-        """The response to a request below /api/v1, or None if the object is missing or replaced."""
+        """Send a request under /api/v1. Return None if the object is missing or was replaced."""
         kind = "strategic-merge-patch+json" if method == "PATCH" else "json"
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": f"application/{kind}"}
         connection = HTTPSConnection("127.0.0.1", API_PORT, context=self._tls, timeout=WAIT_S)
@@ -87,7 +87,7 @@ class ControlPlane:
         return json.loads(text)
 
     def items(self, namespace, resource):
-        """The objects of one kind in a namespace, by name."""
+        """Return the objects of one kind in a namespace, keyed by name."""
         found = self.request("GET", f"namespaces/{namespace}/{resource}")["items"]
         return {item["metadata"]["name"]: item for item in found}
 
@@ -121,7 +121,7 @@ class ControlPlane:
 
     @contextmanager
     def third_worker(self):
-        """A node that accepts pods during the block. The pods stay on it afterwards."""
+        """Add a node that accepts pods during the block. The pods stay on it afterwards."""
         self._add_node("worker-3", [])
         yield
         taint = {"key": "retired", "effect": "NoSchedule"}
@@ -154,7 +154,7 @@ class ControlPlane:
 
 @contextmanager
 def open_control_plane(folder):
-    """A cluster with a tainted control plane node and two workers. Its logs are in `folder`."""
+    """Run a cluster with a tainted control plane node and two workers, logging to `folder`."""
     cluster = ControlPlane(folder)
     with ExitStack() as stack:
 

@@ -35,9 +35,10 @@ class Kubelet:
         self.folder = folder
         self.names = folder / "names"
         self.pods = {}
-        """The newest `RunningPod` of each name."""
+        """The newest `RunningPod` for each pod name."""
         self.history = []
-        """Pairs of a pod's name and "ready" or "stopping", with the time of each, in order."""
+        """The "ready" and "stopping" events of all pods in order, with the pod's name and the time.
+        """
         self.closed = threading.Event()
 
     def run(self, threads):

@@ -28,20 +28,20 @@ metadata: {{name: dledger}}
 
 
 def chart_digest():
-    """A digest of the chart's sources, with which a test finds a stale manifest without helm."""
+    """Return a digest of the chart's sources, so a test can detect a stale manifest without Helm."""
     paths = [*CHART.glob("*.yaml"), *CHART.glob("templates/*.yaml"), *CHART.glob("templates/*.tpl")]
     text = "".join(path.read_text() for path in sorted(paths))
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
 def helm_template(values, *options):
-    """The result of `helm template` with these values, whether it succeeded or not."""
+    """Run `helm template` with these values, and return the result even if it failed."""
     command = ["helm", "template", "dledger", CHART, "--namespace=dledger", "--values=-", *options]
     return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)
 
 
 def generate():
-    """The text of the manifest."""
+    """Return the text of the manifest."""
     rendered = helm_template({}, "--no-hooks")
     if rendered.returncode:
         raise RuntimeError(rendered.stderr)
@@ -51,19 +51,19 @@ def generate():
 
 
 def objects_of(text):
-    """The objects of a manifest, by kind and name."""
+    """Return the objects in a manifest, keyed by kind and name."""
     documents = filter(None, yaml.safe_load_all(text))
     return {(document["kind"], document["metadata"]["name"]): document for document in documents}
 
 
 def settings_files_of(objects):
-    """The parsed settings files of a manifest, by name."""
+    """Return the parsed settings files in a manifest, keyed by name."""
     files = objects["ConfigMap", "settings"]["data"]
     return {name: tomllib.loads(text) for name, text in files.items()}
 
 
 def broker_config_of(objects, stateful_set, folder):
-    """The configuration that the first pod of a StatefulSet gets from its file and arguments."""
+    """Return the configuration that a StatefulSet's first pod gets from its file and arguments."""
     (container,) = objects["StatefulSet", stateful_set]["spec"]["template"]["spec"]["containers"]
     _, config, *overrides = [argument.replace("$(INDEX)", "0") for argument in container["args"]]
     path = folder / config.removeprefix("--config=/etc/dledger/")

@@ -46,7 +46,7 @@ def write_hosts(folder, addresses):
 
 
 class Sandbox:
-    """A network namespace with a new address, from which only the network `reaches` is routed."""
+    """A network namespace with a new address and a route only to the network `reaches`."""
 
     def __init__(self, folder, *, names, network=POD_NETWORK, reaches="default"):
         number = next(_numbers)
@@ -69,7 +69,7 @@ class Sandbox:
         """)
 
     def mount_files(self, path, files):
-        """Mount a map from names to bytes as Kubernetes mounts a Secret in a pod with `fsGroup`."""
+        """Mount files, given as bytes by name, as Kubernetes mounts a Secret with `fsGroup`."""
         source = self.folder / path.replace("/", "_")
         source.mkdir(exist_ok=True)
         for name, content in files.items():
@@ -84,7 +84,7 @@ class Sandbox:
         self.mounts[path] = (source, "rw")
 
     def command(self, *arguments):
-        """The command line that runs a program in this sandbox, with the same process id."""
+        """Return a command line that runs a program in this sandbox with the same process id."""
         visible = [*filter(os.path.exists, _SYSTEM_FOLDERS), sys.base_prefix, sys.prefix, ROOT]
         mounts = self.mounts | {str(path): (path, "ro") for path in visible}
         steps = [
@@ -106,7 +106,7 @@ class Sandbox:
         return ["nsenter", f"--net=/run/netns/{self._name}", "unshare", "-m", "sh", "-ec", script]
 
     def run(self, *arguments):
-        """The output of a program, which must succeed."""
+        """Run a program, which must succeed, and return its output."""
         done = subprocess.run(self.command(*arguments), capture_output=True, text=True, timeout=120)
         assert 0 == done.returncode, done.stdout + done.stderr
         return done.stdout

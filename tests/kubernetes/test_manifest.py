@@ -1,4 +1,4 @@
-"""What can be checked of the plain Kubernetes manifest without helm or an API server."""
+"""Tests of the plain Kubernetes manifest that need neither Helm nor an API server."""
 
 import yaml
 
@@ -21,7 +21,7 @@ def test_the_manifest_was_generated_from_the_current_chart():
     assert f"(digest {chart_digest()})" in MANIFEST.read_text(), "Run `make manifest`."
 
 
-def test_the_chart_has_the_version_of_the_package():
+def test_the_chart_version_matches_the_package_version():
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
 
     assert dledger_py.__version__ == chart["version"] == chart["appVersion"]

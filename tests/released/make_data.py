@@ -1,10 +1,11 @@
-"""Fill a cluster with a bit of everything it stores, and pack its folders for `test_data`.
+"""Fill a cluster with every kind of data that it stores, and archive it for `test_data`.
 
-    python -m tests.released.make_data tests/released/0.2.0.tar.xz
+Copy this directory into a checkout of the released version, and run `python -m
+tests.released.make_data tests/released/0.2.0.tar.xz` there.
 
-Run it in a checkout of the released version, into which this folder was copied. The archive holds
-two folders of data, `killed` and `stopped` by how their servers ended, each with `expected.json`.
-The servers enforce access control, with a key that is generated for the archive and packed with it.
+The archive contains two data directories, `killed` and `stopped`, named for how their servers
+exited. Each has an `expected.json`. The servers enforce access control with a key that is generated
+for the archive and included in it.
 """
 
 import json
@@ -32,7 +33,9 @@ MODULES = {"namesrv": "namesrv", "broker": "tests.released.past_broker"}
 KEY_FILE = "cluster.key"
 SECRETS = {name: f"the secret of {name}" for name in ("root", "reader", "former")}
 POPPED_PAIRS = {"shop": "eu_orders", "shop_eu": "orders", "kept-pop": "KeptPopRetry"}
-"""Groups and the topics that they pop. In release 0.2.0 the first two share one retry topic."""
+"""The consumer groups and the topics that they pop. In release 0.2.0, the first two share a retry
+topic.
+"""
 
 
 def access_settings(folder):
@@ -44,7 +47,7 @@ def keys_of(user):
 
 
 async def store(cluster):
-    """Everything once; what must be found again."""
+    """Store every kind of data once, and return what a later release must find."""
     admin = cluster.admin()
     (leader,) = await admin.masters(None, None)
     levels = (await admin.ask(leader, GetFeatureLevel())).header
@@ -72,7 +75,7 @@ async def store(cluster):
         await let_pops_expire(mq, admin)
         await delete_a_topic(mq, admin)
         transaction = mq.transaction("KeptHalf", b"half", keys=["half-1"])
-        await transaction.__aenter__()  # and this process never ends it
+        await transaction.__aenter__()  # This process never ends the transaction.
     return {"messages": messages, "read": read, "feature_level": levels.level}
 
 
@@ -102,7 +105,7 @@ async def store_messages(mq):
 
 
 async def read_some(mq):
-    """A group that has acknowledged seven."""
+    """Create a consumer group that has acknowledged seven messages."""
     read = []
     async with mq.consumer("kept-reader", TOPIC, from_="first", concurrency=1) as messages:
         async for message in messages:
@@ -113,7 +116,7 @@ async def read_some(mq):
 
 
 async def fail_some(mq):
-    """One message comes again in an hour, one is a dead letter."""
+    """Schedule one message for redelivery in an hour, and make another a dead letter."""
     for body in (b"fails", b"hopeless"):
         await mq.send("KeptRetry", body)
     seen = 0
@@ -144,7 +147,7 @@ async def pop(admin, group, topic, *, count, invisible_s):
 
 
 async def let_pops_expire(mq, admin):
-    """Each of the groups has one message in its retry topic."""
+    """Leave one message in the retry topic of each consumer group."""
     for topic in POPPED_PAIRS.values():
         await mq.send(topic, f"retry of {topic}".encode())
     for group, topic in POPPED_PAIRS.items():
@@ -155,7 +158,7 @@ async def let_pops_expire(mq, admin):
 
 
 async def delete_a_topic(mq, admin):
-    """A new topic of this name has to start at offset 3, and without the delayed message."""
+    """Delete a topic. If re-created, it must start at offset 3 without the delayed message."""
     await admin.update_topic("KeptDeleted", read_queues=1, write_queues=1)
     for n in range(3):
         await mq.send("KeptDeleted", b"d%d" % n)

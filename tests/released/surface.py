@@ -1,11 +1,12 @@
-"""What programs and scripts may rely on: public Python names with their arguments, commands with
-their flags, settings of the servers, request codes.
+"""Describes the public interface that programs and scripts may rely on.
 
-    python -m tests.released.surface > tests/released/0.2.0.json
+The interface consists of the public Python names and their arguments, the commands and their flags,
+the server settings and the request codes.
 
-writes the file of the version that is checked out; `test_surface` compares each file with today's
-code. A parameter is written as `name`, `name=` if it may be left out, with a `*` before it if it
-can be given by name only; `*args` and `**kwargs` stand as they are.
+`python -m tests.released.surface > tests/released/0.2.0.json` writes the file for the version that
+is checked out, and `test_surface` compares each such file with the current code. A parameter is
+written as `name`, or as `name=` if it is optional. A leading `*` marks a keyword-only parameter.
+`*args` and `**kwargs` appear unchanged.
 """
 
 import importlib
@@ -40,7 +41,7 @@ SERVERS = {"broker": BrokerConfig, "namesrv": NamesrvConfig, "proxy": ProxyConfi
 
 
 def surface():
-    """All of it, as JSON has it."""
+    """Return the whole interface as JSON data."""
     import_vocabulary()
     return {
         "python": {name: _module(importlib.import_module(name)) for name in MODULES},
@@ -51,7 +52,7 @@ def surface():
 
 
 def taken_away(old, new):
-    """What was possible in `old` and is not in `new`, one line each."""
+    """Describe everything that `old` offers and `new` does not, with one line per item."""
     lost = []
     for module, names in old["python"].items():
         there = new["python"].get(module, {})
@@ -84,16 +85,19 @@ def _lost_of_name(path, was, now):
 
 
 def call_works(old, new):
-    """Whether every call that fits the parameters `old` fits `new`; None is no callable."""
+    """Check whether every call that fits the parameters `old` also fits `new`.
+
+    None stands for something that is not callable.
+    """
     if old is None:
         return True
     if new is None:
         return False
     if any(variadic not in new for variadic in old if _is_variadic(variadic)):
         return False
-    named = [each for each in old if not _is_variadic(each)]
-    known = {each.strip("*="): each for each in new if not _is_variadic(each)}
-    positions = [each.strip("=") for each in new if not each.startswith("*")]
+    named = [parameter for parameter in old if not _is_variadic(parameter)]
+    known = {parameter.strip("*="): parameter for parameter in new if not _is_variadic(parameter)}
+    positions = [parameter.strip("=") for parameter in new if not parameter.startswith("*")]
     for at, parameter in enumerate(named):
         name = parameter.strip("*=")
         by_position = not parameter.startswith("*")
@@ -104,7 +108,7 @@ def call_works(old, new):
                 return False
         elif parameter.endswith("=") and not known[name].endswith("="):
             return False
-    before = {each.strip("*=") for each in named}
+    before = {parameter.strip("*=") for parameter in named}
     return all(each.endswith("=") or name in before for name, each in known.items())
 
 
@@ -125,9 +129,9 @@ def _described(value):
     if not inspect.isclass(value):
         return {"bases": [], "call": _parameters(value), "members": {}}
     fields = {
-        each.name: None
-        for each in getattr(value, "__attrs_attrs__", ())
-        if not each.name.startswith("_")
+        attribute.name: None
+        for attribute in getattr(value, "__attrs_attrs__", ())
+        if not attribute.name.startswith("_")
     }
     members = {name: _member(value, name) for name in dir(value) if not name.startswith("_")}
     bases = [base.__name__ for base in value.__mro__[1:] if base.__name__ != "object"]
@@ -152,7 +156,7 @@ def _parameters(function):
         signature = inspect.signature(function)
     except (TypeError, ValueError):
         return None
-    return [_parameter(each) for each in signature.parameters.values()]
+    return [_parameter(parameter) for parameter in signature.parameters.values()]
 
 
 def _parameter(parameter):
@@ -177,10 +181,10 @@ def _commands(command, path):
 
 def _settings(config, above=""):
     attrs.resolve_types(config)
-    for each in attrs.fields(config):
-        yield above + each.name
-        if attrs.has(each.type):
-            yield from _settings(each.type, f"{above}{each.name}.")
+    for attribute in attrs.fields(config):
+        yield above + attribute.name
+        if attrs.has(attribute.type):
+            yield from _settings(attribute.type, f"{above}{attribute.name}.")
 
 
 if __name__ == "__main__":

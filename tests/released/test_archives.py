@@ -1,4 +1,4 @@
-"""What a wheel holds that is built from the source archive, with a compiler and without."""
+"""Tests of the contents of a wheel built from the source archive, with and without a compiler."""
 
 import os
 import shutil
@@ -15,7 +15,9 @@ FOLDERS = ("dledger_py", "broker", "namesrv")
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("compiler", ["cc", "no-such-compiler"])
-def test_a_wheel_holds_the_servers_and_one_top_level_name(tmp_path: Path, compiler: str) -> None:
+def test_a_wheel_contains_the_servers_under_one_top_level_package(
+    tmp_path: Path, compiler: str
+) -> None:
     for folder in FOLDERS:
         built = shutil.ignore_patterns("__pycache__", "*.so")
         shutil.copytree(ROOT / folder, tmp_path / folder, symlinks=True, ignore=built)
@@ -30,7 +32,7 @@ def test_a_wheel_holds_the_servers_and_one_top_level_name(tmp_path: Path, compil
     with ZipFile(*tmp_path.glob("dist/*-cp311-abi3-*.whl")) as wheel:
         files = {name for name in wheel.namelist() if ".dist-info/" not in name}
 
-    found = (path.relative_to(ROOT) for each in FOLDERS for path in (ROOT / each).rglob("*.*"))
+    found = (path.relative_to(ROOT) for folder in FOLDERS for path in (ROOT / folder).rglob("*.*"))
     sources = [
         path for path in found if path.suffix in (".py", ".pyi", ".html", ".css", ".js", ".svg")
     ]

@@ -1,4 +1,4 @@
-"""What a released version stored, killed or stopped in good order, is all there in this one."""
+"""Tests that this version reads all data that a release stored before it was killed or stopped."""
 
 import json
 import tarfile
@@ -22,12 +22,12 @@ AS_OLD_AS_IT_IS = {
     "retention_hours": "0",
     "transaction_hours_max": "1000000",
     "transaction_check_max": "1000",
-    "transaction_check_interval_ms": "500",  # the first check may come before the producer
+    "transaction_check_interval_ms": "500",  # The first check may precede the producer.
 }
 
 
 async def read(mq, group, topic, count):
-    """The first messages that a consumer of this group gets, acknowledged."""
+    """Consume, acknowledge and return the first messages for this consumer group."""
     found = []
     async with mq.consumer(group, topic, from_="first") as messages:
         while len(found) < count:
@@ -38,7 +38,7 @@ async def read(mq, group, topic, count):
 
 
 async def read_all(mq, topic):
-    """What a topic holds, queue by queue."""
+    """Return all messages in a topic, queue by queue."""
     found = []
     for queue in await mq.queues(topic):
         offset = await mq.min_offset(topic, queue.queue_id)
@@ -51,7 +51,7 @@ async def read_all(mq, topic):
 
 
 async def read_popped(mq, group, topic, count):
-    """The first messages that a pop consumer of this group gets, acknowledged."""
+    """Pop, acknowledge and return the first messages for this consumer group."""
     found = []
     async with mq.pop_consumer(group, topic, invisible_s=60) as messages:
         while len(found) < count:
@@ -66,7 +66,7 @@ def bodies(messages):
 
 
 async def check_users(cluster):
-    """Users, their secrets and their policies are listed and enforced."""
+    """Check that users, their secrets and their policies are listed and enforced."""
     admin, address = cluster.admin(), cluster.namesrv_address
     assert [
         User(name="former", enabled=False),
@@ -97,15 +97,15 @@ async def check_users(cluster):
 
 
 async def check_pop_retries(mq):
-    """Each group gets its own retry, also where two groups shared a retry topic."""
-    # The message of `shop` comes first in the shared topic, so `shop_eu` has to pass over it.
+    """Check that each group gets its own retry, even if two groups shared a retry topic."""
+    # The message for `shop` comes first in the shared topic, so `shop_eu` has to skip it.
     for group, topic in reversed(POPPED_PAIRS.items()):
         (message,) = await read_popped(mq, group, topic, 1)
         assert (topic, f"retry of {topic}".encode()) == (message.topic, message.body)
 
 
 async def check_feature_level_2(mq, admin):
-    """The level is kept, and so is the offset at which a deleted topic ended."""
+    """Check that the feature level and the end offset of a deleted topic are preserved."""
     (leader,) = await admin.masters(None, None)
     assert (await admin.ask(leader, GetFeatureLevel())).header.level >= 2
     await admin.update_topic("KeptDeleted", read_queues=1, write_queues=1)
@@ -115,7 +115,7 @@ async def check_feature_level_2(mq, admin):
 
 @pytest.mark.parametrize("ended", ["killed", "stopped"])
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
-async def test_everything_that_a_release_stored_is_there(archive, ended, tmp_path) -> None:
+async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_path) -> None:
     with tarfile.open(archive) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         tar.extractall(tmp_path)
@@ -153,10 +153,11 @@ async def test_everything_that_a_release_stored_is_there(archive, ended, tmp_pat
             (group,) = await group_settings(admin, "kept-settings")
 
     assert sorted(expected["messages"]) == sorted(
-        [each.message_id, each.body.decode(), each.tag, each.keys[0]] for each in kept
+        [message.message_id, message.body.decode(), message.tag, message.keys[0]]
+        for message in kept
     )
-    assert {"a b|c"} == {each.properties["odd"] for each in kept}
-    read_before, read_now = set(expected["read"]), {each.keys[0] for each in rest}
+    assert {"a b|c"} == {message.properties["odd"] for message in kept}
+    read_before, read_now = set(expected["read"]), {message.keys[0] for message in rest}
     assert (7, 9, set()) == (len(read_before), len(read_now), read_before & read_now)
     assert [b"b0", b"b1", b"b2", b"b3", b"b4"] == bodies(batch)
     assert [b"in an hour"] == bodies(due) == bodies(delayed)

@@ -1,4 +1,4 @@
-"""What a released version offered, every later one offers."""
+"""Tests that this version offers the complete public interface of every release."""
 
 import json
 from pathlib import Path
@@ -11,17 +11,17 @@ RELEASES = sorted(Path(__file__).parent.glob("*.json"))
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
-def test_nothing_that_a_release_offered_is_taken_away(release) -> None:
+def test_nothing_is_removed_from_a_released_interface(release) -> None:
     assert [] == taken_away(json.loads(release.read_text()), surface())
 
 
 @pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
-def test_each_release_has_its_surface_and_its_data(release) -> None:
+def test_each_release_has_an_interface_file_and_a_data_archive(release) -> None:
     files = Path(__file__).parent.glob(f"{release}.*")
     assert {f"{release}.json", f"{release}.tar.xz"} == {path.name for path in files}
 
 
-def test_each_kind_of_loss_is_found() -> None:
+def test_each_kind_of_removal_is_detected() -> None:
     offered = surface()
     left = json.loads(json.dumps(offered))
     del left["python"]["dledger_py.client"]["connect"]
@@ -63,5 +63,5 @@ def test_each_kind_of_loss_is_found() -> None:
         ("*args", "a=", False),
     ],
 )
-def test_a_call_that_fitted_once_fits(old, new, works) -> None:
+def test_signature_compatibility_is_evaluated_correctly(old, new, works) -> None:
     assert works == call_works(old.split(), new.split())

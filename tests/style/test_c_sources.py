@@ -1,6 +1,6 @@
-"""The C code means the same with the headers of every Python, so one wheel serves all of them.
+"""Tests that the C code behaves the same with any Python's headers, so one wheel fits all.
 
-`make test-wheel` proves it with real interpreters.
+`make test-wheel` verifies this with real interpreters.
 """
 
 import re
@@ -10,15 +10,17 @@ FOLDER = Path(__file__).resolve().parents[2] / "dledger_py" / "native"
 COMMENT = re.compile(r"/\*.*?\*/", re.DOTALL)
 CODE = "\n".join(COMMENT.sub("", file.read_text()) for file in sorted(FOLDER.glob("*.[ch]")))
 
-# Those of the limited API that Python 3.11's headers rename under PY_SSIZE_T_CLEAN.
+# The limited API functions that Python 3.11's headers rename under PY_SSIZE_T_CLEAN.
 FORMAT_FUNCTION = re.compile(
     r"\b(PyArg_(?:Va)?Parse\w*|Py_(?:Va)?BuildValue|PyObject_Call(?:Function|Method))\("
 )
 
 
 def test_no_macro_returns_a_constant_without_a_reference() -> None:
-    """Some headers assume that None, True and False are immortal, which they are not in Python
-    3.11. Write `return Py_NewRef(Py_None)`."""
+    """Some headers assume that None, True and False are immortal, but in Python 3.11 they are not.
+
+    Write `return Py_NewRef(Py_None)` instead of the macro.
+    """
     assert [] == re.findall(r"\bPy_RETURN_\w+", CODE)
 
 
@@ -29,5 +31,5 @@ def test_functions_with_a_format_are_called_by_their_size_t_names() -> None:
 
 
 def test_only_the_shared_header_includes_python() -> None:
-    """It selects the limited API first."""
+    """The shared header selects the limited API before it includes Python.h."""
     assert 1 == CODE.count("<Python.h>")

@@ -1,4 +1,4 @@
-"""The tests, scripts and planted bugs that docs/development/known-mistakes.md names exist."""
+"""Tests that the tests, scripts and planted bugs in docs/development/known-mistakes.md exist."""
 
 import ast
 import re

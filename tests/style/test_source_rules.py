@@ -1,7 +1,7 @@
-"""The rules of style that a machine can check.
+"""The style rules that can be checked automatically.
 
-A rule is a function from one parsed source file to its complaints. The last tests feed each rule a
-bad example, which proves that the rule works.
+A rule is a function that takes a parsed source file and yields its violations. The last tests pass
+a bad example to each rule to prove that the rule works.
 """
 
 import ast
@@ -26,7 +26,7 @@ MACHINE_PATH = re.compile(r"(?<![\w.])/(home|root|Users|work)/\w")
 MODULE_LINES_MAX = 550
 FUNCTION_LINES_MAX = 90
 BROAD_EXCEPT_ALLOWED = {
-    # Any exception may arrive here, and it ends one connection, child or process only.
+    # These modules catch any exception, so that it ends only one connection, child or process.
     "broker/app.py",
     "broker/context.py",
     "broker/monitoring/monitor.py",
@@ -34,7 +34,7 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/cli/main.py",
     "dledger_py/client/transport/connection.py",
     "dledger_py/client/transport/loop_thread.py",
-    "dledger_py/client/transactions.py",  # what a user's `check` raises
+    "dledger_py/client/transactions.py",  # A user's `check` may raise anything.
     "dledger_py/console/app.py",
     "dledger_py/console/server.py",
     "dledger_py/console/web_server.py",
@@ -58,7 +58,7 @@ BROAD_EXCEPT_ALLOWED = {
 
 @cache
 def sources(*folders: str) -> list[Path]:
-    """The Python files, without those in hidden folders: they were built or installed."""
+    """Return the Python files, except those in hidden directories, which are built or installed."""
     found = (path for folder in folders for path in (ROOT / folder).rglob("*.py"))
     return sorted(path for path in found if "/." not in f"/{name_of(path)}")
 
@@ -79,7 +79,7 @@ def nodes_of(tree: ast.Module) -> list[ast.AST]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _without_garbage_collection() -> Iterator[None]:
-    """The collector would scan a million syntax nodes again and again, in later tests too."""
+    """Disable the collector, which would repeatedly scan a million syntax nodes in later tests too."""
     gc.disable()
     yield
     tree_of.cache_clear()
@@ -88,7 +88,7 @@ def _without_garbage_collection() -> Iterator[None]:
 
 
 def module_of(path: Path) -> str:
-    """The name to import it by: the servers' folders are linked into `dledger_py`."""
+    """Return a file's import name. The servers' directories are linked into `dledger_py`."""
     name = name_of(path).removesuffix(".py").replace("/", ".")
     return f"dledger_py.{name}" if name.startswith(("broker.", "namesrv.")) else name
 
@@ -142,7 +142,7 @@ def broad_excepts_stand_at_edges(tree: ast.Module, name: str) -> Iterator[str]:
     if name in BROAD_EXCEPT_ALLOWED or name.startswith(("chaos/", "bench/")):
         return
     for node in nodes_of(tree):
-        if not isinstance(node, ast.ExceptHandler) or _raises_again(node):
+        if not isinstance(node, ast.ExceptHandler) or _reraises(node):
             continue
         kinds = node.type.elts if isinstance(node.type, ast.Tuple) else [node.type]
         if any(
@@ -153,7 +153,7 @@ def broad_excepts_stand_at_edges(tree: ast.Module, name: str) -> Iterator[str]:
             yield f"{node.lineno}: a broad except outside a supervisor or an edge"
 
 
-def _raises_again(handler: ast.ExceptHandler) -> bool:
+def _reraises(handler: ast.ExceptHandler) -> bool:
     last = handler.body[-1]
     return isinstance(last, ast.Raise) and last.exc is None
 
@@ -194,7 +194,7 @@ def test_modules_are_short_and_named_for_their_subject() -> None:
     assert ([], []) == (vague, long)
 
 
-def test_todos_have_an_owner_and_no_path_is_of_one_machine() -> None:
+def test_todos_have_an_owner_and_no_path_is_machine_specific() -> None:
     folders = (*PACKAGES, "tests", "examples", "docs")
     texts = [
         path
@@ -215,8 +215,8 @@ def test_todos_have_an_owner_and_no_path_is_of_one_machine() -> None:
 
 
 def test_every_module_is_used() -> None:
-    """A module that nothing imports is dead, unless a program starts there."""
-    imported = {"dledger_py.testing.plugin"}  # by pytest
+    """A module that is never imported is dead code, unless it is a program's entry point."""
+    imported = {"dledger_py.testing.plugin"}  # pytest imports this.
     for path in sources(*PACKAGES, "tests", "examples"):
         for node in nodes_of(tree_of(path)):
             if isinstance(node, ast.Import):
@@ -238,7 +238,7 @@ def test_tests_wait_for_conditions_and_do_not_sleep() -> None:
     sleeping = [
         f"{name_of(path)}:{node.lineno}"
         for path in sources("tests")
-        if path.parent != ROOT / "tests" / "interop" / "python"  # an application, as those in Java
+        if path.parent != ROOT / "tests" / "interop" / "python"  # This is an application.
         for node in nodes_of(tree_of(path))
         if isinstance(node, ast.Call)
         and isinstance(node.func, ast.Attribute)

@@ -1,4 +1,4 @@
-"""What assertions accept, and what their failures say."""
+"""Tests of the assertion helpers and their failure messages."""
 
 from datetime import timedelta
 
@@ -21,7 +21,7 @@ def failure(assertion, *arguments, **options):
     return str(raised.value)
 
 
-def test_a_failure_shows_the_way_of_the_message(rocketmq, mq):
+def test_a_failure_shows_the_history_of_the_message(rocketmq, mq):
     mq.send("Orders", b"broken", keys=["o-1"], queue=0, delay=timedelta(hours=2))
     rocketmq.clock.advance(hours=2)
     with mq.consumer("billing", "Orders") as messages:
@@ -58,7 +58,7 @@ def test_a_failure_names_the_likely_mistake(rocketmq, mq):
         rocketmq.assert_not_delivered("Orders", key=["o-1"])
 
 
-def test_a_given_cluster_shows_only_the_messages_of_this_test(rocketmq, mq):
+def test_an_external_cluster_shows_only_the_messages_of_the_current_test(rocketmq, mq):
     mq.send("Orders", b"earlier", queue=0)
     with running(open_external(rocketmq.address, None), timeout_s=30) as given:
         given.create_topic("Orders", queues=1)
@@ -67,7 +67,9 @@ def test_a_given_cluster_shows_only_the_messages_of_this_test(rocketmq, mq):
         with mq.consumer("billing", "Orders") as messages:
             for outcome in ("ack", "ack", "reject", "nack"):
                 getattr(messages.receive(30), outcome)()
-        assert [b"good", b"bad", b"retried"] == [each.body for each in given.messages("Orders")]
+        assert [b"good", b"bad", b"retried"] == [
+            message.body for message in given.messages("Orders")
+        ]
         given.assert_delivered("Orders", b"good", to="billing")
         given.assert_not_delivered("Orders", b"retried", to="billing")
         given.assert_dead_letter("billing", b"bad")

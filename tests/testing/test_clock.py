@@ -1,4 +1,4 @@
-"""Virtual time, with clients whose reactions are still on their way."""
+"""Tests of advancing virtual time while client requests are still in flight."""
 
 import threading
 from contextlib import asynccontextmanager
@@ -40,11 +40,11 @@ async def test_one_advance_takes_a_worker_through_all_retries(rocketmq, monkeypa
             await rocketmq.clock.advance(hours=4, minutes=40, **PATIENT)
             assert [] == await rocketmq.dead_letters()
             await rocketmq.clock.advance(hours=3, **PATIENT)
-            assert [17] == [each.reconsume_times for each in await rocketmq.dead_letters()]
+            assert [17] == [message.reconsume_times for message in await rocketmq.dead_letters()]
             messages.stop()
 
 
-async def test_a_retry_that_becomes_due_between_two_steps_is_waited_for(rocketmq, monkeypatch):
+async def test_advance_waits_for_a_retry_that_becomes_due_between_two_steps(rocketmq, monkeypatch):
     step = Clock._step
 
     async def step_then_stall(clock, broker, step_ms):
@@ -65,11 +65,11 @@ async def test_a_retry_that_becomes_due_between_two_steps_is_waited_for(rocketmq
             (await anext(messages)).nack()
             tasks.start_soon(fail_slowly, messages)
             await rocketmq.clock.advance(minutes=5, **PATIENT)
-            assert 4 * 20 == len(await rocketmq.messages("Audit"))  # at 0:10, 0:40, 1:40 and 3:40
+            assert 4 * 20 == len(await rocketmq.messages("Audit"))  # At 0:10, 0:40, 1:40 and 3:40.
             messages.stop()
 
 
-def test_an_assertion_moves_the_clock_for_a_worker_that_starts_late(rocketmq):
+def test_an_assertion_advances_the_clock_for_a_worker_that_starts_late(rocketmq):
     def work():
         with sync.connect(rocketmq.address, timeout_s=30) as mq:
             mq.send("Orders", b"broken")
@@ -85,7 +85,7 @@ def test_an_assertion_moves_the_clock_for_a_worker_that_starts_late(rocketmq):
     rocketmq.assert_not_delivered("Orders", b"later")
 
 
-def test_a_nack_and_a_one_way_send_arrive_before_the_clock_moves(rocketmq):
+def test_a_nack_and_a_one_way_send_arrive_before_the_clock_advances(rocketmq):
     with sync.connect(rocketmq.address, timeout_s=30) as mq:
         mq.send_oneway("Orders", b"x", properties={"DELAY": "17"})
         rocketmq.clock.advance(HOUR, patience_s=0)
@@ -97,9 +97,9 @@ def test_a_nack_and_a_one_way_send_arrive_before_the_clock_moves(rocketmq):
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-async def test_a_popped_message_comes_again_once_if_only_the_test_receives(rocketmq, ordered):
+async def test_a_popped_message_is_redelivered_once_if_only_the_test_receives(rocketmq, ordered):
     async with client(rocketmq) as mq:
-        await rocketmq.clock.advance(days=1)  # pops carry the client's time
+        await rocketmq.clock.advance(days=1)  # Pop requests carry the client's time.
         await mq.send("Orders", b"x")
         async with mq.pop_consumer("g", "Orders", invisible_s=300, ordered=ordered) as messages:
             await anext(messages)
@@ -110,7 +110,7 @@ async def test_a_popped_message_comes_again_once_if_only_the_test_receives(rocke
     assert "gave up" not in rocketmq.blocking.report()
 
 
-async def test_a_prefetched_message_whose_time_is_over_is_not_handed_out(rocketmq):
+async def test_an_expired_prefetched_message_is_not_delivered(rocketmq):
     async with client(rocketmq) as mq:
         for body in (b"1", b"2"):
             await mq.send("Orders", body, queue=0)
@@ -121,7 +121,7 @@ async def test_a_prefetched_message_whose_time_is_over_is_not_handed_out(rocketm
     assert (b"2", 1) == (again.body, again.reconsume_times)
 
 
-async def test_a_delivery_time_counts_on_the_clock_of_its_sender(rocketmq):
+async def test_a_delivery_time_is_relative_to_the_senders_clock(rocketmq):
     await rocketmq.clock.advance(days=1)
     async with client(rocketmq) as mq:
         await mq.send("Orders", b"x", delay=datetime.now(UTC) + HOUR)
@@ -151,17 +151,17 @@ def test_a_transaction_without_a_producer_expires(rocketmq):
 
 
 @pytest.mark.rocketmq(retention_hours=3)
-async def test_retention_deletes_only_what_is_old(rocketmq_cluster):
+async def test_retention_deletes_only_old_messages(rocketmq_cluster):
     async with client(rocketmq_cluster) as mq:
         for body in (b"old", b"new"):
             await mq.send("Orders", body, queue=0)
             await rocketmq_cluster.clock.advance(hours=2)
             await rocketmq_cluster.restart(await rocketmq_cluster.wait_leader())
         assert 1 == await mq.min_offset("Orders", 0)
-    assert [b"new"] == [each.body for each in await rocketmq_cluster.messages("Orders")]
+    assert [b"new"] == [message.body for message in await rocketmq_cluster.messages("Orders")]
 
 
-def test_wrong_spans_are_refused(rocketmq):
+def test_invalid_durations_are_rejected(rocketmq):
     with pytest.raises(TypeError, match="must be a timedelta"):
         rocketmq.clock.advance(5)
     for wrong in ({"hours": -1}, {"days": 10_000}, {"patience_s": -1}):

@@ -1,4 +1,4 @@
-"""The plugin in a project of its own, with the tests that the manual shows."""
+"""Tests the pytest plugin in a separate project, using the example tests from the manual."""
 
 import subprocess
 import sys
@@ -24,7 +24,7 @@ def test_fails_by_itself(rocketmq):
 """
 
 
-def test_the_manuals_tests_pass_in_each_style_and_mistakes_are_explained(tmp_path):
+def test_the_example_tests_pass_in_each_style_and_mistakes_are_explained(tmp_path):
     plain, with_async = manual_tests()
     (tmp_path / "pytest.ini").write_text("[pytest]\nrocketmq_timeout = 30\n")
     (tmp_path / "test_0.py").write_text(MISTAKES)

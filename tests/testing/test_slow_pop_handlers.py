@@ -1,4 +1,4 @@
-"""The loop of docs/features/pop.md with a slow handler, against a real broker in virtual time."""
+"""Tests the loop in docs/features/pop.md with a slow handler, on a real broker in virtual time."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""`make test-console`: each page in Chromium, on two broker groups under load."""
+"""`make test-console`: checks each page in Chromium, with two broker groups under load."""
 
 import subprocess
 import sys
@@ -75,14 +75,14 @@ def test_each_page_works_without_javascript(tab):
     "key, label, shown",
     [("markup", "bold", MARKUP), ("binary", "binary", "00 01 02"), ("large", "0123", "64 KiB")],
 )
-def test_odd_bodies_are_shown_as_text(tab, key, label, shown):
+def test_unusual_bodies_are_shown_as_text(tab, key, label, shown):
     tab.open(link("/messages", topic=ODD_TOPIC, q=key), "1 message")
     tab.click(label, "History")
     assert shown in tab.text
     tab.inspect(f"message-{key}")
 
 
-def test_a_dead_letter_is_followed_and_sent_again(tab):
+def test_a_dead_letter_can_be_traced_and_resent(tab):
     tab.allow_scripts(False)
     tab.open("/topic/queue?topic=%25DLQ%25billing&broker=broker-a&queue=0", "tea-250")
     tab.inspect("dead-letters")
@@ -94,7 +94,7 @@ def test_a_dead_letter_is_followed_and_sent_again(tab):
     tab.click("Resend", "Resent 1 dead letter")
 
 
-def test_a_message_is_sent_by_keyboard_and_a_refresh_keeps_the_focus(tab):
+def test_a_message_can_be_sent_with_the_keyboard_and_a_refresh_keeps_the_focus(tab):
     tab.tab_to("Topics")
     tab.press(Keys.ENTER)
     tab.wait_text("Shipments")
@@ -127,7 +127,7 @@ def test_offsets_are_reset_after_a_preview(tab):
     tab.click("Reset offsets", "were reset in 4 queues")
 
 
-def test_an_open_page_follows_a_leader_kill(tab, portal, cluster):
+def test_an_open_page_updates_after_the_leader_is_killed(tab, portal, cluster):
     tab.open(CONSENSUS, "3 of 3 voters")
     killed = portal.call(cluster.kill_leader)
     try:
@@ -143,7 +143,7 @@ def test_an_open_page_follows_a_leader_kill(tab, portal, cluster):
     tab.wait_text("3 of 3 voters")
 
 
-def test_pages_work_while_members_hang_and_none_leads(tab, portal, cluster):
+def test_pages_work_while_members_hang_and_there_is_no_leader(tab, portal, cluster):
     for node in ("n0", "n1"):
         portal.call(cluster.pause, node)
     try:
@@ -159,7 +159,8 @@ def test_pages_work_while_members_hang_and_none_leads(tab, portal, cluster):
 
 
 def test_members_are_changed_after_a_preview(tab, reserved_port):
-    tab.open(CONSENSUS, "n0 leads")  # the preferred leader: no handover is to come
+    # n0 is the preferred leader, so no leadership transfer follows.
+    tab.open(CONSENSUS, "n0 leads")
     tab.allow_scripts(False)
     tab.open(*PAGES["add-member"])
     tab.fill(node="n3", address=f"127.0.0.1:{reserved_port}")
@@ -175,7 +176,7 @@ def test_members_are_changed_after_a_preview(tab, reserved_port):
     tab.inspect("transferred")
 
 
-def test_a_page_says_when_it_is_out_of_date(driver, cluster):
+def test_a_page_shows_when_it_is_out_of_date(driver, cluster):
     with console_of(cluster) as (address, process):
         tab = Tab(driver, address)
         tab.open("/", "Overview")

@@ -1,4 +1,4 @@
-"""Drives Chromium as a person would, and saves what it shows."""
+"""Drives Chromium as a user would, and saves screenshots."""
 
 import base64
 import os
@@ -54,7 +54,7 @@ class Tab:
         self.driver.execute_cdp_cmd("Emulation.setScriptExecutionDisabled", {"value": not allowed})
 
     def open(self, path, expected):
-        """Loads it until it has the text: an election may come between."""
+        """Reload the page until it contains the text, because an election may be in progress."""
         self.wait(lambda: self.driver.get(self.address + path) or expected in self.text)
 
     def wait(self, condition):
@@ -95,7 +95,7 @@ class Tab:
         raise AssertionError(f"the keyboard does not reach {label!r}")
 
     def inspect(self, name):
-        """Audits the page and saves its picture, in each of `LOOKS`."""
+        """Audit the page and save a screenshot for each of `LOOKS`."""
         PICTURES.mkdir(parents=True, exist_ok=True)
         for width, scheme in LOOKS:
             self._emulate(width, scheme)
@@ -105,7 +105,7 @@ class Tab:
             assert [] == self.evaluate(AUDIT), (name, width, scheme)
         self._emulate(*LOOKS[-1])
         assert [] == [
-            each for each in self.driver.get_log("browser") if each["source"] != "network"
+            entry for entry in self.driver.get_log("browser") if entry["source"] != "network"
         ]
 
     def _emulate(self, width, scheme, height=800):

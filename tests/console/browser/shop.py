@@ -1,4 +1,4 @@
-"""A cluster of real processes under the load of a small shop, and its console."""
+"""A cluster of real processes with a console, under the load of a small simulated shop."""
 
 import itertools
 import json
@@ -24,7 +24,7 @@ ODD_BODIES = {
 
 @contextmanager
 def console_of(cluster):
-    """Yields its address, without the last slash, and its process."""
+    """Yield the console's address, without a trailing slash, and its process."""
     command = [sys.executable, "-m", "dledger_py.console", "--listen", "0"]
     command += ["-n", cluster.namesrv_address]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -79,7 +79,7 @@ async def consume(client, group, work_s):
 
 
 async def fail_payments(client, task_status):
-    """Started once all five have failed for the last time."""
+    """Fail five payments, and report the task as started once all five have used up their retries."""
     last_failures = itertools.count(1)
     consumer = client.consumer("billing", "Payments", from_="first", max_reconsume_times=2)
     async with consumer as messages:

@@ -1,1 +1,1 @@
-"""The official gRPC clients against a cluster, and our proxy beside Apache's: see README.md."""
+"""Tests the official gRPC clients, and compares our proxy with Apache's. See README.md."""

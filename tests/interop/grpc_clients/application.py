@@ -1,4 +1,4 @@
-"""The clients of one check, used as an application would use them."""
+"""Drives the clients of one check as an application would."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from grpc_clients.deliveries import Deliveries
 from grpc_clients.program import CallFailed, Driver, Json
 
 INVISIBLE_S = 10
-"""The least that a proxy allows."""
+"""The shortest invisible time that a proxy allows."""
 
 POLL_S = 0.1
 
 
 @define
 class Barrier:
-    """Each check waits here until the run opens it."""
+    """A barrier at which each check waits until the run opens it."""
 
     arrived: set[str] = Factory(set)
     opened: trio.Event = Factory(trio.Event)
@@ -32,25 +32,26 @@ class Barrier:
 
 @define
 class Schedule:
-    """Shared by the checks that run in parallel."""
+    """The synchronisation points of the checks that run in parallel."""
 
     killed: bool
     start: Barrier = Factory(Barrier)
     halfway: Barrier = Factory(Barrier)
-    """Opens at the first kill, before there is a new leader."""
+    """Opens at the first kill, before a new leader is elected."""
     kills_done: trio.Event = Factory(trio.Event)
 
 
 @define(kw_only=True)
 class Application:
     name: str
-    """Of its topic and of its consumer group."""
+    """The name of the application's topic and of its consumer group."""
     driver: Driver
     login: Json
-    """`endpoints`, and with access control `user` and `secret`."""
+    """The connection arguments: `endpoints`, plus `user` and `secret` with access control."""
     schedule: Schedule
     opening: trio.Lock
-    """Many clients that start at once exceed their request timeout on a small machine."""
+    """Limits concurrent client starts, which would exceed their request timeout on a small machine.
+    """
     deliveries: Deliveries = Factory(Deliveries)
     problems: list[str] = Factory(list)
     failed_calls: list[str] = Factory(list)
@@ -60,7 +61,10 @@ class Application:
     async def open(
         self, client: str, callback: Callable[[Json], str] | None = None, **changes: Any
     ) -> None:
-        """`client` is `producer`, `simple` or `push`; or any name, if `kind` is one of those."""
+        """Open a client.
+
+        `client` is `producer`, `simple` or `push`. It can be any name if `kind` is one of those.
+        """
         self.driver.callbacks[f"{self.name}/{client}"] = callback or self.consume
         defaults = {
             "kind": client,
@@ -88,7 +92,7 @@ class Application:
         return await self.driver.call(op, client=f"{self.name}/{client}", **arguments)
 
     async def call(self, op: str, client: str, **arguments: Any) -> Any:
-        """Repeats a failed call if leaders are killed; otherwise none may fail."""
+        """Make a call. Retry it if this run kills leaders; otherwise it must not fail."""
         while True:
             try:
                 return await self.call_once(op, client, **arguments)
@@ -124,7 +128,7 @@ class Application:
                 self._tolerate(error)
 
     async def drain(self, until_s: float = 0) -> None:
-        """Receive all that is expected, and go on until `until_s` to see what else comes."""
+        """Receive all expected messages, and continue until `until_s` to detect any others."""
         while self.deliveries.missing() or time.time() < until_s:
             await self.receive_and_ack()
 

@@ -1,5 +1,7 @@
-"""A TCP balancer that acts as a Kubernetes Service does: one host name and a port of its own, and
-each connection goes to the next backend that accepts it."""
+"""A TCP load balancer that behaves like a Kubernetes Service.
+
+It has its own host name and port, and sends each connection to the next backend that accepts it.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ import trio
 
 @asynccontextmanager
 async def open_balancer(backends: Sequence[str]) -> AsyncIterator[str]:
-    """Yields the address for clients."""
+    """Run the load balancer and yield its address."""
     turns = deque(backends)
 
     async def serve(client: trio.SocketStream) -> None:

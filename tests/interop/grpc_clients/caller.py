@@ -1,4 +1,4 @@
-"""Makes raw calls through one proxy, and records the responses by the name of the case."""
+"""Makes raw calls through one proxy, and records the responses under the name of each case."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Caller:
     driver: Driver
     endpoint: str
     name: str
-    """Of its topic and its group; also its client id."""
+    """The name of the caller's topic and consumer group, which is also its client id."""
     responses: dict[str, list[Json]]
     _ids: int = 0
 
@@ -54,7 +54,7 @@ class Caller:
         return self.record(f"{method}: {case}", responses)
 
     def record(self, case: str, responses: list[Json]) -> list[Json]:
-        """Without what must differ between the two proxies: names, message ids and ports."""
+        """Record the responses without the names, message ids and ports, which always differ."""
         assert case not in self.responses, case
         text = json.dumps(responses).replace(self.name, "NAME").replace(self._id_prefix, "ID")
         port = self.endpoint.partition(":")[2]
@@ -94,12 +94,12 @@ class Caller:
         }
 
     async def send(self, case: str, **message: Any) -> Json:
-        """Returns the entry of the response."""
+        """Send a message and return its entry in the response."""
         (response,) = await self.call("SendMessage", case, messages=[self.message(**message)])
         return response.get("entries", [{}])[0]
 
     async def receive(self, case: str, **changes: Any) -> Json:
-        """Returns the id and the receipt handle of the first message."""
+        """Receive messages and return the id and the receipt handle of the first one."""
         defaults = {
             "group": self.resource,
             "message_queue": self.queue,
@@ -109,7 +109,11 @@ class Caller:
             "long_polling_timeout": "6s",
         }
         responses = await self.call("ReceiveMessage", case, **defaults | changes)
-        found = (each["message"]["system_properties"] for each in responses if "message" in each)
+        found = (
+            response["message"]["system_properties"]
+            for response in responses
+            if "message" in response
+        )
         first = next(found, {})
         return {name: first.get(name) for name in ("message_id", "receipt_handle")}
 

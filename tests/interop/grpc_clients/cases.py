@@ -1,4 +1,4 @@
-"""The calls, valid and invalid, that go through both proxies. Each script has its own topic."""
+"""The valid and invalid calls that are made through both proxies. Each script has its own topic."""
 
 from __future__ import annotations
 
@@ -208,4 +208,6 @@ SCRIPTS = {
     delays: ("DELAY", 1),
     transactions: ("TRANSACTION", 1),
 }
-"""With the type of the topic and its queues: one, where a proxy may choose any."""
+"""The scripts, each with its topic's type and queue count. The count is 1 where a proxy could
+choose any queue.
+"""

@@ -1,4 +1,4 @@
-"""What every client is tried with. `Deliveries.problems` judges each check, too."""
+"""The checks that run with every client. `Deliveries.problems` also verifies each of them."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from grpc_clients.application import INVISIBLE_S, Application, wait_until
 from grpc_clients.program import CallFailed, Json
 
 STREAM_COUNT = 20
-"""Sends before the kills, and again after them."""
+"""The number of sends before the kills, and again after them."""
 
 STREAM_INTERVAL_S = 0.2
 RETRIES = 2
 OVER_THE_KILLS_S = 25
-"""Longer than a check waits halfway for the others and for a new leader."""
+"""A time longer than a check's wait at the halfway point for the other checks and a new leader."""
 
 UNAUTHORIZED = re.compile(r"40100\W+access denied")
 
@@ -29,7 +29,7 @@ async def simple(app: Application, groups: int = 0) -> None:
     async def consume() -> None:
         while not sent.is_set():
             await app.receive_and_ack()
-        await app.drain(time.time() + INVISIBLE_S + 1)  # an ack without effect shows by then
+        await app.drain(time.time() + INVISIBLE_S + 1)  # A lost ack shows by then.
 
     sent = trio.Event()
     await _start_with_simple_consumer(app)
@@ -40,7 +40,10 @@ async def simple(app: Application, groups: int = 0) -> None:
 
 
 async def push(app: Application, groups: int = 0, *, fails: bool = False) -> None:
-    """One message has another tag. If one fails once, its message group must wait for it."""
+    """Consume with a push consumer that filters out one message by its tag.
+
+    If a message fails once, the rest of its message group must wait for it.
+    """
 
     def listener(message: Json) -> str:
         if message["key"] not in to_fail:
@@ -63,7 +66,7 @@ async def _send_stream(app: Application, groups: int) -> None:
         await app.send(f"m{number}", group=f"g{number % groups}" if groups else "")
         number += 1
         if number >= STREAM_COUNT and app.deliveries.consumed:
-            app.schedule.halfway.arrived.add(app.name)  # and sends on, into the kill
+            app.schedule.halfway.arrived.add(app.name)  # Sending continues during the kill.
             remaining -= app.schedule.kills_done.is_set()
         await trio.sleep(STREAM_INTERVAL_S)
 
@@ -80,18 +83,20 @@ async def large(app: Application) -> None:
     await app.send("large", body=random.randbytes(3 << 19).hex())
     await app.halfway()
     while app.deliveries.missing():
-        await app.receive_and_ack(OVER_THE_KILLS_S)  # the transfer is slow on a busy machine
+        await app.receive_and_ack(OVER_THE_KILLS_S)  # The transfer is slow on a busy machine.
 
 
 async def invisible(app: Application) -> None:
-    """Receipt handles outlive the leader and the proxy that gave them."""
+    """Check that receipt handles outlive the leader and the proxy that issued them."""
     await _start_with_simple_consumer(app)
     for key in ("acked", "changed", "left"):
         await app.send(key, expected=key != "acked")
     ids = {}
     app.deliveries.expected["left"]["due_s"] = time.time() + OVER_THE_KILLS_S - 1
     while len(ids) < 3:
-        ids |= {each["key"]: each["message_id"] for each in await app.receive(OVER_THE_KILLS_S)}
+        ids |= {
+            message["key"]: message["message_id"] for message in await app.receive(OVER_THE_KILLS_S)
+        }
     visible_s = time.time() + OVER_THE_KILLS_S
     await app.halfway()
     await app.call("ack", "simple", message_id=ids["acked"])
@@ -127,7 +132,7 @@ async def recall(app: Application) -> None:
 
 
 async def transactions(app: Application) -> None:
-    """The checker never knows, so only the producer's own calls decide."""
+    """Check commit and rollback with a checker that always reports an unknown outcome."""
     await app.open("producer", lambda message: "UNKNOWN")
     await app.open("simple")
     await app.start()
@@ -141,7 +146,7 @@ async def transactions(app: Application) -> None:
 
 
 async def check_back(app: Application) -> None:
-    """The checker knows only after the last kill, so a new leader must ask."""
+    """Check that a new leader sends check-backs. The outcome is unknown until the last kill."""
     answered = set()
 
     def checker(message: Json) -> str:
@@ -161,7 +166,7 @@ async def check_back(app: Application) -> None:
 
 
 async def dead_letters(app: Application, group: str = "") -> None:
-    """A message that always fails is read from the dead-letter topic; the next one is consumed."""
+    """Check that a message that always fails is dead-lettered and the next one is consumed."""
     attempts = []
 
     def listener(message: Json) -> str:
@@ -182,12 +187,15 @@ async def dead_letters(app: Application, group: str = "") -> None:
     await app.wait_consumed()
     if not app.schedule.killed:
         app.expect("attempts", len(attempts), RETRIES + 1)
-        if not group:  # with FIFO the client retries, and counts, by itself
+        if not group:  # With FIFO, the client retries and counts the attempts itself.
             app.expect("their numbers", attempts, list(range(1, RETRIES + 2)))
 
 
 async def refused(app: Application) -> None:
-    """Others neither add a message nor take one; they are told why, Python only in its log."""
+    """Check that unauthorised clients can neither send nor receive, and are told why.
+
+    The Python client reports the reason only in its log.
+    """
     await _start_with_simple_consumer(app)
     await app.send("allowed")
     logins = {
@@ -211,7 +219,7 @@ async def refused(app: Application) -> None:
 
 
 async def lite(app: Application, kind: str) -> None:
-    """A lite consumer fails to start or to receive, and takes no message from its group."""
+    """Check that a lite consumer fails to start or receive, and takes no message from its group."""
     await _start_with_simple_consumer(app)
     await app.send("of-the-parent")
     try:
@@ -234,15 +242,17 @@ async def _start_with_simple_consumer(app: Application) -> None:
 class Check:
     run: Callable[[Application], Awaitable[None]]
     topic_type: str | None = "NORMAL"
-    """None: the topic and the group are not created."""
+    """If this is None, the topic and the consumer group are not created."""
     streams: bool = False
-    """Sends without a break, so that its pauses are those of the cluster and the client."""
+    """Whether the check sends continuously, so that any pause is due to the cluster or the client.
+    """
 
 
 REFUSED = "refused"
 LITE_CHECKS = ("lite-push", "lite-simple")
 OLDEST_CHECKS = ("simple", "push", "first-send")
-"""`first-send` has a topic without a type, whose route lists several message types."""
+"""The checks by name. `first-send` uses an untyped topic, whose route lists several message types.
+"""
 
 CHECKS = {
     "simple": Check(simple, streams=True),

@@ -1,4 +1,4 @@
-"""What one check has sent and consumed, and what is wrong with it."""
+"""Records and verifies the messages that one check sent and consumed."""
 
 from __future__ import annotations
 
@@ -15,15 +15,21 @@ COMPARED = ("body", "tag", "note", "group")
 @define
 class Deliveries:
     expected: dict[str, dict[str, Any]] = Factory(dict)
-    """Acknowledged messages that must be consumed, by key, in the order of their sends."""
+    """The acknowledged messages that must be consumed, by key, in the order in which they were
+    sent.
+    """
     consumed: list[dict[str, Any]] = Factory(list)
-    """Each with the time, `at_s`."""
+    """The consumed messages, each with its time in `at_s`."""
 
     def missing(self) -> list[str]:
-        return sorted(self.expected.keys() - {each["key"] for each in self.consumed})
+        return sorted(self.expected.keys() - {delivery["key"] for delivery in self.consumed})
 
     def problems(self, *, killed: bool) -> Iterator[str]:
-        """After a kill a message may come again; if the application sent it again, by a new id."""
+        """Yield the problems with the deliveries.
+
+        After a kill, a message may be redelivered. It has a new id if the application sent it
+        again.
+        """
         if missing := self.missing():
             yield f"{len(missing)} acknowledged and not consumed: {missing[:5]}"
         for message in self.consumed:
@@ -36,10 +42,10 @@ class Deliveries:
                     yield f"{key}: {name} is {message[name]!r:.60}, not {sent[name]!r:.60}"
             if message["at_s"] < sent.get("due_s", 0):
                 yield f"{key} came {sent['due_s'] - message['at_s']:.3f} s early"
-        counts = Counter(each["key"] for each in self.consumed)
+        counts = Counter(delivery["key"] for delivery in self.consumed)
         if not killed and (again := [key for key, count in counts.items() if count > 1]):
             yield f"consumed more than once: {again[:5]}"
-        for group in sorted({each["group"] for each in self.expected.values()} - {""}):
+        for group in sorted({sent["group"] for sent in self.expected.values()} - {""}):
             keys = [key for key, each in self.expected.items() if each["group"] == group]
             for first, second in pairwise(key for key in counts if key in keys):
                 if keys.index(first) > keys.index(second):

@@ -1,4 +1,4 @@
-"""The same calls through Apache's proxy and ours, in front of one cluster."""
+"""Makes the same calls through Apache's proxy and ours, both in front of the same cluster."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LIMIT_S = 90
 
 
 async def run(cluster: LocalCluster, endpoint: str, folder: Path) -> tuple[int, list[str]]:
-    """The number of calls, and the problems. All responses are left in `responses.json`."""
+    """Return the number of calls and the problems, and save all responses in `responses.json`."""
     responses = {side: {} for side in SIDES}
     for side in SIDES:
         for script, (kind, queues) in SCRIPTS.items():

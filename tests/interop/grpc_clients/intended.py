@@ -1,4 +1,4 @@
-"""Where our proxy answers differently from Apache's 5.3.3 on purpose, and why."""
+"""The intended differences between our proxy and Apache's proxy 5.3.3, with their reasons."""
 
 from grpc_clients.comparison import Intended
 

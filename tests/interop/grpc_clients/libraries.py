@@ -1,4 +1,4 @@
-"""The client libraries: how their programs are built and started, and what they cannot do."""
+"""Describes how each client library's program is built and started, and its limitations."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from programs import BUILD, Program, call
 
 HERE = Path(__file__).parent
 PYTHON = BUILD / "grpc-python" / "bin" / "python"
-"""In an environment of its own: the remoting client's module is called `rocketmq`, too."""
+"""The interpreter of a separate environment, needed because the remoting client's module is also
+called `rocketmq`.
+"""
 
 OLDEST_PYTHON = BUILD / "grpc-python-oldest" / "bin" / "python"
 OLDEST_JAVA = "5.0.0"
@@ -25,22 +27,22 @@ OLDEST = {"java": "java500", "python": "python501"}
 """The oldest release of each library that has more than one."""
 
 ONE_ADDRESS = {"node"}
-"""These cannot be given a list of addresses."""
+"""The clients that do not accept a list of addresses."""
 
 CANNOT = {("python", "check-back"): "it reopens Telemetry only after up to 5 minutes"}
-"""By client and check: why it cannot pass once the process that it is connected to is killed."""
+"""The reason why a check cannot pass after the client's server is killed, by client and check."""
 
 LACKS = {("python501", "push"): "no push consumers", ("node", "lite-simple"): "no such consumers"}
-"""By client and check: what the library does not have."""
+"""The features that a library does not have, by client and check."""
 
 
 def _build_java() -> None:
-    shutil.rmtree(BUILD / "grpc-java" / "lib", ignore_errors=True)  # jars of other versions
+    shutil.rmtree(BUILD / "grpc-java" / "lib", ignore_errors=True)  # Remove other versions' jars.
     call(["mvn", "-q", "-B", "package"], HERE / "java")
 
 
 def _build_oldest_java() -> None:
-    """The same program, to be run with the oldest release of the client."""
+    """Build the same program for use with the oldest release of the client."""
     _build_java()
     jars = f"-DoutputDirectory={BUILD / 'grpc-java' / OLDEST_JAVA}"
     goal = ["dependency:copy-dependencies", "-DincludeScope=runtime", jars]

@@ -1,12 +1,13 @@
-"""A program that makes the calls of one client library when it is told to, and decides nothing.
+"""Controls a program that calls one client library on command and makes no decisions itself.
 
-Both directions carry one JSON object per line. Commands run in parallel.
+Both directions carry one JSON object per line, and commands run in parallel.
 
-    to the program                          from it
-    {"id", "op", arguments …}               {"id", "result"} or {"id", "error"}
-    {"callback", "answer"}, in reply to     {"callback", "client", "message"}
+- A command is `{"id", "op", arguments …}`. The program responds with `{"id", "result"}` or
+  `{"id", "error"}`.
+- A callback from the program is `{"callback", "client", "message"}`. The driver responds with
+  `{"callback", "answer"}`.
 
-A callback is a push consumer's listener or a producer's transaction checker.
+A callback is a call to a push consumer's listener or a producer's transaction checker.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class CallFailed(Exception):
 
 
 class ProgramEnded(Exception):
-    """The program ended by itself."""
+    """The program exited unexpectedly."""
 
 
 @define
@@ -40,7 +41,7 @@ class Driver:
     process: trio.Process
     home: Path
     callbacks: dict[str, Callable[[Json], str]] = Factory(dict)
-    """By the name of the client."""
+    """The callbacks, keyed by client name."""
     _replies: list[trio.MemorySendChannel[Json]] = Factory(list)
     _writing: trio.Lock = Factory(trio.Lock)
 
@@ -57,14 +58,14 @@ class Driver:
         return reply.get("result")
 
     def logs(self) -> str:
-        """What Python's library has logged."""
-        return "".join(each.read_text() for each in self.home.glob("logs/rocketmq_python/*.log"))
+        """Return the log output of the Python library."""
+        return "".join(log.read_text() for log in self.home.glob("logs/rocketmq_python/*.log"))
 
     async def read(self, nursery: trio.Nursery) -> None:
         rest = b""
         async for chunk in self.process.stdout:
             *lines, rest = (rest + chunk).split(b"\n")
-            for line in (json.loads(each) for each in lines if each.startswith(b'{"')):
+            for line in (json.loads(raw_line) for raw_line in lines if raw_line.startswith(b'{"')):
                 if "callback" in line:
                     answer = self.callbacks[line["client"]](line["message"])
                     nursery.start_soon(self._answer, line["callback"], answer)
@@ -79,13 +80,13 @@ class Driver:
 
     async def _write(self, line: Json) -> None:
         async with self._writing:
-            with trio.move_on_after(10, shield=True):  # half a line would spoil the next one
+            with trio.move_on_after(10, shield=True):  # A partial line would corrupt the next.
                 await self.process.stdin.send_all(json.dumps(line).encode() + b"\n")
 
 
 @asynccontextmanager
 async def open_driver(command: Sequence[str], folder: Path) -> AsyncIterator[Driver]:
-    """`folder` is the program's home directory, where the libraries write their logs."""
+    """Start a program with `folder` as its home directory, where the libraries write their logs."""
     await trio.Path(folder).mkdir(parents=True)
     with (folder / "stderr.log").open("wb") as errors:
         process = await trio.lowlevel.open_process(

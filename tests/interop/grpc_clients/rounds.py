@@ -1,4 +1,4 @@
-"""One round: all checks of all clients in parallel on one cluster, with or without leader kills."""
+"""Runs all checks of all clients in parallel on one cluster, with or without leader kills."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ from grpc_clients.program import CallFailed, Json, ProgramEnded, open_driver
 START_LIMIT_S = 120
 HALFWAY_LIMIT_S = 15
 CHECK_LIMIT_S = 100
-"""From the common start. What a killed proxy held for a push consumer returns after up to 60 s."""
+"""The deadline, counted from the common start. Messages that a killed proxy held for a push
+consumer are redelivered after up to 60 s.
+"""
 
 BETWEEN_KILLS_S = 3
 RETRY_POLICY = {"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": [3000] * 18}}
-"""Slow enough that the kill comes between the attempts."""
+"""A retry policy that is slow enough for the kill to happen between two attempts."""
 
 
 @frozen(kw_only=True)
@@ -40,9 +42,11 @@ class Round:
     access: Access
     folder: Path
     endpoints: Sequence[str]
-    """If they are the brokers', the lowest is killed: Python connects to that one."""
+    """The gRPC endpoints. If they belong to the brokers, the lowest one is killed, because the
+    Python client connects to it.
+    """
     checks: Mapping[str, Sequence[str]]
-    """By client."""
+    """The drivers, keyed by client."""
     schedule: Schedule
     _limits: list[trio.CancelScope] = Factory(list)
 
@@ -67,8 +71,8 @@ class Round:
                     )
                     outcomes.append(Outcome(client=client, check=check, application=application))
             async with trio.open_nursery() as nursery:
-                for each in outcomes:
-                    nursery.start_soon(self._check, each.check, each.application)
+                for outcome in outcomes:
+                    nursery.start_soon(self._check, outcome.check, outcome.application)
                 await self._follow_schedule(len(outcomes))
         return outcomes
 
@@ -128,7 +132,7 @@ class Round:
             await trio.sleep(BETWEEN_KILLS_S)
             await self.cluster.start(leader)
             await trio.sleep(BETWEEN_KILLS_S)
-            await self._kill_as_leader(leader)  # stays down: no client can wait for it
+            await self._kill_as_leader(leader)  # It stays down, so no client can wait for it.
         schedule.kills_done.set()
 
     async def _kill_as_leader(self, node: str) -> None:

@@ -1,4 +1,4 @@
-"""The gRPC scenarios of `run.py`, each on a cluster of its own, and their report."""
+"""Runs and reports the gRPC scenarios of `run.py`, each on a separate cluster."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ FREQUENT_CHECKS = {"transaction_check_interval_ms": "5000"}
 
 
 def wanted(options: argparse.Namespace) -> list[str]:
-    """Apache's proxy is tried with an open cluster of one group only."""
+    """Return the scenarios to run. Apache's proxy needs an unsecured cluster with one group."""
     if options.namesrv is not None or not LIBRARIES.keys() & options.clients:
         return []
     compares = not options.secure and options.groups == 1 and "java" in options.clients
@@ -50,7 +50,7 @@ def programs(options: argparse.Namespace) -> list[Program]:
     names = set()
     for scenario in wanted(options):
         names |= {"python"} if scenario == DIFFERENTIAL else set(_clients(scenario, options))
-    return [each for name, each in LIBRARIES.items() if name in names]
+    return [library for name, library in LIBRARIES.items() if name in names]
 
 
 def _clients(round_name: str, options: argparse.Namespace) -> list[str]:
@@ -60,7 +60,7 @@ def _clients(round_name: str, options: argparse.Namespace) -> list[str]:
 
 
 def _checks(round_name: str, options: argparse.Namespace) -> list[str]:
-    """A refused lite consumer takes long to fail, which would delay the other checks."""
+    """Return a round's checks. Lite checks run apart, as their slow failure would delay others."""
     refuses = options.secure and not round_name.endswith("-killed")
     usual = [name for name in CHECKS if name not in LITE_CHECKS and (name != REFUSED or refuses)]
     checks = {OLDEST_ROUND: OLDEST_CHECKS, LITE_ROUND: LITE_CHECKS}.get(round_name, usual)
@@ -80,7 +80,7 @@ async def run(options: argparse.Namespace, folder: Path) -> list[Result]:
 
 
 def _open_cluster(name: str, options: argparse.Namespace, folder: Path):
-    """TLS is permissive: by default, Python and Node speak plain text."""
+    """Open a cluster with permissive TLS, because Python and Node use plain text by default."""
     return open_cluster(
         folder / f"cluster-{name}",
         LIBRARIES["python"],
@@ -95,8 +95,8 @@ async def _compare(name: str, options: argparse.Namespace, folder: Path) -> list
     began = time.monotonic()
     async with _open_cluster(name, options, folder) as (cluster, _), _brokers(cluster) as endpoints:
         calls, problems = await differential.run(cluster, endpoints[0], folder / name)
-    for each in INTENDED:
-        print(f"  intended: {each.case}: {each.reason}")
+    for difference in INTENDED:
+        print(f"  intended: {difference.case}: {difference.reason}")
     return [_result("raw gRPC", f"{name}, {calls} calls", began, problems)]
 
 
@@ -125,9 +125,11 @@ async def _round(name: str, options: argparse.Namespace, folder: Path) -> list[R
     _print_table(name, clients, chosen, outcomes)
     results = []
     for client in clients:
-        if own := [each for each in outcomes if each.client == client]:
+        if own := [outcome for outcome in outcomes if outcome.client == client]:
             problems = [
-                f"{each.check}: {text}" for each in own for text in each.application.problems
+                f"{outcome.check}: {text}"
+                for outcome in own
+                for text in outcome.application.problems
             ]
             title = f"{name}, {len(own)} checks"
             if len(own) < len(chosen):
@@ -149,7 +151,7 @@ async def _balancer(cluster: LocalCluster) -> AsyncIterator[Sequence[str]]:
 
 @asynccontextmanager
 async def _proxy(cluster: LocalCluster) -> AsyncIterator[Sequence[str]]:
-    """`dledger proxy`, with the brokers' key and certificate."""
+    """Run `dledger proxy` with the brokers' key and certificate."""
     with closing(PortReservations()) as ports:
         settings = shared_settings(cluster.settings) | {
             "listen": f"127.0.0.1:{ports.take_any()}",
@@ -189,7 +191,7 @@ def _print_table(
     caption = "longest pause: between acknowledged sends / between deliveries"
     table = Table("check", *clients, title=name, caption=caption)
     cells = {key: f"CANNOT: {reason}" for key, reason in (LACKS | CANNOT).items()}
-    cells |= {(each.client, each.check): _cell(each) for each in outcomes}
+    cells |= {(outcome.client, outcome.check): _cell(outcome) for outcome in outcomes}
     for check in checks:
         table.add_row(check, *(cells[client, check] for client in clients))
     Console(width=140).print(table)
@@ -200,7 +202,7 @@ def _cell(outcome: Outcome) -> str:
     parts = ["FAILED" if app.problems else "ok"]
     if CHECKS[outcome.check].streams:
         sends_s = longest_pause_s(app.sent_at_s)
-        deliveries_s = longest_pause_s([each["at_s"] for each in app.deliveries.consumed])
+        deliveries_s = longest_pause_s([delivery["at_s"] for delivery in app.deliveries.consumed])
         parts.append(f"{len(app.sent_at_s)} acked, pause {sends_s:.1f} / {deliveries_s:.1f} s")
     if app.failed_calls:
         parts.append(f"failed calls: {len(app.failed_calls)}")

@@ -1,8 +1,8 @@
-"""The C++ client, unmodified, by way of its Python package, as a program that says what it saw.
+"""A test program for the unmodified C++ client, which it uses through its Python package.
 
-What every program here prints, and how it is told to stop, is in ../README.md. The package is
-`rocketmq` 0.4.4 from PyPI, which carries librocketmq; it offers neither requests nor transactions,
-no SQL92, and does not tell in which queue a message was stored.
+../README.md describes the output of the test programs and how they are stopped. The package is
+`rocketmq` 0.4.4 from PyPI, which includes librocketmq. It does not support requests, transactions
+or SQL92, and does not report the queue in which a message was stored.
 """
 
 from __future__ import annotations
@@ -19,17 +19,19 @@ from typing import Any
 
 TAG = "interop"
 PAUSE_AFTER_FAILURE_S = 0.5
-"""As an application would, once the client's own retries are used up."""
+"""The pause before a send is retried, as an application would once the client's retries are used
+up.
+"""
 
 MESSAGE_GROUPS = 4
-"""An ordered producer's message group is the remainder of the message's number by this."""
+"""The number of message groups. An ordered producer uses the message's number modulo this value."""
 
 NOT_TOLD = -1
 EARLY_MS = 20
-"""How early the clocks of two processes let a message be."""
+"""How early a message may appear to arrive because two processes' clocks differ."""
 
 LATE_MS = 1500
-"""In time, where no leader is killed and the machine is busy."""
+"""How late a message may arrive on a busy machine when no leader is killed."""
 
 _OUTPUT = threading.Lock()
 
@@ -41,11 +43,11 @@ def say(event: str, **facts: object) -> None:
 
 
 class Wrong(Exception):
-    """What a check found."""
+    """A check failed."""
 
 
 class Seen:
-    """Keys of messages and where they were; consumers run in threads of the C++ library."""
+    """The keys and positions of received messages. Consumers add them from the library's threads."""
 
     def __init__(self) -> None:
         self.places: dict[str, set[tuple[int, int]]] = {}
@@ -119,7 +121,7 @@ class Program:
     # --- checks ----------------------------------------------------------------------------------
 
     def check_sends(self) -> None:
-        """Synchronous, asynchronous, one way, in batches: all of it arrives."""
+        """Check that synchronous, asynchronous, one-way and batch sends all arrive."""
         producer = self.new_producer()
         sent = {self.send(producer, "sync")}
         self.halfway()
@@ -148,7 +150,7 @@ class Program:
         self.wait_seen(seen, sent)
 
     def check_delay(self) -> None:
-        """By level: each once, not before its time, and soon after it."""
+        """Check that each message with a delay level arrives once, on time or slightly later."""
         seen = Seen()
         self.consumer(self.group("delay"), seen.take)
         producer = self.new_producer()
@@ -167,8 +169,10 @@ class Program:
                 raise Wrong(f"{key} came {late:.0f} ms after its time")
 
     def check_retry(self) -> None:
-        """A message that fails comes again, ten seconds later. The number of times is fixed, so
-        that nothing is a dead letter within an hour."""
+        """Check that a failed message is redelivered after ten seconds.
+
+        The number of retries is fixed, so no message becomes a dead letter within an hour.
+        """
         times: dict[str, int] = {}
 
         def receive(message: Any) -> None:
@@ -188,7 +192,7 @@ class Program:
             raise Wrong("a good message came again")
 
     def check_orderly(self) -> None:
-        """Each message of a key after the one before it."""
+        """Check that the messages of each key arrive in order."""
         last: dict[str, int] = {}
         wrong: list[str] = []
         mutex = threading.Lock()
@@ -203,23 +207,23 @@ class Program:
 
         self.consumer(self.group("orderly"), receive, orderly=True)
         producer = self.new_producer()
-        each, keys = 40, 8
-        for number in range(each):
-            if number == each // 2:
+        per_key, keys = 40, 8
+        for number in range(per_key):
+            if number == per_key // 2:
                 self.halfway()
             for key in range(keys):
                 name = f"k{key}-{number}"
-                # Tried again until it is acknowledged, or the next would come before it.
+                # Retry until the send is acknowledged, or the next message would overtake it.
                 self.retrying(
                     lambda name=name, key=key: producer.send_orderly(self.message(name), key)
                 )
-        complete = {f"k{key}": each - 1 for key in range(keys)}
+        complete = {f"k{key}": per_key - 1 for key in range(keys)}
         self.wait(lambda: last == complete, lambda: f"came as far as {last}")
         if wrong:
             raise Wrong(f"out of order: {wrong}")
 
     def check_broadcast(self) -> None:
-        """Every consumer of the group gets every message."""
+        """Check that every consumer in the group receives every message."""
         all_seen = [Seen(), Seen()]
         for number, seen in enumerate(all_seen):
             self.consumer(
@@ -235,7 +239,7 @@ class Program:
             self.wait_seen(seen, sent)
 
     def check_tags(self) -> None:
-        """Of several tags, those that were asked for."""
+        """Check that only messages with the subscribed tags arrive."""
         seen = Seen()
         self.consumer(self.group("tags"), seen.take, expression="red || blue")
         producer = self.new_producer()
@@ -251,7 +255,7 @@ class Program:
             raise Wrong(f"seen {sorted(seen.places)}")
 
     def check_pull(self) -> None:
-        """A consumer that names queue and offset."""
+        """Check a consumer that pulls by queue and offset."""
         producer = self.new_producer()
         sent = {self.send(producer, f"pull-{number}") for number in range(20)}
         consumer = rocketmq.PullConsumer(self.group("pull"))
@@ -274,7 +278,7 @@ class Program:
     def halfway(self) -> None:
         say("halfway")
         if self.options.failover:
-            sys.stdin.readline()  # the leader is dead
+            sys.stdin.readline()  # Wait until the leader has been killed.
 
     def group(self, check: str) -> str:
         return f"{self.options.topic}-{check}"
@@ -331,7 +335,7 @@ class Program:
         return key
 
     def retrying(self, action: Callable[[], object]) -> None:
-        """As an application would: once, or again and again while a leader is missed."""
+        """Run the action once, or retry it during a failover as an application would."""
         while True:
             try:
                 action()
@@ -375,17 +379,17 @@ def main() -> int:
     except Exception as error:
         say("error", error=str(error))
         code = 1
-    for each in reversed(program.open):
-        each.shutdown()
+    for client in reversed(program.open):
+        client.shutdown()
     return code
 
 
 if __name__ == "__main__":
     log = options().log
     if log is not None:
-        os.environ["HOME"] = str(Path(log).parent)  # the library writes its log below it
+        os.environ["HOME"] = str(Path(log).parent)  # The library writes its log under HOME.
     import rocketmq.client as rocketmq
 
     code = main()
     sys.stdout.flush()
-    os._exit(code)  # the library leaves threads behind
+    os._exit(code)  # The library leaves threads running.

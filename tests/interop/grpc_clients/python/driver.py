@@ -6,7 +6,8 @@ import rocketmq
 from commands import ask, serve
 from rocketmq.v5.util import Misc
 
-# The client would find its own address by connecting a UDP socket to a public one.
+# Without this, the client would find its own address by connecting a UDP socket to a public
+# address.
 Misc._Misc__LOCAL_IP = "127.0.0.1"
 
 
@@ -46,7 +47,7 @@ class Operations:
             opened = rocketmq.LitePushConsumer(config, group, topic, Callbacks(client))
         else:
             opened = rocketmq.PushConsumer(config, group, Callbacks(client), subscription)
-        asyncio.set_event_loop(MAIN_LOOP)  # the oldest release expects the main thread's loop
+        asyncio.set_event_loop(MAIN_LOOP)  # The oldest release expects the main thread's loop.
         opened.startup()
         self.clients[client] = opened
 
@@ -76,7 +77,7 @@ class Operations:
     def receive(self, client, invisible_s):
         messages = self.clients[client].receive(16, invisible_s) or []
         self.received.update({(client, id_of(message)): message for message in messages})
-        return [described(each) for each in messages]
+        return [described(message) for message in messages]
 
     def ack(self, client, message_id):
         self.clients[client].ack(self.received[client, message_id])
@@ -90,7 +91,7 @@ class Operations:
 
 
 def id_of(message):
-    """The oldest release removes the version byte from the id of a received message."""
+    """Return the message id. The oldest release strips its version byte on receipt."""
     return f"01{message.message_id}" if len(message.message_id) == 32 else message.message_id
 
 

@@ -1,4 +1,4 @@
-"""Any call of MessagingService, valid or not, by grpcio; messages are in protobuf's JSON form."""
+"""Makes arbitrary MessagingService calls with grpcio. Messages use protobuf's JSON form."""
 
 import functools
 import queue
@@ -17,7 +17,10 @@ class Operations:
         self.streams = {}
 
     def call(self, endpoint, method, request, client_id, timeout_s):
-        """All responses; of Telemetry the first, and the stream stays open for `read`."""
+        """Make a call and return all responses.
+
+        For Telemetry, return only the first response and keep the stream open for `read`.
+        """
         described = SERVICE.methods_by_name[method]
         request_class = message_factory.GetMessageClass(described.input_type)
         start = channel(endpoint).stream_stream(
