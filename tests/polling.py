@@ -6,5 +6,9 @@ POLL_S = 0.005
 
 
 async def wait_next_poll() -> None:
-    """Pause briefly. A bare checkpoint would use a whole core and starve other threads of the GIL."""
+    """Pause briefly before the next poll.
+
+    A bare checkpoint would use a whole core, and take the GIL from the threads that the caller is
+    waiting for.
+    """
     await anyio.sleep(POLL_S)

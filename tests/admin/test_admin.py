@@ -96,11 +96,11 @@ async def test_an_unknown_topic_has_no_route(tmp_path: Path) -> None:
 
 async def test_a_topic_is_created_on_the_leaders(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
-        where = await Admin(fake.name_server).update_topic(
+        addresses = await Admin(fake.name_server).update_topic(
             "New", cluster="DefaultCluster", read_queues=2, write_queues=3, perm=4
         )
 
-    assert where == (fake.broker_address,)
+    assert addresses == (fake.broker_address,)
     assert fake.broker.changes == [
         CreateTopic(
             topic="New", default_topic="TBW102", read_queue_nums=2, write_queue_nums=3, perm=4

@@ -15,8 +15,8 @@ async def test_a_committed_message_is_not_resent_as_a_half_message(to) -> None:
     async def send(*_args: Any, properties: dict[str, str], **_how: Any) -> None:
         sent.append(properties)
 
-    own = {"TRAN_MSG": "true", "PGROUP": "payers", "__transactionId__": "U1", "colour": "red"}
-    letter: Any = SimpleNamespace(properties=own, body=b"pay", tag=None, keys=())
+    original = {"TRAN_MSG": "true", "PGROUP": "payers", "__transactionId__": "U1", "colour": "red"}
+    letter: Any = SimpleNamespace(properties=original, body=b"pay", tag=None, keys=())
     client: Any = SimpleNamespace(send=send)
     await resend_dead_letter(client, letter, "shop", to)
 

@@ -208,10 +208,15 @@ def test_findings_have_a_severity_and_a_text(case: str) -> None:
 
 
 def test_a_broker_group_reports_how_many_voters_are_ready() -> None:
-    (whole,) = judged(member(0), member(1), member(2)).groups
+    (complete,) = judged(member(0), member(1), member(2)).groups
     (reduced,) = judged(member(0), member(1, raftDurableIndex="1"), down(2)).groups
 
-    assert ("n0", 3, 3, 3) == (whole.leader, whole.term, whole.voters, whole.voters_ready)
+    assert ("n0", 3, 3, 3) == (
+        complete.leader,
+        complete.term,
+        complete.voters,
+        complete.voters_ready,
+    )
     assert (3, 1) == (reduced.voters, reduced.voters_ready)
 
 

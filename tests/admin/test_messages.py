@@ -33,20 +33,20 @@ async def test_a_query_by_key_returns_the_newest_message_first(tmp_path: Path) -
 async def test_a_query_by_key_returns_the_requested_number_of_messages(
     tmp_path: Path, knows_pages: bool
 ) -> None:
-    """The query uses as many requests as necessary. For a RocketMQ broker, it pages by timestamp."""
+    """The query uses as many requests as necessary. With RocketMQ, it pages by timestamp."""
     async with fake_cluster(tmp_path) as fake:
         fake.broker.page_max, fake.broker.knows_pages = 3, knows_pages
         for number in range(1, 8):
             body = b"%d" % number
             fake.broker.put("Orders", "k", body, position=number, stored_ms=number // 2 * 10)
         admin = Admin(fake.name_server)
-        every = await messages.search(admin, "Orders", "k", most=7)
-        some = await messages.search(admin, "Orders", "k", most=3)
+        all_results = await messages.search(admin, "Orders", "k", most=7)
+        limited = await messages.search(admin, "Orders", "k", most=3)
 
     newest_first = [b"7", b"6", b"5", b"4", b"3", b"2", b"1"]
-    assert newest_first == [message.body for message in every.messages]
-    assert newest_first[:3] == [message.body for message in some.messages]
-    assert (False, True) == (every.more, some.more)
+    assert newest_first == [message.body for message in all_results.messages]
+    assert newest_first[:3] == [message.body for message in limited.messages]
+    assert (False, True) == (all_results.more, limited.more)
 
 
 async def test_a_search_that_the_broker_abandons_returns_partial_results(tmp_path: Path) -> None:
@@ -63,7 +63,7 @@ async def test_a_search_that_the_broker_abandons_returns_partial_results(tmp_pat
 
 
 async def test_a_message_is_found_by_either_id(tmp_path: Path) -> None:
-    """Both kinds of id look alike, but a broker-assigned id contains a registered member's address."""
+    """Both kinds of id look alike, but a broker's id contains a registered member's address."""
     async with fake_cluster(tmp_path) as fake:
         fake.broker.put("Orders", UNIQUE_ID, b"x", properties={"UNIQ_KEY": UNIQUE_ID}, position=77)
         admin, port = Admin(fake.name_server), fake.broker.port

@@ -13,11 +13,11 @@ ACCOUNT = "accounts:\n- accessKey: app\n  secretKey: hunter2\n"
 
 
 def test_a_topic_permission_replaces_the_default_for_both_actions():
-    for default, own in product(["DENY", "PUB", "SUB", "PUB|SUB", "SUB|PUB", "pub"], repeat=2):
-        text = f"{ACCOUNT}  defaultTopicPerm: {default}\n  topicPerms: [t = {own}, o*=PUB]"
+    for default, perm in product(["DENY", "PUB", "SUB", "PUB|SUB", "SUB|PUB", "pub"], repeat=2):
+        text = f"{ACCOUNT}  defaultTopicPerm: {default}\n  topicPerms: [t = {perm}, o*=PUB]"
         (account,) = plain_acl.from_text(text).accounts
         policies = Policies(parse_acl(*as_acls(account.entries)))
-        for topic, given in (("Topic:t", own), ("Topic:other", default)):
+        for topic, given in (("Topic:t", perm), ("Topic:other", default)):
             for action, word in (("Pub", "PUB"), ("Sub", "SUB"), ("Get", "SUB")):
                 assert policies.allows(topic, [action], None) == (word in given), text
             finds_route = policies.allows(topic, ["Pub", "Sub", "Get"], None)
@@ -41,8 +41,10 @@ def test_notes_list_the_settings_that_are_not_imported():
         "- {<<: *first, admin: no, whiteRemoteAddress: hunter2}"
     )
     assert [account.super_user for account in found.accounts] == [True]
-    for note, says in zip(found.notes, ["10.0.0.*", "Super", "whiteRemote", "twice"], strict=True):
-        assert says in note
+    for note, expected in zip(
+        found.notes, ["10.0.0.*", "Super", "whiteRemote", "twice"], strict=True
+    ):
+        assert expected in note
     assert "hunter2" not in repr(found)
 
 

@@ -200,7 +200,7 @@ def test_arbitrary_bytes_can_be_parsed(data: bytes) -> None:
 def test_a_truncated_or_corrupt_record_is_parsed_or_counted_as_unreadable(
     at: int, spoilt: bytes
 ) -> None:
-    whole = body(SENT, f"SubBefore|1000|R|cg|r1|{ID}|0|null")
-    trace = trace_of(ID, [whole[:at] + spoilt + whole[at + 1 :]])
+    intact = body(SENT, f"SubBefore|1000|R|cg|r1|{ID}|0|null")
+    trace = trace_of(ID, [intact[:at] + spoilt + intact[at + 1 :]])
 
     assert len(trace.sent) + len(trace.consumed) + trace.unreadable >= 1

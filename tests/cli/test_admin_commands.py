@@ -126,7 +126,7 @@ def test_transfer_leader_fails_for_an_unknown_broker_group(dledger: Any, fake: F
 
 
 @pytest.mark.parametrize(
-    "command,requests,said",
+    "command,requests,output",
     [
         (
             ["addMember", "-m", "n3", "-a", "10.0.0.4:1"],
@@ -162,11 +162,11 @@ def test_transfer_leader_fails_for_an_unknown_broker_group(dledger: Any, fake: F
     ],
 )
 def test_members_can_be_added_and_removed(
-    dledger: Any, fake: FakeCluster, command: list[str], requests: list[ChangeMembers], said: str
+    dledger: Any, fake: FakeCluster, command: list[str], requests: list[ChangeMembers], output: str
 ) -> None:
     ended = dledger("admin", *command, "-n", fake.name_server)
 
-    assert (ended.code, ended.out.strip()) == (0, said)
+    assert (ended.code, ended.out.strip()) == (0, output)
     assert requests == fake.broker.changes
 
 
@@ -287,7 +287,7 @@ WRITTEN = (
 
 
 @pytest.mark.parametrize(
-    "command, told",
+    "command, warnings",
     [
         (("updateTopic", "-c", "DefaultCluster", "-t", "Orders", "-r", "1"), [WAITING, WRITTEN]),
         (("updateTopic", "-c", "DefaultCluster", "-t", "Orders", "-p", "6"), []),
@@ -297,7 +297,7 @@ WRITTEN = (
     ],
 )
 def test_messages_that_no_consumer_reads_are_reported(
-    dledger: Any, fake: FakeCluster, command: tuple[str, ...], told: list[str]
+    dledger: Any, fake: FakeCluster, command: tuple[str, ...], warnings: list[str]
 ) -> None:
     fake.broker.read_queues, fake.broker.behind_in = 1, (0, 1)
     ended = dledger("admin", *command, "-n", fake.name_server)
@@ -305,7 +305,7 @@ def test_messages_that_no_consumer_reads_are_reported(
     fine = dledger("admin", *command, "-n", fake.name_server)
 
     assert (0, 0) == (ended.code, fine.code)
-    assert [f"dledger: {line}" for line in told] == ended.err.splitlines()
+    assert [f"dledger: {line}" for line in warnings] == ended.err.splitlines()
     assert "" == fine.err
 
 

@@ -59,13 +59,13 @@ def test_the_entire_log_can_be_backed_up_from_the_last_member_of_a_lost_group(
     dledger: Any, member: Path, tmp_path: Path
 ) -> None:
     ended = dledger("log", "backup", str(member), str(tmp_path / "to"), "--whole-log", "--json")
-    told = json.loads(ended.out)
+    report = json.loads(ended.out)
 
     assert (0, "") == (ended.code, ended.err)
     assert (1, 6, 5, 0, True) == tuple(
-        told[name] for name in ("firstIndex", "lastIndex", "committed", "leftOut", "sound")
+        report[name] for name in ("firstIndex", "lastIndex", "committed", "leftOut", "sound")
     )
-    assert list(ALL) == told["members"]
+    assert list(ALL) == report["members"]
 
 
 def test_a_running_member_is_backed_up_without_being_disturbed(
@@ -91,8 +91,8 @@ def test_a_damaged_backup_exits_with_1_and_is_not_restored(
     assert 1 == looked.code
     line = f"{damaged}: its content does not match the checksum in the manifest"
     assert f"DAMAGED: {line}" == looked.out.splitlines()[-1]
-    told = json.loads(dledger("log", "verify", "--json", str(to)).out)
-    assert (False, [line]) == (told["sound"], told["damage"])
+    report = json.loads(dledger("log", "verify", "--json", str(to)).out)
+    assert (False, [line]) == (report["sound"], report["damage"])
 
     new = tmp_path / "new"
     ended = dledger("log", "restore", str(to), str(new), "--member", "n0", "--members", "n0")
@@ -205,8 +205,8 @@ def test_rescue_proceeds_when_data_loss_is_accepted(dledger: Any, member: Path) 
     found = reopened(member)
     assert (7, 4, 7) == (found.log.last_index, found.hard_state.term, found.hard_state.commit)
     found.close()
-    told = json.loads(dledger("log", "rescue", "--json", str(member)).out)
-    assert (False, ["n1"]) == (told["rescued"], told["reach"][0]["members"])
+    report = json.loads(dledger("log", "rescue", "--json", str(member)).out)
+    assert (False, ["n1"]) == (report["rescued"], report["reach"][0]["members"])
 
 
 def reopened(directory: Path) -> RecoveryResult:

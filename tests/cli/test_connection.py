@@ -23,7 +23,7 @@ def test_an_address_is_saved_shown_and_forgotten(dledger, monkeypatch, silent) -
     before = dledger("use")
     first = dledger("use", silent)
     saved = dledger("use")
-    asked = dledger("admin", "topicList")
+    listing = dledger("admin", "topicList")
     monkeypatch.setenv("DLEDGER_NAMESRV", "from-the-environment:9876")
     from_environment = dledger("use")
     dledger("use", "--forget")
@@ -31,7 +31,7 @@ def test_an_address_is_saved_shown_and_forgotten(dledger, monkeypatch, silent) -
     assert before.out == "127.0.0.1:9876 (the default)\n"
     assert (0, True) == (first.code, "no name server is responding" in first.err)
     assert saved.out.startswith(f"{silent} (from ")
-    assert (3, True) == (asked.code, silent in asked.err)
+    assert (3, True) == (listing.code, silent in listing.err)
     assert "from-the-environment:9876 (from the environment variable DLEDGER_NAMESRV)\n" == (
         from_environment.out
     )

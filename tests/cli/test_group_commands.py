@@ -100,7 +100,7 @@ def _named(text: str, fake: FakeCluster) -> str:
 def test_a_change_reaches_the_broker_and_is_reported(
     dledger: Any, fake: FakeCluster, command: str
 ) -> None:
-    changes, said = CHANGES[command]
+    changes, output = CHANGES[command]
     ended = dledger("admin", *words(command, fake), "-n", fake.name_server)
     again = dledger("admin", *words(command, fake), "-n", fake.name_server, "--json")
     expected = [
@@ -109,7 +109,7 @@ def test_a_change_reaches_the_broker_and_is_reported(
     ]
 
     assert (0, "") == (ended.code, ended.err)
-    assert _named(said, fake) in lines(ended.out)
+    assert _named(output, fake) in lines(ended.out)
     assert expected * 2 == fake.broker.changes
     assert parsed(again.out)
 
@@ -188,11 +188,11 @@ FAILURES = {
 def test_an_invalid_group_command_reports_the_reason(
     dledger: Any, fake: FakeCluster, command: str
 ) -> None:
-    code, said = FAILURES[command]
+    code, message = FAILURES[command]
     ended = dledger("admin", *words(command, fake), "-n", fake.name_server)
 
     assert (code, "") == (ended.code, ended.out)
-    assert said in ended.err
+    assert message in ended.err
     assert (code == 1) == ended.err.startswith("dledger: ")
     assert [] == fake.broker.changes
 

@@ -36,11 +36,11 @@ def test_an_unhealthy_cluster_prints_the_findings_and_exits_with_1(
 
 def test_the_health_requirement_can_be_relaxed(dledger: Any, fake: FakeCluster) -> None:
     one_down = f"{DOWN_1};{fake.name_server}"
-    whole = dledger("health", "-n", one_down)
+    strict = dledger("health", "-n", one_down)
     serving = dledger("health", "-n", one_down, "--serving")
 
-    assert (1, 0) == (whole.code, serving.code)
-    assert "degraded: every broker group is serving requests, but" == whole.out.splitlines()[0]
+    assert (1, 0) == (strict.code, serving.code)
+    assert "degraded: every broker group is serving requests, but" == strict.out.splitlines()[0]
 
 
 def test_health_as_json(dledger: Any, fake: FakeCluster) -> None:
@@ -95,11 +95,11 @@ def test_a_broker_is_not_accepted_as_a_name_server(dledger: Any, fake: FakeClust
 def test_waiting_stops_as_soon_as_the_cluster_is_healthy(dledger: Any, fake: FakeCluster) -> None:
     """The command does not wait for the full timeout."""
     fake.broker.figures = {"raftRole": "candidate"}
-    asked = threading.Event()
-    fake.broker.when_asked = asked.set
+    queried = threading.Event()
+    fake.broker.when_asked = queried.set
 
     def elect() -> None:
-        asked.wait(20)
+        queried.wait(20)
         fake.broker.figures = {}
 
     elector = threading.Thread(target=elect)

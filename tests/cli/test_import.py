@@ -1,4 +1,4 @@
-"""Tests of `dledger import`, which reports its changes and changes nothing if a file is rejected."""
+"""Tests of `dledger import`, which reports its changes and applies none of a rejected file."""
 
 import json
 
@@ -12,7 +12,7 @@ INVOICES = {"readQueueNums": 8, "writeQueueNums": 8, "attributes": {"message.typ
 
 @pytest.fixture
 def run_import(rocketmq, dledger, monkeypatch, tmp_path):
-    """Return a function that imports into a cluster with the topic Invoices and the group billing."""
+    """Return a function that runs an import. The topic Invoices and the group billing exist."""
     monkeypatch.setenv("DLEDGER_NAMESRV", rocketmq.address)
 
     def run(*options, topics=None, groups=None):

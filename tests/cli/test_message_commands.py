@@ -33,7 +33,7 @@ def test_a_message_is_sent(dledger: Any, fake: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize(
-    "what, code, said",
+    "what, code, message",
     [
         (("-t", "a.b", "-p", "x"), 2, "letters, digits"),
         (("-t", "Orders", "-p", "x", "-c", "a || b"), 2, "one word"),
@@ -42,12 +42,12 @@ def test_a_message_is_sent(dledger: Any, fake: FakeCluster) -> None:
     ],
 )
 def test_an_invalid_message_is_rejected_with_the_reason(
-    dledger: Any, fake: FakeCluster, what: tuple[str, ...], code: int, said: str
+    dledger: Any, fake: FakeCluster, what: tuple[str, ...], code: int, message: str
 ) -> None:
     ended = dledger("admin", "sendMessage", "-n", fake.name_server, *what)
 
     assert (code, "") == (ended.code, ended.out)
-    assert said in ended.err
+    assert message in ended.err
     assert [] == fake.broker.changes
 
 
@@ -72,21 +72,33 @@ def test_a_truncated_message_list_is_marked_as_truncated(
     fake.broker.page_max = 2
     for number in range(1, 6):
         fake.broker.put("Orders", "k1", b"%d" % number, position=number)
-    asked = ("admin", "queryMsgByKey", "-n", fake.name_server, "-t", "Orders", "-k", "k1", *more)
-    every = dledger(*asked)
-    some = dledger(*asked, "-c", "3")
+    arguments = (
+        "admin",
+        "queryMsgByKey",
+        "-n",
+        fake.name_server,
+        "-t",
+        "Orders",
+        "-k",
+        "k1",
+        *more,
+    )
+    unlimited = dledger(*arguments)
+    limited = dledger(*arguments, "-c", "3")
 
-    assert (0, "") == (every.code, every.err)
-    assert 0 == some.code
-    assert "more than 3 messages match; use -c 30 to show more, or -e '2023-11-1" in some.err
+    assert (0, "") == (unlimited.code, unlimited.err)
+    assert 0 == limited.code
+    assert "more than 3 messages match; use -c 30 to show more, or -e '2023-11-1" in limited.err
 
 
 def test_a_long_body_is_not_truncated_in_json(dledger: Any, fake: FakeCluster) -> None:
     fake.broker.put("Orders", UNIQUE_ID, b"x" * 1001, properties={"UNIQ_KEY": UNIQUE_ID})
-    asked = ("admin", "queryMsgById", "-n", fake.name_server, "-t", "Orders", "-i", UNIQUE_ID)
+    arguments = ("admin", "queryMsgById", "-n", fake.name_server, "-t", "Orders", "-i", UNIQUE_ID)
 
-    assert "only 1000 of the body's 1001 characters are shown; use --json" in dledger(*asked).err
-    assert "x" * 1001 == parsed(dledger(*asked, "--json").out)[0]["body"]
+    assert (
+        "only 1000 of the body's 1001 characters are shown; use --json" in dledger(*arguments).err
+    )
+    assert "x" * 1001 == parsed(dledger(*arguments, "--json").out)[0]["body"]
 
 
 def test_an_unknown_key_exits_with_1(dledger: Any, fake: FakeCluster) -> None:
@@ -101,9 +113,9 @@ def test_a_message_is_shown_with_the_groups_that_consumed_it(
     dledger: Any, fake: FakeCluster, command: str
 ) -> None:
     fake.broker.put("Orders", UNIQUE_ID, b"x", properties={"UNIQ_KEY": UNIQUE_ID, "colour": "red"})
-    where = ("-n", fake.name_server, "-t", "Orders", "-i", UNIQUE_ID)
-    ended = dledger("admin", command, *where)
-    again = dledger("admin", command, "--json", *where)
+    options = ("-n", fake.name_server, "-t", "Orders", "-i", UNIQUE_ID)
+    ended = dledger("admin", command, *options)
+    again = dledger("admin", command, "--json", *options)
 
     assert 0 == ended.code
     assert {f"Message Id {UNIQUE_ID}", "Property colour red"} < set(lines(ended.out))
@@ -129,14 +141,14 @@ def test_a_trace_is_shown(dledger: Any, fake: FakeCluster, command: str) -> None
     document = parsed(
         dledger("admin", command, "--json", "-n", fake.name_server, "-i", UNIQUE_ID).out
     )
-    said = "\n".join(lines(ended.out))
+    output = "\n".join(lines(ended.out))
 
     assert 0 == ended.code
-    assert " pg 10.0.0.9 Orders 10.0.0.1:10911 3 ms normal success" in said
-    assert "transaction ended by pg after a check-back: COMMIT_MESSAGE" in said
-    assert " 2 4 ms failed (exception)" in said
-    assert " 1 result unknown" in said
-    assert "1 trace records could not be read" in said
+    assert " pg 10.0.0.9 Orders 10.0.0.1:10911 3 ms normal success" in output
+    assert "transaction ended by pg after a check-back: COMMIT_MESSAGE" in output
+    assert " 2 4 ms failed (exception)" in output
+    assert " 1 result unknown" in output
+    assert "1 trace records could not be read" in output
     assert [("cg", False), ("other", False)] == [
         (consumed["group"], consumed["success"]) for consumed in document["consumed"]
     ]
@@ -152,12 +164,12 @@ def test_terminal_control_characters_in_messages_are_not_printed(
     body = (record + ended.replace("|", "\x01") + "\x02").encode()
     fake.broker.put("RMQ_SYS_TRACE_TOPIC", UNIQUE_ID, body)
     fake.broker.put("Orders", "k1", escape.encode(), properties={"TAGS": escape, "UNIQ_KEY": "U1"})
-    where = ("-n", fake.name_server)
-    said = dledger("admin", "queryTrace", *where, "-i", UNIQUE_ID).out
-    said += dledger("admin", "queryMsgByKey", *where, "-t", "Orders", "-k", "k1").out
+    options = ("-n", fake.name_server)
+    output = dledger("admin", "queryTrace", *options, "-i", UNIQUE_ID).out
+    output += dledger("admin", "queryMsgByKey", *options, "-t", "Orders", "-k", "k1").out
 
-    assert "\ufffd[31m" in said
-    assert "\x1b" not in said
+    assert "\ufffd[31m" in output
+    assert "\x1b" not in output
 
 
 def test_a_message_without_traces_exits_with_1(dledger: Any, fake: FakeCluster) -> None:

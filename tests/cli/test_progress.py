@@ -1,4 +1,4 @@
-"""Tests that long-running commands show progress on standard error without changing their output."""
+"""Tests that long commands show progress on standard error without changing their output."""
 
 import sys
 from types import SimpleNamespace

@@ -32,10 +32,10 @@ def test_the_command_can_exit_without_waiting_for_the_next_input_line() -> None:
         assert process.stderr
         process.stdin.write(b"one\r\n\nthr")
         process.stdin.flush()
-        told = process.stdout.read(), process.stderr.read()
+        output = process.stdout.read(), process.stderr.read()
         code = process.wait(20)
 
-    assert (0, (b"b'one\\r' b''\n", b"")) == (code, told)
+    assert (0, (b"b'one\\r' b''\n", b"")) == (code, output)
 
 
 def test_ctrl_c_in_a_task_group_prints_no_traceback(dledger, monkeypatch) -> None:

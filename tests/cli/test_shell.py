@@ -25,7 +25,7 @@ def test_send_consume_export_and_import_work_from_a_shell(rocketmq, dledger, mon
     piped("send", "Orders", "--tag", "paid", "--key", "o-1", stdin=b"\xff\n2nd\n")
     piped("send", "Orders", "--lines", "--group", "g", stdin="one\r\n\ntwo\nthree".encode("utf-16"))
     raw = piped("consume", "Orders", "--stored", "--tag", "paid")
-    (told,) = (run("consume", "Orders", "--stored", "--tag", "paid", "--json")).splitlines()
+    (json_line,) = (run("consume", "Orders", "--stored", "--tag", "paid", "--json")).splitlines()
     rest = piped("consume", "Orders", "-g", "shop", "--from", "first", "-c", "4")
     run("send", "Orders", "last")
     last = run("consume", "Orders", "-g", "shop", "-c", "1")
@@ -39,7 +39,7 @@ def test_send_consume_export_and_import_work_from_a_shell(rocketmq, dledger, mon
 
     assert b"\xff\n2nd\n" == raw
     assert ("paid", ["o-1"], "\\xff\ufffd2nd\ufffd") == tuple(
-        json.loads(told)[key] for key in ("tag", "keys", "body")
+        json.loads(json_line)[key] for key in ("tag", "keys", "body")
     )
     lines = rest.splitlines()
     assert {b"\xff", b"2nd", b"one", b"two", b"three"} == set(lines)

@@ -114,7 +114,7 @@ def route_body(members: dict[str, str], queues: int, perm: int = 6) -> bytes:
 
 
 class FakeBroker(FakeServer):
-    """A broker that stores and serves messages, tracks consumer groups and supports long polling."""
+    """A broker that stores and serves messages, with consumer groups and long polling."""
 
     def __init__(self, store: Store | None = None) -> None:
         super().__init__()
@@ -244,7 +244,9 @@ class FakeBroker(FakeServer):
     def gone(self, peer: Peer) -> None:
         self.held = [held for held in self.held if held[0] is not peer]
         for members in self.groups.values():
-            for client_id in [member_id for member_id, where in members.items() if where is peer]:
+            for client_id in [
+                member_id for member_id, member_peer in members.items() if member_peer is peer
+            ]:
                 del members[client_id]
 
 

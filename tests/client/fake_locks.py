@@ -33,21 +33,21 @@ class Locks:
     def lock(self, peer: Peer, frame: Frame) -> bytes | None:
         if not self.answers:
             return encode_response(frame, 14, remark="no leader")
-        asked = json.loads(frame.body)
-        if asked["consumerGroup"] != self.group:
+        request = json.loads(frame.body)
+        if request["consumerGroup"] != self.group:
             return encode_response(frame, 26, remark="no such group")
         got = [
             queue
-            for queue in asked["mqSet"]
-            if self.owners.setdefault((queue["topic"], queue["queueId"]), asked["clientId"])
-            == asked["clientId"]
+            for queue in request["mqSet"]
+            if self.owners.setdefault((queue["topic"], queue["queueId"]), request["clientId"])
+            == request["clientId"]
         ]
         return encode_response(frame, 0, body=json.dumps({"lockOKMQSet": got}).encode())
 
     def unlock(self, peer: Peer, frame: Frame) -> bytes:
-        asked = json.loads(frame.body)
-        for queue in asked["mqSet"]:
-            if self.owners.get((queue["topic"], queue["queueId"])) == asked["clientId"]:
+        request = json.loads(frame.body)
+        for queue in request["mqSet"]:
+            if self.owners.get((queue["topic"], queue["queueId"])) == request["clientId"]:
                 del self.owners[queue["topic"], queue["queueId"]]
         return encode_response(frame, 0)
 

@@ -52,7 +52,7 @@ class Peer:
 
 
 class FakeServer:
-    """A server that responds using a table of handlers, and records every frame that it receives."""
+    """A server that responds using a table of handlers, and records every frame it receives."""
 
     def __init__(self) -> None:
         self.handlers: dict[int, Handler] = {}
@@ -75,7 +75,7 @@ class FakeServer:
         return [frame for frame in self.requests if frame.code == code]
 
     async def wait_for(self, condition: Callable[[], bool]) -> None:
-        """Wait until *condition* is true. It is checked after each request and each disconnection."""
+        """Wait until *condition* is true, checking after each request and disconnection."""
         while not condition():
             await self._news.wait()
 

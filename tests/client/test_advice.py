@@ -15,8 +15,8 @@ from tests.client.fake_broker import BEAT, FakeBroker, connected, running_cluste
 from tests.client.fake_servers import Peer, on_both_loops
 
 
-def warnings(log: pytest.LogCaptureFixture, about: str) -> list[str]:
-    return [record.getMessage() for record in log.records if about in record.getMessage()]
+def warnings(log: pytest.LogCaptureFixture, text: str) -> list[str]:
+    return [record.getMessage() for record in log.records if text in record.getMessage()]
 
 
 def ends(scope: anyio.CancelScope) -> Callable[[logging.LogRecord], bool]:

@@ -41,9 +41,11 @@ async def test_every_consumer_receives_every_message() -> None:
 
         for code in (COMMIT, QUERY_OFFSET, MEMBERS):
             assert cluster.broker.requests_of(code) == []
-        (told,) = decode_heartbeat(cluster.broker.requests_of(BEAT)[0].body).consumer_data_set
-        assert told.message_model is MessageModel.BROADCASTING
-        assert [subscription.topic for subscription in told.subscription_data_set] == ["t"]
+        (consumer_data,) = decode_heartbeat(
+            cluster.broker.requests_of(BEAT)[0].body
+        ).consumer_data_set
+        assert consumer_data.message_model is MessageModel.BROADCASTING
+        assert [subscription.topic for subscription in consumer_data.subscription_data_set] == ["t"]
 
 
 @on_both_loops

@@ -58,7 +58,7 @@ async def test_out_of_order_responses_reach_their_callers() -> None:
     server.handlers[ECHO] = reverse
     bodies: dict[int, bytes] = {}
 
-    async def one(number: int) -> None:
+    async def call_once(number: int) -> None:
         bodies[number] = (await ask(connection, ECHO, b"%d" % number)).body
 
     async with (
@@ -67,7 +67,7 @@ async def test_out_of_order_responses_reach_their_callers() -> None:
         anyio.create_task_group() as tasks,
     ):
         for number in range(10):
-            tasks.start_soon(one, number)
+            tasks.start_soon(call_once, number)
 
     assert bodies == {number: b"%d" % number for number in range(10)}
 
@@ -92,7 +92,7 @@ async def test_callers_block_while_the_send_buffer_is_full() -> None:
     connection_module.OUT_BYTES_MAX, before = 1_000_000, connection_module.OUT_BYTES_MAX
     most = 0
 
-    async def one() -> None:
+    async def call_once() -> None:
         nonlocal most
         await ask(connection, ECHO, b"x" * 100_000)
         most = max(most, connection.statistics().out_bytes)
@@ -102,7 +102,7 @@ async def test_callers_block_while_the_send_buffer_is_full() -> None:
             for _ in range(2):
                 async with anyio.create_task_group() as tasks:
                     for _ in range(40):
-                        tasks.start_soon(one)
+                        tasks.start_soon(call_once)
                     await anyio.lowlevel.checkpoint()
                     most = max(most, connection.statistics().out_bytes)
     finally:
@@ -297,10 +297,10 @@ async def test_one_way_requests_are_sent_before_the_connection_closes() -> None:
 @on_both_loops
 async def test_server_requests_reach_the_callback_which_can_respond() -> None:
     server = make_server()
-    asked: list[Frame] = []
+    requests: list[Frame] = []
 
     def on_request(connection: Connection, frame: Frame) -> None:
-        asked.append(frame)
+        requests.append(frame)
         connection.answer_nowait(frame, 0, {"it": "works"})
 
     async with (
@@ -314,7 +314,7 @@ async def test_server_requests_reach_the_callback_which_can_respond() -> None:
 
     answer = server.requests[1]
     assert (answer.opaque, answer.code, answer.fields) == (5, 0, {"it": "works"})
-    assert [frame.code for frame in asked] == [40, 307]
+    assert [frame.code for frame in requests] == [40, 307]
 
 
 @on_both_loops

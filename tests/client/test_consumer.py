@@ -201,20 +201,20 @@ async def test_two_consumers_share_the_queues_and_rebalance_when_one_leaves() ->
         def read_by(consumer: Consumer) -> list[Queue]:
             return [queue for queue in consumer.queues if queue.topic == "t"]
 
-        async def told(consumer: Consumer, count: int) -> None:
+        async def wait_assigned(consumer: Consumer, count: int) -> None:
             while len(read_by(consumer)) != count:
                 await cluster.broker.notify(NOTIFY, {"consumerGroup": "g"})
                 await anyio.lowlevel.checkpoint()
 
-        async with connect(cluster.names.address) as mq1, mq1.consumer("g", "t") as one:
-            await told(one, 4)
+        async with connect(cluster.names.address) as mq1, mq1.consumer("g", "t") as first_consumer:
+            await wait_assigned(first_consumer, 4)
             async with connect(cluster.names.address) as mq2, mq2.consumer("g", "t") as two:
-                await told(two, 2)
-                await told(one, 2)
+                await wait_assigned(two, 2)
+                await wait_assigned(first_consumer, 2)
 
-                both = sorted([*read_by(one), *read_by(two)])
+                both = sorted([*read_by(first_consumer), *read_by(two)])
                 assert both == list(await mq1.queues("t"))
-            await told(one, 4)
+            await wait_assigned(first_consumer, 4)
 
 
 @on_both_loops

@@ -141,9 +141,11 @@ async def test_a_consumer_keeps_its_queues_while_any_broker_lists_it() -> None:
 
         async def rebalance() -> None:
             for _ in range(2):  # The second round starts when the first is complete.
-                asked = len(leader.requests_of(MEMBERS))
+                requests_before = len(leader.requests_of(MEMBERS))
                 await leader.notify(NOTIFY, {"consumerGroup": "g"})
-                await leader.wait_for(lambda n=asked: len(leader.requests_of(MEMBERS)) > n + 1)
+                await leader.wait_for(
+                    lambda n=requests_before: len(leader.requests_of(MEMBERS)) > n + 1
+                )
 
         async with running(follower):
             cluster.names.route("t", leader, follower, queues=2)

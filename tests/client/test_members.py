@@ -20,12 +20,12 @@ async def test_any_member_is_tried_if_there_is_no_leader() -> None:
 
 async def test_the_next_member_is_tried_after_each_failure() -> None:
     members = MemberChooser()
-    asked = []
+    tried = []
     for _ in range(4):
-        asked.append(members.address(GROUP))
-        members.failed(GROUP, asked[-1])
+        tried.append(members.address(GROUP))
+        members.failed(GROUP, tried[-1])
 
-    assert asked == ["h:0", "h:2", "h:3", "h:0"]
+    assert tried == ["h:0", "h:2", "h:3", "h:0"]
 
 
 async def test_concurrent_failures_advance_to_the_same_next_member() -> None:

@@ -87,9 +87,9 @@ async def test_a_consumer_waits_for_a_queue_that_another_consumer_has_locked() -
     async with locking() as (locks, mq):
         locks.owners["t", 0] = "another client"
         async with mq.consumer("g", "t", from_="first", ordered=True) as messages:
-            asked = locks.cluster.broker.requests_of
-            await locks.cluster.broker.wait_for(lambda: len(asked(LOCK)) > 4)
-            assert not [frame for frame in asked(PULL) if frame.fields["topic"] == "t"]
+            requests_of = locks.cluster.broker.requests_of
+            await locks.cluster.broker.wait_for(lambda: len(requests_of(LOCK)) > 4)
+            assert not [frame for frame in requests_of(PULL) if frame.fields["topic"] == "t"]
 
             del locks.owners["t", 0]
             assert place(await anext(messages)) == (0, 0)

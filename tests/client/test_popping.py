@@ -28,12 +28,12 @@ def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @define
 class PopBroker:
-    """Delivers each message of queue 0 once, three at a time, and suspends pops that find nothing."""
+    """Delivers each message of queue 0 once, three at a time, and suspends empty pops."""
 
     cluster: Cluster
     given: int = 0
     invisible_ms: int = 60_000
-    told: list[tuple[int, dict[str, str]]] = field(factory=list)
+    requests: list[tuple[int, dict[str, str]]] = field(factory=list)
     batches: list[tuple[BatchAck, ...]] = field(factory=list)
     refuse: int = 0
     knows_batches: bool = True
@@ -56,7 +56,7 @@ class PopBroker:
         if upto == self.given:
             return None
         offsets = ",".join(map(str, range(self.given, upto)))
-        where = {
+        fields = {
             "popTime": "1700000000000",
             "invisibleTime": str(self.invisible_ms),
             "reviveQid": "3",
@@ -66,7 +66,7 @@ class PopBroker:
         }
         body = b"".join(queue[self.given : upto])
         self.given = upto
-        return encode_response(frame, 0, where, body)
+        return encode_response(frame, 0, fields, body)
 
     def take_all(self, peer: Peer, frame: Frame) -> bytes:
         self.batches.append(decode_body(BatchAcks, frame.body).acks)
@@ -84,12 +84,12 @@ class PopBroker:
         if self.unanswered is not None and frame.code == ACK:
             self.unanswered.append((peer, frame))
             return None
-        self.told.append((frame.code, frame.fields))
-        where = {"popTime": "1700000000001", "invisibleTime": "1", "reviveQid": "0"}
-        return encode_response(frame, 0, where)
+        self.requests.append((frame.code, frame.fields))
+        fields = {"popTime": "1700000000001", "invisibleTime": "1", "reviveQid": "0"}
+        return encode_response(frame, 0, fields)
 
     def of(self, code: int) -> list[dict[str, str]]:
-        return [fields for told, fields in self.told if told == code]
+        return [fields for request_code, fields in self.requests if request_code == code]
 
 
 @asynccontextmanager
@@ -116,11 +116,15 @@ async def test_a_message_is_acknowledged_by_its_handle() -> None:
         assert (handle.first_offset, handle.offset, handle.queue_id) == (3, 4, 0)
         assert (handle.pop_ms, handle.revive_qid) == (1_700_000_000_000, 3)
         assert {ack["topic"] for ack in broker.of(ACK)} == {"t"}
-        asked = broker.cluster.broker.requests_of(POP)[0].fields
-        assert (asked["exp"], asked["expType"], asked["queueId"]) == ("a > 1", "SQL92", "-1")
-        assert (asked["invisibleTime"], asked["initMode"]) == ("30000", "0")
-        told = decode_heartbeat(broker.cluster.broker.requests_of(BEAT)[0].body)
-        assert told.consumer_data_set[0].consume_type is ConsumeType.CONSUME_POP
+        pop_fields = broker.cluster.broker.requests_of(POP)[0].fields
+        assert (pop_fields["exp"], pop_fields["expType"], pop_fields["queueId"]) == (
+            "a > 1",
+            "SQL92",
+            "-1",
+        )
+        assert (pop_fields["invisibleTime"], pop_fields["initMode"]) == ("30000", "0")
+        heartbeat = decode_heartbeat(broker.cluster.broker.requests_of(BEAT)[0].body)
+        assert heartbeat.consumer_data_set[0].consume_type is ConsumeType.CONSUME_POP
 
 
 @on_both_loops
@@ -208,7 +212,7 @@ async def test_a_message_whose_invisible_time_expired_is_not_delivered() -> None
             while broker.given < 6:
                 assert await nothing_comes(messages)
             assert await nothing_comes(messages)
-        assert broker.told == []
+        assert broker.requests == []
 
 
 @on_both_loops
@@ -251,5 +255,5 @@ async def test_an_already_registered_client_announces_its_new_consumer() -> None
         for group in ("first", "second"):
             async with mq.pop_consumer(group, "t", concurrency=1) as messages:
                 await anext(messages)
-                told = decode_heartbeat(broker.cluster.broker.requests_of(BEAT)[-1].body)
-                assert [group] == [consumer.group_name for consumer in told.consumer_data_set]
+                heartbeat = decode_heartbeat(broker.cluster.broker.requests_of(BEAT)[-1].body)
+                assert [group] == [consumer.group_name for consumer in heartbeat.consumer_data_set]

@@ -87,7 +87,7 @@ class OrderedPopBroker:
             self.deaf -= 1
             return encode_response(frame, 1, remark="leadership changed")
         counts = ";".join(f"0 qo0%{offset} {before}" for offset, before in self.out.items())
-        where = {
+        fields = {
             "popTime": "1700000000000",
             "invisibleTime": "60000",
             "reviveQid": "999",
@@ -96,7 +96,7 @@ class OrderedPopBroker:
             "msgOffsetInfo": f"0 0 {','.join(map(str, self.out))}",
             "orderCountInfo": counts,
         }
-        return encode_response(frame, 0, where, b"".join(queue[offset] for offset in self.out))
+        return encode_response(frame, 0, fields, b"".join(queue[offset] for offset in self.out))
 
     def ack(self, peer: Peer, frame: Frame) -> bytes:
         return self._acked(frame, [decode_handle(frame.fields["extraInfo"]).offset])
@@ -114,8 +114,8 @@ class OrderedPopBroker:
         offset = int(frame.fields["offset"])
         self.back.add(offset)
         self.changes.append((offset, int(frame.fields["invisibleTime"])))
-        where = {"popTime": "1700000000001", "invisibleTime": "1", "reviveQid": "999"}
-        return encode_response(frame, 0, where)
+        fields = {"popTime": "1700000000001", "invisibleTime": "1", "reviveQid": "999"}
+        return encode_response(frame, 0, fields)
 
     async def wait_acknowledged(self, offset: int) -> None:
         """Wait until the popped message at *offset* has been acknowledged."""
@@ -200,8 +200,8 @@ async def test_a_closing_consumer_returns_undelivered_messages() -> None:
 
 @on_both_loops
 async def test_messages_waiting_for_their_predecessor_count_towards_concurrency() -> None:
-    how = {"ordered": True, "concurrency": 2}
-    async with harness() as (broker, mq), mq.pop_consumer("g", "t", **how) as messages:
+    options = {"ordered": True, "concurrency": 2}
+    async with harness() as (broker, mq), mq.pop_consumer("g", "t", **options) as messages:
         assert (await anext(messages)).message_id == "u0"
         await anyio.wait_all_tasks_blocked()
         assert (broker.taken, len(broker.attempts)) == (2, 1)

@@ -90,7 +90,7 @@ async def test_a_timeout_is_a_number_of_seconds() -> None:
 async def test_a_send_is_retried_with_the_same_id_and_a_new_route_after_a_disconnection() -> None:
     async with connected() as (cluster, mq):
         await mq.send("t", b"first")
-        asked = len(cluster.names.requests_of(ROUTE))
+        route_requests = len(cluster.names.requests_of(ROUTE))
         seen: list[str] = []
 
         def lose_it(peer: Peer, frame: Frame) -> bytes | None:
@@ -103,7 +103,7 @@ async def test_a_send_is_retried_with_the_same_id_and_a_new_route_after_a_discon
         receipt = await mq.send("t", b"second")
 
         assert seen == [receipt.message_id] * 2
-        assert len(cluster.names.requests_of(ROUTE)) == asked + 1
+        assert len(cluster.names.requests_of(ROUTE)) == route_requests + 1
 
 
 @on_both_loops
@@ -172,11 +172,11 @@ async def test_sends_search_for_the_leader_while_the_route_has_none() -> None:
                     await mq.send("t", b"body")
                     await wait_next_poll()
 
-            asked = len(names.requests_of(ROUTE))
+            route_requests = len(names.requests_of(ROUTE))
             for _ in range(5):
                 await mq.send("t", b"the leader is known")
 
-    assert asked == len(names.requests_of(ROUTE))
+    assert route_requests == len(names.requests_of(ROUTE))
 
 
 @on_both_loops
@@ -267,20 +267,20 @@ async def test_an_unknown_topic_is_named_in_the_error() -> None:
 async def test_a_timeout_of_the_last_request_does_not_hide_the_previous_error() -> None:
     async with connected() as (cluster, mq):
         answer = cluster.names.handlers[ROUTE]
-        asked: list[str] = []
+        queried_topics: list[str] = []
 
         def once_for_each(peer: Peer, frame: Frame) -> bytes | None:
             topic = frame.fields["topic"]
-            if topic in asked:
+            if topic in queried_topics:
                 return None
-            asked.append(topic)
+            queried_topics.append(topic)
             return answer(peer, frame)
 
         cluster.names.handlers[ROUTE] = once_for_each
         with pytest.raises(SendRefused, match=r"no route for topic 'nope'.*TBW102"):
             await mq.send("nope", b"body", timeout_s=1)
 
-    assert asked == ["nope", "TBW102"]
+    assert queried_topics == ["nope", "TBW102"]
 
 
 @on_both_loops
@@ -351,12 +351,12 @@ async def test_concurrent_sends_each_get_their_own_receipt() -> None:
     async with connected() as (_, mq):
         receipts = {}
 
-        async def one(number: int) -> None:
+        async def send_one(number: int) -> None:
             receipts[number] = await mq.send("t", b"%d" % number)
 
         async with anyio.create_task_group() as tasks:
             for number in range(200):
-                tasks.start_soon(one, number)
+                tasks.start_soon(send_one, number)
 
     assert sorted(receipt.queue_offset for receipt in receipts.values()) == list(range(200))
 

@@ -104,15 +104,18 @@ async def test_a_request_waits_for_the_reply_with_its_id() -> None:
             await broker.cluster.broker.wait_for(
                 lambda: bool(broker.cluster.broker.requests_of(SEND))
             )
-            asked = broker.asked
+            props = broker.asked
             await broker.push("CORRELATION_ID\x01another\x02")
-            text = f"CORRELATION_ID\x01{asked['CORRELATION_ID']}\x02TAGS\x01x\x02UNIQ_KEY\x01u\x02"
+            text = f"CORRELATION_ID\x01{props['CORRELATION_ID']}\x02TAGS\x01x\x02UNIQ_KEY\x01u\x02"
             await broker.push(text)
         await broker.push(text)
         await broker.cluster.broker.wait_for(lambda: len(broker.answers) == 3)
 
-    assert (asked["REPLY_TO_CLIENT"], asked["TTL"]) == (mq.client_id, "10000")
-    assert (asked["TAGS"], asked["KEYS"]) == ("ask", "k")
+    assert (props["REPLY_TO_CLIENT"], props["TTL"]) == (
+        mq.client_id,
+        "10000",
+    )
+    assert (props["TAGS"], props["KEYS"]) == ("ask", "k")
     (reply,) = replies
     assert (reply.body, reply.tag, reply.message_id) == (b"pong", "x", "u")
     late = (1, "the client has stopped waiting for this reply")
@@ -182,9 +185,9 @@ async def test_a_consumer_replies_to_the_requester() -> None:
 
         (reply,) = broker.replies
         assert (reply.body, reply.fields["topic"]) == (b"pong", REPLIES)
-        told = decode(reply.fields["properties"])
-        assert told.pop("UNIQ_KEY")
-        assert told == {
+        reply_properties = decode(reply.fields["properties"])
+        assert reply_properties.pop("UNIQ_KEY")
+        assert reply_properties == {
             "CORRELATION_ID": "c1",
             "REPLY_TO_CLIENT": "someone",
             "TTL": "3000",

@@ -97,12 +97,12 @@ async def test_seek_requires_an_assigned_queue_and_a_valid_position() -> None:
                 await messages.seek(PLACE, "middle")  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("to, told", [("first", "0"), ("last", "-1"), (AT, "1700000000003")])
-def test_the_broker_resets_the_offsets_of_a_consumer_group(to: From, told: str) -> None:
-    asked: list[Frame] = []
+@pytest.mark.parametrize("to, timestamp", [("first", "0"), ("last", "-1"), (AT, "1700000000003")])
+def test_the_broker_resets_the_offsets_of_a_consumer_group(to: From, timestamp: str) -> None:
+    requests: list[Frame] = []
 
     def reset(peer: Peer, frame: Frame) -> bytes:
-        asked.append(frame)
+        requests.append(frame)
         key = json.dumps({"brokerName": "broker-a", "queueId": 1, "topic": "t"})
         return encode_response(frame, 0, body=b'{"offsetTable":{%s:7}}' % key.encode())
 
@@ -114,9 +114,9 @@ def test_the_broker_resets_the_offsets_of_a_consumer_group(to: From, told: str) 
 
     moved("trio")
     moved("asyncio")
-    fields = asked[0].fields
-    assert (fields["group"], fields["topic"], fields["timestamp"]) == ("g", "t", told)
-    assert len(asked) == 2
+    fields = requests[0].fields
+    assert (fields["group"], fields["topic"], fields["timestamp"]) == ("g", "t", timestamp)
+    assert len(requests) == 2
 
 
 @on_both_loops

@@ -52,10 +52,10 @@ class Returns:
         return self.cluster.store.committed.get(("g", "t", 0))
 
 
-async def consumed(mq: Client, count: int, fail: str = "u1", **how: object) -> list[Message]:
+async def consumed(mq: Client, count: int, fail: str = "u1", **options: object) -> list[Message]:
     """Consume messages in a loop whose handler fails for one message."""
     found = []
-    async with mq.consumer("g", "t", from_="first", **how) as messages:  # type: ignore[arg-type]
+    async with mq.consumer("g", "t", from_="first", **options) as messages:  # type: ignore[arg-type]
         async for message in messages:
             found.append(message)
             async with message.ack_on_success():

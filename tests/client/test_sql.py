@@ -37,9 +37,14 @@ async def test_an_sql_expression_is_sent_in_heartbeats_and_pulls() -> None:
             message.ack()
         assert message.properties["amount"] == "7"
 
-        (asked,) = checked
-        assert (asked["subString"], asked["expressionType"]) == ("amount > 5", "SQL92")
-        (told,) = decode_heartbeat(cluster.broker.requests_of(BEAT)[0].body).consumer_data_set
+        (checked_subscription,) = checked
+        assert (checked_subscription["subString"], checked_subscription["expressionType"]) == (
+            "amount > 5",
+            "SQL92",
+        )
+        (consumer_data,) = decode_heartbeat(
+            cluster.broker.requests_of(BEAT)[0].body
+        ).consumer_data_set
         assert {
             (
                 subscription.topic,
@@ -47,7 +52,7 @@ async def test_an_sql_expression_is_sent_in_heartbeats_and_pulls() -> None:
                 subscription.expression_type,
                 frozenset(subscription.tags_set),
             )
-            for subscription in told.subscription_data_set
+            for subscription in consumer_data.subscription_data_set
         } == {
             ("t", "amount > 5", "SQL92", frozenset()),
             ("u", "a || b", "TAG", frozenset("ab")),
@@ -66,10 +71,12 @@ def test_an_invalid_expression_fails_with_the_brokers_reason(code: int) -> None:
                 frame, code, remark=WRONG
             )
             async with mq.consumer("g", {"t": Sql("amount >")}) as messages:
-                with pytest.raises(ConsumerFailed, match=r"'amount >' .* line 1, column 9") as told:
+                with pytest.raises(
+                    ConsumerFailed, match=r"'amount >' .* line 1, column 9"
+                ) as raised:
                     await anext(messages)
 
-        assert "docs/features/filters.md" in told.value.hint
+        assert "docs/features/filters.md" in raised.value.hint
         assert not cluster.broker.requests_of(PULL)
 
     refused("trio")

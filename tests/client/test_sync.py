@@ -73,7 +73,11 @@ def servers() -> Iterator[Servers]:
 
 def parameters(function: Any) -> dict[str, Any]:
     found = inspect.signature(function).parameters
-    return {name: (each.kind, each.default) for name, each in found.items() if name != "self"}
+    return {
+        name: (parameter.kind, parameter.default)
+        for name, parameter in found.items()
+        if name != "self"
+    }
 
 
 def public(kind: type) -> set[str]:
@@ -90,9 +94,9 @@ def test_the_api_matches_the_async_client() -> None:
     for name in public(Message):
         assert parameters(getattr(sync.Message, name)) == parameters(getattr(Message, name)), name
     assert "queues" in public(Consumer) & public(sync.Consumer)
-    here, there = parameters(sync.connect), parameters(connect)
-    assert set(there) - set(here) == {"environment", "surroundings"}
-    assert set(here) - set(there) == {"backend"}
+    sync_parameters, async_parameters = parameters(sync.connect), parameters(connect)
+    assert set(async_parameters) - set(sync_parameters) == {"environment", "surroundings"}
+    assert set(sync_parameters) - set(async_parameters) == {"backend"}
 
 
 @BACKENDS

@@ -14,7 +14,7 @@ from tests.runtime.test_client_tls import settings_in
 
 
 @pytest.mark.parametrize(
-    ("tls", "says"),
+    ("tls", "message"),
     [
         (False, "accepts only TLS"),
         (trusting(OTHER_CA), "its certificate was rejected"),
@@ -22,10 +22,10 @@ from tests.runtime.test_client_tls import settings_in
         (trusting(signed_by=OTHER_CA), "requires a trusted client certificate"),
     ],
 )
-async def test_a_tls_error_names_its_cause(tmp_path, tls, says):
+async def test_a_tls_error_names_its_cause(tmp_path, tls, message):
     settings = settings_in(tmp_path, mode="enforcing", client_certificates="required")
     async with serving(None, tls=ClientTls(settings)) as served:
-        with pytest.raises(TlsFailed, match=says):
+        with pytest.raises(TlsFailed, match=message):
             async with connect(f"127.0.0.1:{served.server.addresses[0][1]}", tls=tls):
                 pass
 

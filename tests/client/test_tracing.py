@@ -27,14 +27,16 @@ def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def traced(**how: Any) -> AsyncIterator[tuple[Cluster, Client]]:
+async def traced(**options: Any) -> AsyncIterator[tuple[Cluster, Client]]:
     async with running_cluster() as cluster:
         cluster.names.route(TOPIC, cluster.broker)
-        async with connect(cluster.names.address, producer_group="shop", trace=True, **how) as mq:
+        async with connect(
+            cluster.names.address, producer_group="shop", trace=True, **options
+        ) as mq:
             yield cluster, mq
 
 
-def told(cluster: Cluster, message_id: str) -> Trace:
+def trace_by_key(cluster: Cluster, message_id: str) -> Trace:
     """Return the trace of a message, found by key as RocketMQ's tools find it."""
     records = [decode_record(stored) for stored in cluster.store.queues.get((TOPIC, 0), [])]
     bodies = [
@@ -50,7 +52,7 @@ async def test_a_message_is_traced_from_send_to_consumption() -> None:
         async with mq.consumer("g", "t", from_="first") as messages:
             (await anext(messages)).ack()
         await mq._tracer.flush()  # type: ignore[union-attr]
-        found = told(cluster, receipt.message_id)
+        found = trace_by_key(cluster, receipt.message_id)
 
     assert found.unreadable == 0
     (sent,) = found.sent
@@ -60,7 +62,7 @@ async def test_a_message_is_traced_from_send_to_consumption() -> None:
     assert sent.broker_address == "127.0.0.1:10911"
     (consumed,) = found.consumed
     assert (consumed.group, consumed.outcome, consumed.retry_times) == ("g", "success", 0)
-    assert told(cluster, "o-1").unreadable == 0
+    assert trace_by_key(cluster, "o-1").unreadable == 0
 
 
 @on_both_loops
@@ -78,10 +80,10 @@ async def test_a_failed_send_is_traced_as_failed() -> None:
         cluster.broker.handlers[SEND] = cluster.broker.store_one
         await mq._tracer.flush()  # type: ignore[union-attr]
 
-        assert [consumed.outcome for consumed in told(cluster, receipt.message_id).consumed] == [
-            "failed"
-        ]
-        (sent,) = told(cluster, refused.value.unique_id).sent
+        assert [
+            consumed.outcome for consumed in trace_by_key(cluster, receipt.message_id).consumed
+        ] == ["failed"]
+        (sent,) = trace_by_key(cluster, refused.value.unique_id).sent
         assert (sent.success, sent.broker_address) == (False, "")
 
 
@@ -98,19 +100,19 @@ async def test_message_types_batches_transactions_and_recalls_are_traced() -> No
     records = [decode_record(stored) for stored in cluster.store.queues[TOPIC, 0]]
     assert [decode(record.properties).get("TAGS") for record in records] == [None]
 
-    def of(message_id: str) -> Trace:
-        return told(cluster, message_id)
+    def trace_for(message_id: str) -> Trace:
+        return trace_by_key(cluster, message_id)
 
-    assert [of(receipt.message_id).sent[0].kind for receipt in (ordered, delayed)] == [
+    assert [trace_for(receipt.message_id).sent[0].kind for receipt in (ordered, delayed)] == [
         "order",
         "delay",
     ]
-    assert [of(receipt.message_id).sent[0].body_bytes for receipt in batch] == [2, 3]
-    assert [of(receipt.message_id).sent[0].offset_message_id for receipt in batch] == [
+    assert [trace_for(receipt.message_id).sent[0].body_bytes for receipt in batch] == [2, 3]
+    assert [trace_for(receipt.message_id).sent[0].offset_message_id for receipt in batch] == [
         receipt.offset_message_id for receipt in batch
     ]
-    assert of("k").unreadable == 0
-    half = of(transaction.message_id)
+    assert trace_for("k").unreadable == 0
+    half = trace_for(transaction.message_id)
     assert half.sent[0].kind == "half"
     assert [(transaction.state, transaction.after_check) for transaction in half.transactions] == [
         ("COMMIT_MESSAGE", False)
@@ -123,7 +125,7 @@ async def test_many_trace_records_are_split_across_messages() -> None:
         receipts = await mq.send_batch(
             "t", [Outgoing(body=b"x", keys=(f"{number}" * 90,)) for number in range(250)]
         )
-    assert all(len(told(cluster, receipt.message_id).sent) == 1 for receipt in receipts)
+    assert all(len(trace_by_key(cluster, receipt.message_id).sent) == 1 for receipt in receipts)
     keys = [
         len(decode(decode_record(stored).properties)["KEYS"])
         for stored in cluster.store.queues[TOPIC, 0]

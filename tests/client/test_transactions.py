@@ -81,10 +81,10 @@ class TransactionBroker:
 
 
 @asynccontextmanager
-async def harness(**how: Any) -> AsyncIterator[tuple[TransactionBroker, Client]]:
+async def harness(**options: Any) -> AsyncIterator[tuple[TransactionBroker, Client]]:
     async with running_cluster() as cluster:
         broker = TransactionBroker(cluster)
-        async with connect(cluster.names.address, **how) as mq:
+        async with connect(cluster.names.address, **options) as mq:
             yield broker, mq
 
 
@@ -209,7 +209,7 @@ async def test_a_commit_of_a_missing_half_message_fails_before_the_deadline() ->
 
 @on_both_loops
 async def test_a_commit_whose_response_was_lost_succeeds_if_its_message_is_found() -> None:
-    """After a leader change, the broker has neither the half message nor a record of its outcome."""
+    """After a leader change, the broker knows neither the half message nor its outcome."""
     queries = []
 
     def query(peer: Peer, frame: Frame) -> bytes:

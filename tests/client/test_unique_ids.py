@@ -9,12 +9,12 @@ from dledger_py.client.produce.unique_ids import UniqueIds
 
 
 def test_the_layout_matches_the_java_client() -> None:
-    made = UniqueIds("10.0.0.9").make()
+    unique_id = UniqueIds("10.0.0.9").make()
 
-    assert len(made) == 32
-    assert made == made.upper()
-    assert made[:8] == "0A000009"
-    assert int(made[8:12], 16) == os.getpid() & 0xFFFF
+    assert len(unique_id) == 32
+    assert unique_id == unique_id.upper()
+    assert unique_id[:8] == "0A000009"
+    assert int(unique_id[8:12], 16) == os.getpid() & 0xFFFF
 
 
 def test_ten_thousand_ids_are_distinct() -> None:

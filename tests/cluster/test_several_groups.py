@@ -71,12 +71,12 @@ async def test_each_group_has_its_own_leader(tmp_path: Path) -> None:
         async with cluster(tmp_path).running() as running:
             leaderless = await running.leaders()
             async with registered(running, {"broker-a": "n0", "broker-b": "n1"}):
-                some = await running.leaders()
+                partial_leaders = await running.leaders()
                 second = await running.wait_leader(group="broker-b")
                 with pytest.raises(NoLeader):
                     await running.wait_leaders(timeout_s=0.2)
                 async with registered(running, {"broker-c": "n0"}):
-                    every = await running.wait_leaders()
+                    all_leaders = await running.wait_leaders()
                     preferred = await running.wait_preferred()
                     with pytest.raises(NoLeader, match="other than n1"):
                         await running.wait_leaders(timeout_s=0.2, other_than="n1")
@@ -87,8 +87,8 @@ async def test_each_group_has_its_own_leader(tmp_path: Path) -> None:
                     waited = await running.wait_preferred(timeout_s=0.2)
 
     assert leaderless == dict.fromkeys(GROUPS)
-    assert some == {"broker-a": "n0", "broker-b": "n1", "broker-c": None}
-    assert every == {"broker-a": "n0", "broker-b": "n1", "broker-c": "n0"}
+    assert partial_leaders == {"broker-a": "n0", "broker-b": "n1", "broker-c": None}
+    assert all_leaders == {"broker-a": "n0", "broker-b": "n1", "broker-c": "n0"}
     assert after == {"broker-a": "n0", "broker-b": None, "broker-c": "n0"}
     assert (second, killed, found) == ("n1", "n1", "n1")
     assert (preferred, waited) == (True, False)

@@ -30,9 +30,9 @@ async def route_by_grpc_over_tls(address):
     plain = await trio.open_tcp_stream(*parse_address(address))
     async with trio.SSLStream(plain, wire.any_certificate(), https_compatible=True) as stream:
         client = wire.Client(stream)
-        asked = rpc.QueryRouteRequest(topic={"name": "Orders"}).SerializeToString()
+        request = rpc.QueryRouteRequest(topic={"name": "Orders"}).SerializeToString()
         method = "/apache.rocketmq.v2.MessagingService/QueryRoute"
-        await client.send(wire.HELLO, wire.request(1, method, asked, {"x-mq-client-id": "test"}))
+        await client.send(wire.HELLO, wire.request(1, method, request, {"x-mq-client-id": "test"}))
         await client.status(1)
         return rpc.QueryRouteResponse.FromString(client.data[1][5:])
 

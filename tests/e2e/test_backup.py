@@ -63,10 +63,10 @@ async def test_a_live_backup_restores_a_destroyed_cluster(tmp_path: Path) -> Non
             async with connect(cluster.namesrv_address, timeout_s=30) as mq:
                 receipts = await send_some(mq, 60, "kept")
                 assert set(receipts) == await consumed(mq, 60)
-                told = await dledger("backup", old / leader, backup)
+                output = await dledger("backup", old / leader, backup)
                 await send_some(mq, 5, "too late")
         shutil.rmtree(old)
-        assert "complete: entries 1 to" in told
+        assert "complete: entries 1 to" in output
         assert "sound" in await dledger("verify", backup)
         for node in nodes:
             await dledger(

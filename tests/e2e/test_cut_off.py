@@ -1,4 +1,4 @@
-"""A short run of the chaos scenario that cuts the leader off from its peers, with real processes."""
+"""A short run of the chaos scenario that cuts the leader off from its peers."""
 
 from pathlib import Path
 

@@ -27,9 +27,9 @@ async def run(
             check=False,
             env={**os.environ, "PYTHONUNBUFFERED": "1"},
         )
-    said = done.stdout.decode()
-    if done.returncode or "done" not in said.splitlines()[-1]:
-        failures[example.name] = f"exit {done.returncode}\n{said}{done.stderr.decode()}"
+    output = done.stdout.decode()
+    if done.returncode or "done" not in output.splitlines()[-1]:
+        failures[example.name] = f"exit {done.returncode}\n{output}{done.stderr.decode()}"
 
 
 async def test_every_example_runs_to_completion(shared_cluster: LocalCluster) -> None:
@@ -41,5 +41,5 @@ async def test_every_example_runs_to_completion(shared_cluster: LocalCluster) ->
             for example in EXAMPLES:
                 nursery.start_soon(run, example, names, failures, limiter)
 
-    assert not failures, "\n".join(f"{name}: {said}" for name, said in failures.items())
+    assert not failures, "\n".join(f"{name}: {output}" for name, output in failures.items())
     assert len(EXAMPLES) > 1

@@ -23,16 +23,18 @@ def directory(tmp_path: Path) -> Path:
 async def test_a_leader_with_a_full_disk_rejects_writes_steps_down_exits_and_rejoins(
     directory: Path,
 ) -> None:
-    told: list[str] = []
+    log_lines: list[str] = []
 
-    verdict = await full_disk.run(directory, full_disk.Plan(cases=("leader",)), say=told.append)
+    verdict = await full_disk.run(
+        directory, full_disk.Plan(cases=("leader",)), say=log_lines.append
+    )
 
     assert () == verdict.findings
     assert ["low on disk", "lower on disk", "given space", "full", "given space"] == [
         gap.what for gap in verdict.gaps
     ]
-    assert any("disk is nearly full" in line for line in told)
-    assert any("exit code 70" in line for line in told)
+    assert any("disk is nearly full" in line for line in log_lines)
+    assert any("exit code 70" in line for line in log_lines)
 
 
 def test_a_small_disk_fills_up_and_releases_its_space(directory: Path) -> None:
@@ -40,11 +42,11 @@ def test_a_small_disk_fills_up_and_releases_its_space(directory: Path) -> None:
         (disk,) = disks.values()
         empty = disk.free_bytes
         disk.leave(1 << 18)
-        some = disk.free_bytes
+        free_before = disk.free_bytes
         disk.fill()
         with pytest.raises(OSError, match="No space left"):
             (directory / "disk/file").write_bytes(bytes(1))
         disk.relieve()
 
-        assert (1 << 20, 1 << 18) == (empty, some)
+        assert (1 << 20, 1 << 18) == (empty, free_before)
         assert disk.free_bytes >= empty - (1 << 13)

@@ -12,12 +12,12 @@ pytestmark = pytest.mark.e2e
 @pytest.mark.usefixtures("sends_between_faults")
 async def test_membership_changes_under_load_lose_no_messages(tmp_path: Path) -> None:
     plan = membership.Plan(gap_max_s=10)  # The full chaos run checks the timing.
-    told: list[str] = []
+    log_lines: list[str] = []
 
-    verdict = await membership.run(tmp_path, plan, say=told.append)
+    verdict = await membership.run(tmp_path, plan, say=log_lines.append)
 
     assert () == verdict.findings
     assert ["added", "removed while it led", "killed and emptied", "replaced"] == [
         gap.what for gap in verdict.gaps
     ]
-    assert 3 == len(told)
+    assert 3 == len(log_lines)

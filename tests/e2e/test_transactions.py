@@ -42,10 +42,10 @@ async def take(messages: Consumer, count: int) -> list[bytes]:
 async def test_transactions_survive_leader_and_producer_failures(
     rocketmq_cluster: AsyncRocketMQ,
 ) -> None:
-    asked: list[str] = []
+    checked: list[str] = []
 
     async def check(message: Message) -> TransactionState:
-        asked.append(message.keys[0])
+        checked.append(message.keys[0])
         return TransactionState.COMMIT
 
     with trio.fail_after(DEADLINE_S):
@@ -67,4 +67,4 @@ async def test_transactions_survive_leader_and_producer_failures(
 
     assert 7 == dead.returncode
     assert {b"committed", b"left open", b"last"} == set(found)
-    assert ["o-2"] == asked
+    assert ["o-2"] == checked

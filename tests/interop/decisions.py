@@ -71,14 +71,14 @@ def compare(tool: Program, folder: Path, seed: int) -> list[Result]:
         (f"needs of {len(RequestCode)} request codes", _wrong_needs),
         (f"{SIGNATURES} signatures", _wrong_signatures),
     ):
-        began = time.monotonic()
+        started_at = time.monotonic()
         problems = tuple(islice(find(Apache(tool, folder), Random(seed)), PROBLEMS_MAX))
         results.append(
             Result(
                 client=tool.name,
                 scenario=title,
                 history=None,
-                duration_s=time.monotonic() - began,
+                duration_s=time.monotonic() - started_at,
                 problems=problems,
             )
         )

@@ -60,7 +60,7 @@ class Check:
         return f"{self.program.name}-{self.name}{'-killed' if self.disturb else ''}"
 
     async def run(self) -> Result:
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             await self._play()
         except* (ScenarioFailed, ClusterError, ClientError) as group:
@@ -69,7 +69,7 @@ class Check:
             client=self.program.name,
             scenario=self.scenario,
             history=None,
-            duration_s=time.monotonic() - began,
+            duration_s=time.monotonic() - started_at,
             problems=tuple(self.errors),
         )
 
@@ -132,7 +132,7 @@ class Check:
             raise ScenarioFailed(f"{running.name}: it ended before its traces were checked")
 
     async def _check_traces(self, running: Running) -> None:
-        """Check the traces while the program waits, because a client drops unsent records on exit."""
+        """Check the traces before the program exits, because it would drop unsent records."""
         await self._consumed.wait()
         await self._wait_traces()
         assert running.process.stdin is not None
@@ -159,11 +159,11 @@ class Check:
             with trio.move_on_after(TRACES_TIMEOUT_S) as waiting:
                 while True:
                     try:
-                        found = told = await trace(self.access.admin(self.namesrv), msg_id)
+                        found = message_trace = await trace(self.access.admin(self.namesrv), msg_id)
                     except ClientError as error:
                         found = error  # The new leader is not known yet.
                     else:
-                        if _is_complete(told):
+                        if _is_complete(message_trace):
                             break
                     await trio.sleep(0.5)
             if waiting.cancelled_caught:

@@ -19,25 +19,25 @@ def of_role(role: str, topic: str, group: str) -> Grants:
 
 def of_check(client: str, check: str, topic: str) -> Grants:
     """Return the grants for a check, whose consumer group names start with its topic's name."""
-    own, groups = f"Topic:{topic}", f"Group:{topic}-*"
-    grants = {own: "Pub Sub", groups: "Sub"}
+    own_topic, groups = f"Topic:{topic}", f"Group:{topic}-*"
+    grants = {own_topic: "Pub Sub", groups: "Sub"}
     match check:
         case "retry":
             grants[f"Topic:%DLQ%{topic}-retry"] = "Sub"
         case "broadcast" if client == "python":  # It queries the queues' maximum offsets.
-            grants[own] = "Pub Sub Get"
+            grants[own_topic] = "Pub Sub Get"
         case "trace":
             grants["Topic:RMQ_SYS_TRACE_TOPIC"] = "Pub"
         case "topics":
-            grants[f"{own}-made"] = "Create Pub Delete"
+            grants[f"{own_topic}-made"] = "Create Pub Delete"
             # It lists and deletes name server topics.
             grants["Cluster:DefaultCluster"] = "Get Update"
         case "pop":  # It sets its group's mode and reads the group's progress.
-            grants = {own: "Pub Sub Get", groups: "Sub Get Update"}
+            grants = {own_topic: "Pub Sub Get", groups: "Sub Get Update"}
         case "pop-calls":
-            grants = {own: "Pub Sub Get", groups: "Sub Get"}
+            grants = {own_topic: "Pub Sub Get", groups: "Sub Get"}
         case "reset":
-            grants = {own: "Pub Sub Update", groups: "Sub Update"}
+            grants = {own_topic: "Pub Sub Update", groups: "Sub Update"}
         case "namespace":
             for namespace in NAMESPACES:
                 grants[f"Topic:{namespace}%{topic}"] = "Pub Sub"

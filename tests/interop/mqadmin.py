@@ -281,7 +281,7 @@ class MQAdminRun:
     _news: trio.Event = field(factory=trio.Event)
 
     async def run(self) -> Result:
-        began = time.monotonic()
+        started_at = time.monotonic()
         self.folder.mkdir(parents=True)
         for name, text in FILES.items():
             (self.folder / name).write_text(text)
@@ -302,7 +302,7 @@ class MQAdminRun:
             client=self.tool.name,
             scenario=f"{len(self.steps)} steps",
             history=None,
-            duration_s=time.monotonic() - began,
+            duration_s=time.monotonic() - started_at,
             problems=tuple(self.problems),
         )
 

@@ -39,8 +39,8 @@ async def ask_consumers(access: Access, namesrv: str, topic: str, group: str) ->
     members = (await admin.cluster_info()).broker_addr_table
     found: list[str] = []
     for broker in route.broker_datas:
-        routed, own = broker.broker_addrs, members[broker.broker_name].broker_addrs
-        addresses = list(dict.fromkeys((routed[0], *routed.values(), *own.values())))
+        routed, member_addresses = broker.broker_addrs, members[broker.broker_name].broker_addrs
+        addresses = list(dict.fromkeys((routed[0], *routed.values(), *member_addresses.values())))
         async with access.open_connection(addresses[0]) as leader:
             msg_id = await _send(leader, topic)
         for address in addresses:

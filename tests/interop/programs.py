@@ -97,10 +97,10 @@ def _tool_jars(version: str) -> Path:
 
 def _mqadmin_command(folder: Path, jars: Path = BUILD / "mqadmin" / "lib") -> Sequence[str]:
     classpath = f"{BUILD / 'mqadmin' / 'mqadmin.jar'}:{jars}/*"
-    own = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]
-    own.append(f"-Drocketmq.home.dir={folder}")  # It signs with the keys in conf/tools.yml.
+    properties = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]
+    properties.append(f"-Drocketmq.home.dir={folder}")  # It signs with the keys in conf/tools.yml.
     namesrv = "-Drocketmq.namesrv.addr=NAMESRV"  # This is filled in when the program starts.
-    return ["java", "-Xmx256m", *own, namesrv, "-cp", classpath, "interop.MQAdmin"]
+    return ["java", "-Xmx256m", *properties, namesrv, "-cp", classpath, "interop.MQAdmin"]
 
 
 def _program(client: Client, **traits: object) -> Program:

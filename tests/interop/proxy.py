@@ -95,17 +95,17 @@ class ProxyRun:
             )
             process = await nursery.start(start)
             assert process.stdout is not None
-            said = b""
+            output = b""
             with trio.fail_after(START_LIMIT_S):
-                while STARTED not in said:
+                while STARTED not in output:
                     chunk = await process.stdout.receive_some()
-                    assert chunk, f"the proxy ended: {said.decode(errors='replace')[-2000:]}"
-                    said += chunk
+                    assert chunk, f"the proxy ended: {output.decode(errors='replace')[-2000:]}"
+                    output += chunk
             yield f"127.0.0.1:{grpc}"
             nursery.cancel_scope.cancel()
 
     async def _check(self, name: str, endpoint: str) -> Result:
-        began = time.monotonic()
+        started_at = time.monotonic()
         jars = f"{BUILD / CLIENT / 'interop5.jar'}:{BUILD / CLIENT / 'lib'}/*"
         home = f"-Duser.home={self.folder}"
         command = ["java", "-Xmx128m", home, "-cp", jars, "interop.Checks", name, endpoint]
@@ -115,13 +115,15 @@ class ProxyRun:
                 command, capture_stdout=True, capture_stderr=True, check=False
             )
             (self.folder / f"{name}.err").write_bytes(done.stderr)
-            told = done.stdout.decode(errors="replace").splitlines()
-            problems = tuple(told) or (f"exit code {done.returncode}",) if done.returncode else ()
+            output_lines = done.stdout.decode(errors="replace").splitlines()
+            problems = (
+                tuple(output_lines) or (f"exit code {done.returncode}",) if done.returncode else ()
+            )
         return Result(
             client=f"{CLIENT} by proxy",
             scenario=name,
             history=None,
-            duration_s=time.monotonic() - began,
+            duration_s=time.monotonic() - started_at,
             problems=problems,
         )
 

@@ -127,9 +127,9 @@ class Tap:
         nursery: trio.Nursery,
     ) -> None:
         async for header, body in frames(client):
-            told = json.loads(header)
-            if self.recorder is not None and not told["flag"] & 1:
-                exchange = pending[told["opaque"]] = Exchange(number, header, body)
+            parsed = json.loads(header)
+            if self.recorder is not None and not parsed["flag"] & 1:
+                exchange = pending[parsed["opaque"]] = Exchange(number, header, body)
                 self.recorder.exchanges.append(exchange)
             await _pass_on(server, header, body)
         nursery.cancel_scope.cancel()
@@ -142,9 +142,9 @@ class Tap:
         nursery: trio.Nursery,
     ) -> None:
         async for header, body in frames(server):
-            told = json.loads(header)
-            if told["flag"] & 1 and (exchange := pending.pop(told["opaque"], None)):
-                exchange.answer = shape(told, body)
+            parsed = json.loads(header)
+            if parsed["flag"] & 1 and (exchange := pending.pop(parsed["opaque"], None)):
+                exchange.answer = shape(parsed, body)
                 if self.recorder is not None:
                     exchange.held = self.recorder.sent_after(exchange)
             await _pass_on(client, header, self.rewritten(body))

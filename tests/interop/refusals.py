@@ -40,8 +40,10 @@ def nothing_refused(program: Program, access: SecureAccess) -> Result:
     The driver's own requests are not counted. They are denied until the name server knows a new
     user.
     """
-    own = ("request 105: unknown access key", f"'Topic:{PROBE}'")
-    problems = tuple(sorted(refusal for refusal in access.refusals() if not refusal.endswith(own)))
+    driver_denials = ("request 105: unknown access key", f"'Topic:{PROBE}'")
+    problems = tuple(
+        sorted(refusal for refusal in access.refusals() if not refusal.endswith(driver_denials))
+    )
     return Result(
         client=program.name,
         scenario="nothing refused",
@@ -83,7 +85,7 @@ class Refusals:
         ]
 
     async def _send(self, title: str, variables: Mapping[str, str], wanted: int) -> Result:
-        began, before = time.monotonic(), await self._stored()
+        started_at, before = time.monotonic(), await self._stored()
         case = title.partition(": ")[2]
         folder = self.folder / case.replace(" ", "-")
         folder.mkdir()
@@ -94,14 +96,14 @@ class Refusals:
         ]
         with trio.move_on_after(LIMIT_S), (folder / "output.log").open("wb") as log:
             await trio.run_process(command, env=variables, stdout=log, stderr=log, check=False)
-        said = (folder / "output.log").read_text(errors="replace")
-        events = said.replace('": "', '":"')
+        output = (folder / "output.log").read_text(errors="replace")
+        events = output.replace('": "', '":"')
         acked, stored = events.count('"event":"acked"'), await self._stored() - before
         problems = []
         if (acked, stored) != (wanted, wanted):
-            problems.append(f"{acked} acknowledged, {stored} stored, not {wanted}: {said[-600:]}")
+            problems.append(f"{acked} acknowledged, {stored} stored, not {wanted}: {output[-600:]}")
         elif not wanted and '"event":"failed"' not in events:
-            problems.append(f"the client reports no failed send: {said[-600:]}")
+            problems.append(f"the client reports no failed send: {output[-600:]}")
         if case in LOGGED and not any(
             LOGGED[case] in refusal for refusal in self.access.refusals()
         ):
@@ -110,7 +112,7 @@ class Refusals:
             client=self.program.name,
             scenario=title,
             history=None,
-            duration_s=time.monotonic() - began,
+            duration_s=time.monotonic() - started_at,
             problems=tuple(problems),
         )
 

@@ -226,16 +226,16 @@ def _setup(options: argparse.Namespace) -> Setup:
 
 
 def _pause_limit(program: Program, name: str, options: argparse.Namespace) -> Limit:
-    own = limit(program.name, "kill", _setup(options))
-    send_s = own.send_s
+    kill_limit = limit(program.name, "kill", _setup(options))
+    send_s = kill_limit.send_s
     if FAILOVERS[name] == REQUEST:  # A reply depends on the replier, which is a consumer.
-        send_s = max(own.consumer_s, BEHAVIOURS[program.name].announce_s) + REPLY_TIMEOUT_S
-    return Limit(send_s=send_s + PAUSE_MARGIN_S, consumer_s=own.consumer_s + PAUSE_MARGIN_S)
+        send_s = max(kill_limit.consumer_s, BEHAVIOURS[program.name].announce_s) + REPLY_TIMEOUT_S
+    return Limit(send_s=send_s + PAUSE_MARGIN_S, consumer_s=kill_limit.consumer_s + PAUSE_MARGIN_S)
 
 
 def _oldest_wanted(options: argparse.Namespace) -> list[Program]:
-    asked = OLDEST in options.scenarios and options.namesrv is None
-    return oldest_of(options.clients, secure=options.secure) if asked else []
+    wanted = OLDEST in options.scenarios and options.namesrv is None
+    return oldest_of(options.clients, secure=options.secure) if wanted else []
 
 
 async def _oldest(
@@ -280,8 +280,8 @@ async def _fixture(folder: Path) -> Result:
 
 def _proxy_wanted(options: argparse.Namespace) -> bool:
     """Check whether to test Apache's proxy, which needs Java and an unsecured cluster."""
-    asked = PROXY in options.scenarios and options.namesrv is None and not options.secure
-    return asked and "java" in options.clients
+    wanted = PROXY in options.scenarios and options.namesrv is None and not options.secure
+    return wanted and "java" in options.clients
 
 
 async def _proxy(options: argparse.Namespace, folder: Path) -> list[Result]:
@@ -303,8 +303,8 @@ def _print_problems(results: list[Result]) -> list[Result]:
 def _tools_wanted(options: argparse.Namespace) -> list[str]:
     """Return the mqadmin scenarios to run. They need the Java client and one broker group."""
     chosen = {MQADMIN, USERS, DECISIONS} & set(options.scenarios)
-    asked = chosen and options.namesrv is None and options.groups == 1
-    return [name for name in options.clients if name in TOOLS] if asked else []
+    wanted = chosen and options.namesrv is None and options.groups == 1
+    return [name for name in options.clients if name in TOOLS] if wanted else []
 
 
 async def _tool(program: Program, options: argparse.Namespace, folder: Path) -> list[Result]:
@@ -314,12 +314,12 @@ async def _tool(program: Program, options: argparse.Namespace, folder: Path) -> 
         if name not in options.scenarios:
             continue
         _print(f"{tool.name}: {name} …")
-        own = folder / f"{program.name}-{name}"
-        data = folder / f"cluster-{own.name}"
+        run_folder = folder / f"{program.name}-{name}"
+        data = folder / f"cluster-{run_folder.name}"
         async with open_cluster(
             data, tool, groups=1, secure=secure, stable_address=options.stable_address
         ) as (cluster, access):
-            result = await MQAdminRun(cluster, own, tool, program, access, steps).run()
+            result = await MQAdminRun(cluster, run_folder, tool, program, access, steps).run()
         results.append(evolve(result, scenario=f"{name}, {result.scenario}"))
     if DECISIONS in options.scenarios:
         _print(f"{tool.name}: {DECISIONS}, --seed {options.seed} …")
@@ -443,9 +443,9 @@ def _build(program: Program) -> None:
 
 def _report(results: Sequence[Result]) -> int:
     console = Console(width=150)
-    told = [result for result in results if result.history is not None]
-    if told:
-        console.print(_scenario_table(told))
+    with_history = [result for result in results if result.history is not None]
+    if with_history:
+        console.print(_scenario_table(with_history))
     checked = [result for result in results if result.history is None]
     if checked:
         console.print(_feature_table(checked))

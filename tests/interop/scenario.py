@@ -133,7 +133,7 @@ class Scenario:
     _news: trio.Event = field(factory=trio.Event, init=False)
 
     async def run(self) -> Result:
-        began = time.monotonic()
+        started_at = time.monotonic()
         found: list[str] = []
         try:
             if self.converses:
@@ -152,7 +152,7 @@ class Scenario:
             client=self.program.name,
             scenario=self.name,
             history=self.history,
-            duration_s=time.monotonic() - began,
+            duration_s=time.monotonic() - started_at,
             problems=tuple(found),
             consumer_pause_s=consumer_pause_s,
         )

@@ -1,4 +1,4 @@
-"""Starts unsecured clusters or clusters with access control and TLS, and admits programs to them."""
+"""Starts clusters with or without access control and TLS, and gives programs access to them."""
 
 from __future__ import annotations
 

@@ -26,11 +26,11 @@ def body_shape(body: bytes) -> object:
     if not body:
         return NOTHING
     try:
-        told = json.loads(body)
+        parsed = json.loads(body)
     except ValueError:
         pass
     else:
-        return sorted(told) if isinstance(told, dict) else type(told).__name__
+        return sorted(parsed) if isinstance(parsed, dict) else type(parsed).__name__
     try:
         found = decode_records(body)
     except Malformed:

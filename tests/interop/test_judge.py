@@ -14,10 +14,10 @@ from tests.interop.judge import (
 
 
 def history(*lines: dict[str, object]) -> History:
-    taken = History()
+    recorded = History()
     for second, line in enumerate(lines):
-        taken.take(line, float(second))
-    return taken
+        recorded.take(line, float(second))
+    return recorded
 
 
 def acked(key: str, queue: int = 0, offset: int = 0, broker: str = "a") -> dict[str, object]:
@@ -53,9 +53,9 @@ def test_a_delivery_problem_is_detected(lines: list[dict[str, object]], problem:
 
 def test_two_broker_groups_may_each_store_a_message_that_was_sent_to_both() -> None:
     both = [received("a"), received("a", 1, 0), received("b")]
-    taken = history(acked("a"), acked("b", broker="b"), *both)
+    recorded = history(acked("a"), acked("b", broker="b"), *both)
 
-    assert [] == problems(taken, wanted=2, failures_allowed=True)
+    assert [] == problems(recorded, wanted=2, failures_allowed=True)
 
 
 def test_the_number_of_groups_limits_copies_if_the_client_does_not_name_the_group() -> None:
@@ -67,13 +67,15 @@ def test_the_number_of_groups_limits_copies_if_the_client_does_not_name_the_grou
 
 
 def test_exactly_the_subscribed_messages_must_arrive() -> None:
-    taken = history(acked("a", 0, 1), acked("b", 0, 2), received("a", 0, 1))
-    taken.chosen = "a".__eq__
-    good = problems(taken, wanted=2, failures_allowed=False)
-    taken.take(received("b", 0, 2), 4.0)
+    recorded = history(acked("a", 0, 1), acked("b", 0, 2), received("a", 0, 1))
+    recorded.chosen = "a".__eq__
+    good = problems(recorded, wanted=2, failures_allowed=False)
+    recorded.take(received("b", 0, 2), 4.0)
 
     assert [] == good
-    assert ["1 received and not asked for: b"] == problems(taken, wanted=2, failures_allowed=False)
+    assert ["1 received and not asked for: b"] == problems(
+        recorded, wanted=2, failures_allowed=False
+    )
 
 
 REPLIED: dict[str, object] = {"event": "replied", "key": "a"}
@@ -95,9 +97,9 @@ def test_a_request_reply_problem_is_detected(lines: list[dict[str, object]], pro
 
 
 def test_requests_may_fail_during_a_failover_and_get_a_reply_later() -> None:
-    taken = history(received("a"), FAILED, REPLIED, received("more"))
+    recorded = history(received("a"), FAILED, REPLIED, received("more"))
 
-    assert [] == conversation_problems(taken, wanted=1, failures_allowed=True)
+    assert [] == conversation_problems(recorded, wanted=1, failures_allowed=True)
 
 
 def test_a_message_stored_twice_is_not_a_loss() -> None:
@@ -105,29 +107,29 @@ def test_a_message_stored_twice_is_not_a_loss() -> None:
 
     The acknowledged position must be among the received positions.
     """
-    taken = history(acked("a", 0, 7), received("a", 0, 5), received("a", 0, 7))
-    taken.deduplicated = False
+    recorded = history(acked("a", 0, 7), received("a", 0, 5), received("a", 0, 7))
+    recorded.deduplicated = False
 
-    assert [] == problems(taken, wanted=1, failures_allowed=False)
+    assert [] == problems(recorded, wanted=1, failures_allowed=False)
 
 
 def test_positions_on_different_brokers_are_distinct() -> None:
-    taken = history(acked("a"), acked("b", broker="b"), received("a"), received("b"))
+    recorded = history(acked("a"), acked("b", broker="b"), received("a"), received("b"))
 
-    assert [] == problems(taken, wanted=2, failures_allowed=False)
-    assert 2 == taken.brokers
+    assert [] == problems(recorded, wanted=2, failures_allowed=False)
+    assert 2 == recorded.brokers
 
 
 def test_failed_sends_are_allowed_during_a_failover() -> None:
-    taken = history(acked("a"), FAILED, received("a"))
+    recorded = history(acked("a"), FAILED, received("a"))
 
-    assert [] == problems(taken, wanted=1, failures_allowed=True)
+    assert [] == problems(recorded, wanted=1, failures_allowed=True)
 
 
 def test_the_longest_pause_is_measured_between_two_acknowledgements() -> None:
-    taken = history(acked("a"), received("a"), received("a"), acked("b"), acked("c"))
+    recorded = history(acked("a"), received("a"), received("a"), acked("b"), acked("c"))
 
-    assert 3.0 == taken.longest_pause_s
+    assert 3.0 == recorded.longest_pause_s
 
 
 def prepared(number: int) -> dict[str, object]:
@@ -159,7 +161,7 @@ def test_a_transaction_problem_is_detected(lines: list[dict[str, object]], probl
 
 
 def test_transactions_with_the_expected_outcomes_have_no_problems() -> None:
-    taken = history(
+    recorded = history(
         *(prepared(number) for number in range(4)),
         *(received(f"k{number}", 0, number) for number in (0, 2)),
         CHECKED,
@@ -169,13 +171,13 @@ def test_transactions_with_the_expected_outcomes_have_no_problems() -> None:
         received("k2", 0, 4, half=8),
     )
 
-    assert [] == transaction_problems(taken, wanted=4, failures_allowed=False)
+    assert [] == transaction_problems(recorded, wanted=4, failures_allowed=False)
 
 
 def test_equal_offsets_in_unreported_queues_are_distinct_positions() -> None:
-    taken = history(
+    recorded = history(
         *(acked("a", NOT_TOLD, 0), acked("b", NOT_TOLD, 0)),
         *(received("a", 3, 0), received("b", 1, 0)),
     )
 
-    assert [] == problems(taken, wanted=2, failures_allowed=False)
+    assert [] == problems(recorded, wanted=2, failures_allowed=False)

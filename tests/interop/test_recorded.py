@@ -39,9 +39,9 @@ class Peer:
         """Return the shape of the response, ignoring any requests that the broker sends first."""
         while True:
             header, body = await self._frame()
-            told = json.loads(header)
-            if told["flag"] & 1 and told["opaque"] == opaque:
-                return shape(told, body)
+            parsed = json.loads(header)
+            if parsed["flag"] & 1 and parsed["opaque"] == opaque:
+                return shape(parsed, body)
 
     async def _frame(self) -> tuple[bytes, bytes]:
         size, header_size = struct.unpack(">II", await self._take(8))
@@ -80,12 +80,12 @@ async def test_recorded_requests_get_the_recorded_responses(path: Path, tmp_path
 
 async def _replay(peer: Peer, exchange: dict[str, Any]) -> None:
     header = exchange["header"].encode()
-    asked = json.loads(header)
+    request = json.loads(header)
     await peer.ask(header, base64.b64decode(exchange["body"]))
-    if asked["flag"] & ONE_WAY:
+    if request["flag"] & ONE_WAY:
         return
     with trio.fail_after(PATIENCE_S):
-        answer = await peer.answer(asked["opaque"])
+        answer = await peer.answer(request["opaque"])
 
     assert exchange["answer"] == answer, exchange["header"]
 

@@ -49,12 +49,12 @@ async def run(programs: Sequence[Program], folder: Path) -> list[Result]:
         for program in programs:
             for victim in ("leader", "follower"):
                 name = f"{SCENARIO}-{victim}"
-                own = folder / f"{program.name}-{name}"
+                run_folder = folder / f"{program.name}-{name}"
                 async with _killer(cluster, victim) as kill:
-                    results.append(await _producer(program, name, cluster, own, kill).run())
+                    results.append(await _producer(program, name, cluster, run_folder, kill).run())
                 if program.name.startswith("java"):
                     async with _killer(cluster, victim) as kill:
-                        results.append(await _send_modes(program, name, cluster, own, kill))
+                        results.append(await _send_modes(program, name, cluster, run_folder, kill))
     return results
 
 
@@ -127,7 +127,7 @@ async def _send_modes(
     kill: Callable[[], Awaitable[None]],
 ) -> Result:
     """Check in each Java send mode that no retried send fails and no key changes its queue."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     topic = f"modes-{program.name}-{name}"
     await cluster.admin().update_topic(
         topic, cluster="DefaultCluster", read_queues=QUEUES, write_queues=QUEUES
@@ -159,6 +159,6 @@ async def _send_modes(
         client=program.name,
         scenario=f"{name}, send modes",
         history=None,
-        duration_s=time.monotonic() - began,
+        duration_s=time.monotonic() - started_at,
         problems=tuple(problems),
     )

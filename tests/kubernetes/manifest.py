@@ -28,7 +28,7 @@ metadata: {{name: dledger}}
 
 
 def chart_digest():
-    """Return a digest of the chart's sources, so a test can detect a stale manifest without Helm."""
+    """Return a digest of the chart's sources, which reveals a stale manifest without Helm."""
     paths = [*CHART.glob("*.yaml"), *CHART.glob("templates/*.yaml"), *CHART.glob("templates/*.tpl")]
     text = "".join(path.read_text() for path in sorted(paths))
     return hashlib.sha256(text.encode()).hexdigest()[:12]

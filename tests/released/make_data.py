@@ -180,12 +180,12 @@ async def fill(folder, *, kill):
 
 
 def main(archive):
-    with TemporaryDirectory() as made, tarfile.open(archive, "w:xz") as tar:
-        for how in ("killed", "stopped"):
-            folder = Path(made) / how
-            trio.run(partial(fill, folder, kill=how == "killed"))
+    with TemporaryDirectory() as temporary, tarfile.open(archive, "w:xz") as tar:
+        for ending in ("killed", "stopped"):
+            folder = Path(temporary) / ending
+            trio.run(partial(fill, folder, kill=ending == "killed"))
             for kept in ("n0", "n1", "n2", "namesrv", KEY_FILE, "expected.json"):
-                tar.add(folder / kept, f"{how}/{kept}")
+                tar.add(folder / kept, f"{ending}/{kept}")
 
 
 if __name__ == "__main__":

@@ -55,9 +55,9 @@ def taken_away(old, new):
     """Describe everything that `old` offers and `new` does not, with one line per item."""
     lost = []
     for module, names in old["python"].items():
-        there = new["python"].get(module, {})
-        for name, was in names.items():
-            lost += _lost_of_name(f"{module}.{name}", was, there.get(name))
+        new_names = new["python"].get(module, {})
+        for name, before in names.items():
+            lost += _lost_of_name(f"{module}.{name}", before, new_names.get(name))
     for command, flags in old["commands"].items():
         known = new["commands"].get(command)
         if known is None:
@@ -70,16 +70,16 @@ def taken_away(old, new):
     return lost
 
 
-def _lost_of_name(path, was, now):
-    if now is None:
+def _lost_of_name(path, before, after):
+    if after is None:
         return [path]
-    lost = [f"{path} is no {base}" for base in was["bases"] if base not in now["bases"]]
-    if not call_works(was["call"], now["call"]):
+    lost = [f"{path} is no {base}" for base in before["bases"] if base not in after["bases"]]
+    if not call_works(before["call"], after["call"]):
         lost.append(f"{path}(): arguments")
-    for member, call in was["members"].items():
-        if member not in now["members"]:
+    for member, call in before["members"].items():
+        if member not in after["members"]:
             lost.append(f"{path}.{member}")
-        elif not call_works(call, now["members"][member]):
+        elif not call_works(call, after["members"][member]):
             lost.append(f"{path}.{member}(): arguments")
     return lost
 
@@ -109,7 +109,7 @@ def call_works(old, new):
         elif parameter.endswith("=") and not known[name].endswith("="):
             return False
     before = {parameter.strip("*=") for parameter in named}
-    return all(each.endswith("=") or name in before for name, each in known.items())
+    return all(parameter.endswith("=") or name in before for name, parameter in known.items())
 
 
 def _is_variadic(parameter):

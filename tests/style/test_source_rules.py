@@ -79,7 +79,10 @@ def nodes_of(tree: ast.Module) -> list[ast.AST]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _without_garbage_collection() -> Iterator[None]:
-    """Disable the collector, which would repeatedly scan a million syntax nodes in later tests too."""
+    """Disable garbage collection, which would repeatedly scan a million syntax nodes.
+
+    That would slow down later tests too.
+    """
     gc.disable()
     yield
     tree_of.cache_clear()

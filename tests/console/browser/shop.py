@@ -79,7 +79,7 @@ async def consume(client, group, work_s):
 
 
 async def fail_payments(client, task_status):
-    """Fail five payments, and report the task as started once all five have used up their retries."""
+    """Fail five payments, and call `task_status.started` once they have used up their retries."""
     last_failures = itertools.count(1)
     consumer = client.consumer("billing", "Payments", from_="first", max_reconsume_times=2)
     async with consumer as messages:

@@ -24,10 +24,10 @@ async def routes(caller: Caller) -> None:
     for case, name in BAD_GROUPS.items():
         group = {"name": name}
         await caller.in_group("QueryAssignment", f"{case} group", group=group, endpoints=here)
-    own = caller.resource
-    await caller.call("QueryRoute", "no client id", client_id="", topic=own, endpoints=here)
-    await caller.call("QueryRoute", "no endpoints", topic=own)
-    spaced = own | {"resource_namespace": "space"}
+    resource = caller.resource
+    await caller.call("QueryRoute", "no client id", client_id="", topic=resource, endpoints=here)
+    await caller.call("QueryRoute", "no endpoints", topic=resource)
+    spaced = resource | {"resource_namespace": "space"}
     await caller.call("QueryRoute", "namespace", topic=spaced, endpoints=here)
 
 
@@ -179,20 +179,20 @@ async def transactions(caller: Caller) -> None:
     await end("unknown id", {"message_id": "x", "transaction_id": "x"}, "COMMIT")
     await caller.send("half, late check", **half, orphaned_transaction_recovery_duration="3601s")
     entry = await caller.send("half, left open", **half)
-    (asked,) = await caller.driver.call("read", client_id=producer)
-    caller.record("Telemetry: check-back", [asked])
-    entry |= asked.get("recover_orphaned_transaction_command", {})
+    (check_back,) = await caller.driver.call("read", client_id=producer)
+    caller.record("Telemetry: check-back", [check_back])
+    entry |= check_back.get("recover_orphaned_transaction_command", {})
     await end("check-back", entry, "COMMIT", "SERVER_CHECK")
     await caller.receive("committed on check-back")
 
 
 async def offsets(caller: Caller) -> None:
     queue = caller.queue | {"id": 0}
-    own = {"group": caller.resource, "message_queue": queue}
+    target = {"group": caller.resource, "message_queue": queue}
     await caller.send("to pull")
-    await caller.call("PullMessage", "valid", **own, batch_size=1, long_polling_timeout="5s")
-    await caller.call("UpdateOffset", "valid", **own, offset=1)
-    await caller.call("GetOffset", "valid", **own)
+    await caller.call("PullMessage", "valid", **target, batch_size=1, long_polling_timeout="5s")
+    await caller.call("UpdateOffset", "valid", **target, offset=1)
+    await caller.call("GetOffset", "valid", **target)
     await caller.call("QueryOffset", "valid", message_queue=queue, query_offset_policy="END")
     await caller.in_group("SyncLiteSubscription", "valid")
 

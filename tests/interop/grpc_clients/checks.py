@@ -251,7 +251,8 @@ class Check:
 REFUSED = "refused"
 LITE_CHECKS = ("lite-push", "lite-simple")
 OLDEST_CHECKS = ("simple", "push", "first-send")
-"""The checks by name. `first-send` uses an untyped topic, whose route lists several message types.
+"""The checks for the oldest releases. `first-send` uses an untyped topic, whose route lists several
+message types.
 """
 
 CHECKS = {

@@ -20,7 +20,7 @@ JAVA_TRACES = re.compile(
 
 @frozen
 class Intended:
-    """An intended difference. The first three fields are regular expressions that must match fully."""
+    """An intended difference. The first three fields are regular expressions for a full match."""
 
     case: str
     field: str
@@ -38,9 +38,12 @@ def compare(
     problems, unused = [], list(intended)
     for case in sorted(apache.keys() | ours.keys()):
         theirs = dict(fields([_without_followers(response) for response in apache.get(case, ())]))
-        own = dict(fields(ours.get(case)))
-        for field in sorted(theirs | own, key=lambda name: (name != ".0.status.code", name)):
-            wanted, found = JAVA_TRACES.sub("", theirs.get(field, ABSENT)), own.get(field, ABSENT)
+        our_fields = dict(fields(ours.get(case)))
+        for field in sorted(theirs | our_fields, key=lambda name: (name != ".0.status.code", name)):
+            wanted, found = (
+                JAVA_TRACES.sub("", theirs.get(field, ABSENT)),
+                our_fields.get(field, ABSENT),
+            )
             if wanted == found:
                 continue
             rules = [

@@ -46,7 +46,7 @@ class Deliveries:
         if not killed and (again := [key for key, count in counts.items() if count > 1]):
             yield f"consumed more than once: {again[:5]}"
         for group in sorted({sent["group"] for sent in self.expected.values()} - {""}):
-            keys = [key for key, each in self.expected.items() if each["group"] == group]
+            keys = [key for key, sent in self.expected.items() if sent["group"] == group]
             for first, second in pairwise(key for key in counts if key in keys):
                 if keys.index(first) > keys.index(second):
                     yield f"message group {group}: {first} was consumed before {second}"

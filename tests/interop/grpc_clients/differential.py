@@ -36,8 +36,10 @@ async def run(cluster: LocalCluster, endpoint: str, folder: Path) -> tuple[int, 
         nursery.cancel_scope.relative_deadline = LIMIT_S
         for side, address in zip(SIDES, (apache, endpoint), strict=True):
             for script in SCRIPTS:
-                name, own = f"{side}-{script.__name__}", responses[side]
-                caller = Caller(driver=driver, endpoint=address, name=name, responses=own)
+                name, side_responses = f"{side}-{script.__name__}", responses[side]
+                caller = Caller(
+                    driver=driver, endpoint=address, name=name, responses=side_responses
+                )
                 nursery.start_soon(script, caller)
     (folder / "responses.json").write_text(json.dumps(responses, indent=1))
     problems = compare(*responses.values(), INTENDED)

@@ -148,12 +148,14 @@ class Round:
 async def create_topic_and_group(
     cluster: LocalCluster, name: str, kind: str = "NORMAL", queues: int = 2
 ) -> None:
-    admin, where = cluster.admin(), cluster.cluster_name
+    admin, cluster_name = cluster.admin(), cluster.cluster_name
     await admin.update_topic(
         name,
-        cluster=where,
+        cluster=cluster_name,
         read_queues=queues,
         write_queues=queues,
         attributes=f"+message.type={kind}",
     )
-    await update_group(admin, name, {"consume_message_orderly": kind == "FIFO"}, cluster=where)
+    await update_group(
+        admin, name, {"consume_message_orderly": kind == "FIFO"}, cluster=cluster_name
+    )

@@ -60,7 +60,11 @@ def _clients(round_name: str, options: argparse.Namespace) -> list[str]:
 
 
 def _checks(round_name: str, options: argparse.Namespace) -> list[str]:
-    """Return a round's checks. Lite checks run apart, as their slow failure would delay others."""
+    """Return the checks of a round.
+
+    The lite checks have their own round, because a rejected lite consumer takes a long time to fail
+    and would delay the other checks.
+    """
     refuses = options.secure and not round_name.endswith("-killed")
     usual = [name for name in CHECKS if name not in LITE_CHECKS and (name != REFUSED or refuses)]
     checks = {OLDEST_ROUND: OLDEST_CHECKS, LITE_ROUND: LITE_CHECKS}.get(round_name, usual)
@@ -92,16 +96,16 @@ def _open_cluster(name: str, options: argparse.Namespace, folder: Path):
 
 
 async def _compare(name: str, options: argparse.Namespace, folder: Path) -> list[Result]:
-    began = time.monotonic()
+    started_at = time.monotonic()
     async with _open_cluster(name, options, folder) as (cluster, _), _brokers(cluster) as endpoints:
         calls, problems = await differential.run(cluster, endpoints[0], folder / name)
     for difference in INTENDED:
         print(f"  intended: {difference.case}: {difference.reason}")
-    return [_result("raw gRPC", f"{name}, {calls} calls", began, problems)]
+    return [_result("raw gRPC", f"{name}, {calls} calls", started_at, problems)]
 
 
 async def _round(name: str, options: argparse.Namespace, folder: Path) -> list[Result]:
-    began, killed = time.monotonic(), name.endswith("-killed")
+    started_at, killed = time.monotonic(), name.endswith("-killed")
     chosen, clients = _checks(name, options), _clients(name, options)
     if not (chosen and clients):
         return []
@@ -125,16 +129,16 @@ async def _round(name: str, options: argparse.Namespace, folder: Path) -> list[R
     _print_table(name, clients, chosen, outcomes)
     results = []
     for client in clients:
-        if own := [outcome for outcome in outcomes if outcome.client == client]:
+        if client_outcomes := [outcome for outcome in outcomes if outcome.client == client]:
             problems = [
                 f"{outcome.check}: {text}"
-                for outcome in own
+                for outcome in client_outcomes
                 for text in outcome.application.problems
             ]
-            title = f"{name}, {len(own)} checks"
-            if len(own) < len(chosen):
-                title += f", {len(chosen) - len(own)} that it cannot do"
-            results.append(_result(client, title, began, problems))
+            title = f"{name}, {len(client_outcomes)} checks"
+            if len(client_outcomes) < len(chosen):
+                title += f", {len(chosen) - len(client_outcomes)} that it cannot do"
+            results.append(_result(client, title, started_at, problems))
     return results
 
 
@@ -173,14 +177,14 @@ async def _proxy(cluster: LocalCluster) -> AsyncIterator[Sequence[str]]:
                     await server.stop(grace_s=cluster.grace_s)
 
 
-def _result(client: str, scenario: str, began: float, problems: Sequence[str]) -> Result:
+def _result(client: str, scenario: str, started_at: float, problems: Sequence[str]) -> Result:
     for problem in problems:
         print(f"  {client}: {problem}", flush=True)
     return Result(
         client=client,
         scenario=scenario,
         history=None,
-        duration_s=time.monotonic() - began,
+        duration_s=time.monotonic() - started_at,
         problems=tuple(problems),
     )
 

@@ -47,7 +47,7 @@ class Wrong(Exception):
 
 
 class Seen:
-    """The keys and positions of received messages. Consumers add them from the library's threads."""
+    """The keys and positions of received messages, which the library's threads add."""
 
     def __init__(self) -> None:
         self.places: dict[str, set[tuple[int, int]]] = {}
