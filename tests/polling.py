@@ -1,4 +1,4 @@
-"""For a loop that waits for a condition which raises no event, and stays true once it is."""
+"""A helper for polling a condition that signals no event and stays true once it becomes true."""
 
 import anyio
 
@@ -6,5 +6,9 @@ POLL_S = 0.005
 
 
 async def wait_next_poll() -> None:
-    """A bare checkpoint would take a whole core, and the GIL from the threads that are awaited."""
+    """Pause briefly before the next poll.
+
+    A bare checkpoint would use a whole core, and take the GIL from the threads that the caller is
+    waiting for.
+    """
     await anyio.sleep(POLL_S)

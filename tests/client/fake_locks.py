@@ -1,4 +1,4 @@
-"""A broker's locks on queues, under a test's control."""
+"""Fake queue locks that a test can control."""
 
 import json
 from collections.abc import AsyncIterator
@@ -17,7 +17,9 @@ LOCK, UNLOCK = 41, 42
 
 @define
 class Locks:
-    """The broker's table of owners, without time.  Each group of a test has a table of its own."""
+    """The broker's table of lock owners. Locks never expire, and each consumer group has its own
+    table.
+    """
 
     cluster: Cluster
     group: str = "g"
@@ -31,21 +33,21 @@ class Locks:
     def lock(self, peer: Peer, frame: Frame) -> bytes | None:
         if not self.answers:
             return encode_response(frame, 14, remark="no leader")
-        asked = json.loads(frame.body)
-        if asked["consumerGroup"] != self.group:
+        request = json.loads(frame.body)
+        if request["consumerGroup"] != self.group:
             return encode_response(frame, 26, remark="no such group")
         got = [
             queue
-            for queue in asked["mqSet"]
-            if self.owners.setdefault((queue["topic"], queue["queueId"]), asked["clientId"])
-            == asked["clientId"]
+            for queue in request["mqSet"]
+            if self.owners.setdefault((queue["topic"], queue["queueId"]), request["clientId"])
+            == request["clientId"]
         ]
         return encode_response(frame, 0, body=json.dumps({"lockOKMQSet": got}).encode())
 
     def unlock(self, peer: Peer, frame: Frame) -> bytes:
-        asked = json.loads(frame.body)
-        for queue in asked["mqSet"]:
-            if self.owners.get((queue["topic"], queue["queueId"])) == asked["clientId"]:
+        request = json.loads(frame.body)
+        for queue in request["mqSet"]:
+            if self.owners.get((queue["topic"], queue["queueId"])) == request["clientId"]:
                 del self.owners[queue["topic"], queue["queueId"]]
         return encode_response(frame, 0)
 
@@ -61,7 +63,7 @@ class Locks:
 async def locking(
     queues: int = 1, count: int = 4, group: str = "g"
 ) -> AsyncIterator[tuple[Locks, Client]]:
-    """*count* messages in each queue."""
+    """Yield the lock table of a cluster with *count* messages in each queue."""
     async with running_cluster(queues) as cluster:
         locks = Locks(cluster, group)
         for queue_id in range(queues):

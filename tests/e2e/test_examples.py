@@ -1,4 +1,4 @@
-"""Every example runs to its end against three real brokers."""
+"""Tests that every example runs to completion against three real brokers."""
 
 import os
 import sys
@@ -27,19 +27,19 @@ async def run(
             check=False,
             env={**os.environ, "PYTHONUNBUFFERED": "1"},
         )
-    said = done.stdout.decode()
-    if done.returncode or "done" not in said.splitlines()[-1]:
-        failures[example.name] = f"exit {done.returncode}\n{said}{done.stderr.decode()}"
+    output = done.stdout.decode()
+    if done.returncode or "done" not in output.splitlines()[-1]:
+        failures[example.name] = f"exit {done.returncode}\n{output}{done.stderr.decode()}"
 
 
-async def test_every_example_runs_to_its_end(shared_cluster: LocalCluster) -> None:
+async def test_every_example_runs_to_completion(shared_cluster: LocalCluster) -> None:
     failures: dict[str, str] = {}
-    limiter = trio.CapacityLimiter(2)  # examples have deadlines of a second
+    limiter = trio.CapacityLimiter(2)  # Some examples have one-second deadlines.
     names = shared_cluster.namesrv_address
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             for example in EXAMPLES:
                 nursery.start_soon(run, example, names, failures, limiter)
 
-    assert not failures, "\n".join(f"{name}: {said}" for name, said in failures.items())
+    assert not failures, "\n".join(f"{name}: {output}" for name, output in failures.items())
     assert len(EXAMPLES) > 1

@@ -1,4 +1,4 @@
-"""Disks that run low and full, in small: real processes on small file systems."""
+"""A short run of the full-disk chaos scenario, with real processes on small file systems."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """A folder in which file systems can be mounted; without one the test is skipped."""
+    """Return a directory in which file systems can be mounted, or skip the test."""
     try:
         with small_disks(tmp_path / "try", size_bytes=1 << 20):
             return tmp_path
@@ -20,31 +20,33 @@ def directory(tmp_path: Path) -> Path:
         pytest.skip(str(error))
 
 
-async def test_a_leader_with_a_full_disk_refuses_writes_steps_down_ends_and_returns(
+async def test_a_leader_with_a_full_disk_rejects_writes_steps_down_exits_and_rejoins(
     directory: Path,
 ) -> None:
-    told: list[str] = []
+    log_lines: list[str] = []
 
-    verdict = await full_disk.run(directory, full_disk.Plan(cases=("leader",)), say=told.append)
+    verdict = await full_disk.run(
+        directory, full_disk.Plan(cases=("leader",)), say=log_lines.append
+    )
 
     assert () == verdict.findings
     assert ["low on disk", "lower on disk", "given space", "full", "given space"] == [
         gap.what for gap in verdict.gaps
     ]
-    assert any("disk is nearly full" in line for line in told)
-    assert any("exited with code 70" in line for line in told)
+    assert any("disk is nearly full" in line for line in log_lines)
+    assert any("exited with code 70" in line for line in log_lines)
 
 
-def test_a_small_disk_has_an_end_and_gives_its_space_back(directory: Path) -> None:
+def test_a_small_disk_fills_up_and_releases_its_space(directory: Path) -> None:
     with small_disks(directory / "disk", size_bytes=1 << 20) as disks:
         (disk,) = disks.values()
         empty = disk.free_bytes
         disk.leave(1 << 18)
-        some = disk.free_bytes
+        free_before = disk.free_bytes
         disk.fill()
         with pytest.raises(OSError, match="No space left"):
             (directory / "disk/file").write_bytes(bytes(1))
         disk.relieve()
 
-        assert (1 << 20, 1 << 18) == (empty, some)
+        assert (1 << 20, 1 << 18) == (empty, free_before)
         assert disk.free_bytes >= empty - (1 << 13)

@@ -1,4 +1,4 @@
-"""The same calls through Apache's proxy and ours, in front of one cluster."""
+"""Makes the same calls through Apache's proxy and ours, both in front of the same cluster."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LIMIT_S = 90
 
 
 async def run(cluster: LocalCluster, endpoint: str, folder: Path) -> tuple[int, list[str]]:
-    """The number of calls, and the problems. All responses are left in `responses.json`."""
+    """Return the number of calls and the problems, and save all responses in `responses.json`."""
     responses = {side: {} for side in SIDES}
     for side in SIDES:
         for script, (kind, queues) in SCRIPTS.items():
@@ -36,8 +36,10 @@ async def run(cluster: LocalCluster, endpoint: str, folder: Path) -> tuple[int, 
         nursery.cancel_scope.relative_deadline = LIMIT_S
         for side, address in zip(SIDES, (apache, endpoint), strict=True):
             for script in SCRIPTS:
-                name, own = f"{side}-{script.__name__}", responses[side]
-                caller = Caller(driver=driver, endpoint=address, name=name, responses=own)
+                name, side_responses = f"{side}-{script.__name__}", responses[side]
+                caller = Caller(
+                    driver=driver, endpoint=address, name=name, responses=side_responses
+                )
                 nursery.start_soon(script, caller)
     (folder / "responses.json").write_text(json.dumps(responses, indent=1))
     problems = compare(*responses.values(), INTENDED)
