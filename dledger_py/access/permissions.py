@@ -4,7 +4,7 @@
 
 Invariants: every `RequestCode` has a rule, and any other code requires Update on the cluster. A
 rule reads the same field, or decodes the same body, as the handler does. The handlers of the
-requests in `MESSAGE_RULES` also check each message's own topic (see `broker.message_access`).
+requests in `MESSAGE_RULES` also check each message's original topic (see `broker.message_access`).
 
 Source: RocketMQ's DefaultAuthorizationContextBuilder and the annotations of its request headers.
 """
@@ -447,8 +447,8 @@ _MESSAGES_PREAMBLE: Final = """
 ## Requests that access stored messages
 
 These requests also need a permission on each message's
-[own topic](access-control.md#a-message-keeps-the-permissions-of-its-own-topic), which is the topic
-to which the producer sent the message.
+[original topic](access-control.md#a-message-keeps-the-permissions-of-its-original-topic), which is
+the topic to which the producer sent the message.
 
 | Code | Request | Permission on the message's topic | Result without the permission |
 |---:|---|---|---|

@@ -103,7 +103,7 @@ def import_definitions(name_servers: str, cluster: str | None, dry_run: bool, fi
         raise click.UsageError(f"{file}: {error}\nNothing was changed.") from error
     for note in file_definitions.notes:
         hint(f"{file}: {note}")
-    _show(plan, "Would be" if dry_run else "Is")
+    _show(plan, "Planned" if dry_run else "Result")
 
 
 def _show(plan: "Plan", heading: str) -> None:
