@@ -38,17 +38,17 @@ M_contra = TypeVar("M_contra", contravariant=True)
 T = TypeVar("T")
 
 MAILBOX_LENGTH_MAX = 256
-"""The default capacity of a mailbox. It is large enough for one slow event loop iteration, and
-small enough that a stuck actor is noticed within one burst. Actors that receive batches need less,
-and actors with many senders need more.
+"""The default capacity of a mailbox. It is large enough to absorb one slow event loop iteration,
+and small enough that a single burst of messages reveals a stuck actor. Actors that receive batches
+need a smaller mailbox, and actors with many senders need a larger one.
 """
 
 
 class ActorDown(Exception):
-    """The incarnation that should have replied has exited.
+    """The actor exited before it could reply.
 
-    The error is refused if `definite` is true, because the actor never received the call. Otherwise
-    it is indefinite, because the call may have taken effect.
+    If `definite` is true, the actor never received the call (refused). Otherwise, the call may have
+    taken effect (indefinite).
     """
 
     def __init__(self, actor: str, *, definite: bool) -> None:
@@ -215,7 +215,7 @@ class Batches(Generic[M]):
 
 @define(eq=False)
 class Mailbox(Generic[M]):
-    """The bounded queue behind a `Ref`.
+    """The bounded queue that stores an actor's messages.
 
     Only supervisors call `open`, `close` and `end`. Actors and senders use `Inbox` and `Ref`.
     """
@@ -242,7 +242,7 @@ class Mailbox(Generic[M]):
         return len(self._queue)
 
     def open(self, on_ready: Callable[[], None]) -> Inbox[M]:
-        """Start an incarnation. It receives the messages that were sent while none was running."""
+        """Start an incarnation, which receives any messages that are already queued."""
         assert self._reader is None, f"two incarnations of {self.name!r}"
         self.closed = False
         self._reader = Inbox(Ref(self), self, on_ready)

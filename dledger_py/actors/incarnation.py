@@ -130,8 +130,8 @@ class TreeNode:
 class Parent(Protocol):
     """An actor that has children.
 
-    It is given as much time as its children need to stop. Their failures are not logged again when
-    it propagates them.
+    A parent has no grace period of its own, and may take as long as its children need to stop. When
+    it propagates a child's failure, the failure is not logged a second time.
     """
 
     def tree(self) -> TreeNode: ...
@@ -263,8 +263,8 @@ class Slot:
         if stop is None:
             log.error("actor.crashed", **context, exc_info=error)
         elif not isinstance(self.actor, Parent):
-            # A supervisor only propagates an error that is already logged.
-            # Otherwise, also log the other errors in the group.
+            # Supervisors are skipped, because they only propagate errors that have been logged. If
+            # the FailStop is part of an exception group, log the whole group.
             alone = isinstance(error, FailStop)
             log.error(
                 "actor.stopped_the_process",

@@ -108,9 +108,9 @@ class _Children:
                 finally:
                     self.stopping = True
                     try:
-                        # If the inbox is open, the whole tree was cancelled from outside, and it
-                        # should still stop gracefully. If it is closed, a graceful stop is already
-                        # in progress, and the cancellation cuts it short.
+                        # If the inbox is open, the whole tree was cancelled from outside, and the
+                        # children should still stop gracefully. If the inbox is closed, a graceful
+                        # stop is already in progress, and the cancellation aborts that stop.
                         with trio.CancelScope(shield=not inbox.closed):
                             await self._stop_all()
                     finally:
@@ -247,7 +247,7 @@ class Supervisor:
         return self._children.tree()
 
     async def _supervise(self, inbox: Inbox[Never]) -> None:
-        """Handle children that have exited, and start the children that are due, in order."""
+        """Handle children that have exited, and start the pending children in order."""
         while True:
             if self._ended:
                 await self._react(self._ended.popleft())
@@ -298,10 +298,11 @@ class Supervisor:
 
 @define(eq=False)
 class StartChild(Call[None]):
-    """A request that a `DynamicSupervisor` add a child. The reply comes when the child is ready.
+    """A request to add a child to a `DynamicSupervisor`. The reply is sent once it is ready.
 
-    The call fails with `ValueError` if the name is taken. It fails with an indefinite `ActorDown`
-    if the child exits before it is ready, in which case the child's restart policy applies.
+    The call fails with `ValueError` if the name is already in use. It fails with an indefinite
+    `ActorDown` if the child exits before it is ready, in which case the child's restart policy
+    applies.
     """
 
     child: Child[Any]
@@ -309,19 +310,19 @@ class StartChild(Call[None]):
 
 @define(eq=False)
 class StopChild(Call[None]):
-    """A request that a `DynamicSupervisor` stop and remove a child.
+    """A request to stop a child and remove it from a `DynamicSupervisor`.
 
-    The reply comes when the child has exited. The call fails with `ValueError` if no child has this
-    name.
+    The reply is sent when the child has exited. The call fails with `ValueError` if no child has
+    this name.
     """
 
     name: str
 
 
 class DynamicSupervisor:
-    """Supervises children that are added and removed by message, and restarts each independently.
+    """Supervises children that are added and removed at runtime, and restarts each independently.
 
-    It always starts with no children, including after its own restart.
+    The supervisor always starts with no children, even after it has itself been restarted.
     """
 
     def __init__(

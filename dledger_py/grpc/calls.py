@@ -34,7 +34,7 @@ class GrpcCall(Protocol):
     async def send(self, message: bytes, /) -> None:
         """Send a message. Several tasks may send concurrently, and a cancelled send has no effect.
 
-        **Blocks** until flow control has let the call's previous message through.
+        **Blocks** while the call's previous message is waiting for flow control.
         """
 
     def mark_authenticated(self) -> None:

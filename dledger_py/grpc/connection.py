@@ -27,19 +27,19 @@ RECEIVE_WINDOW_BYTES: Final = 8 << 20
 """The connection's receive window. Half of it sustains 1 Gbit/s at a round-trip time of 30 ms."""
 
 OUT_BYTES: Final = 256 << 10
-"""Messages are split into frames only while less than this much output is buffered."""
+"""Outgoing messages are split into frames only while the output buffer is smaller than this."""
 
 LARGE_BYTES_MAX: Final = 32 << 20
-"""The total size of the large messages that a client may send concurrently on one connection. One
-message is always admitted, regardless of its size.
+"""The limit on the total size of the large messages that a client may send concurrently on one
+connection. A single message is always admitted, regardless of its size.
 """
 
 CONTROL_FRAMES_PER_RESPONSE: Final = 4
 """A client may react to one response frame with two WINDOW_UPDATEs, a PING and a reset."""
 
 RAPID_RESET_S: Final = 1.0
-"""Resetting a call that is older than this does not consume the allowance, because clients cancel
-many calls when brokers are slow.
+"""A reset counts towards the control frame allowance only if the call is younger than this. Older
+calls are exempt, because clients cancel many calls when brokers are slow.
 """
 
 
@@ -192,7 +192,7 @@ class Http2Connection:
             self._senders[stream] = None
 
     def _find(self, stream_id: int) -> Stream | None:
-        """Return the stream, or None if it is closed. The client may not know that yet."""
+        """Return the stream, or None if it is closed (which the client may not know yet)."""
         if stream_id > self._last_stream_id or not stream_id & 1:
             raise Http2Error("received a frame for a stream that was never opened")
         return self.streams.get(stream_id)
@@ -288,7 +288,8 @@ class Http2Connection:
             if size < len(stream.unsent):
                 stream.unsent = memoryview(stream.unsent)[size:]
                 self._senders[stream] = None
-                # The credit is proportional to the size, so tiny windows count as a flood.
+                # The credit is proportional to the frame size, so a client that keeps its window
+                # tiny runs out of allowance.
                 self._allowance += CONTROL_FRAMES_PER_RESPONSE * min(1, size / 1024)
             else:
                 stream.unsent = b""

@@ -36,11 +36,12 @@ HEADER_BYTES_MAX: Final = 64 << 10
 """The size limit for a request's headers, both before and after decompression."""
 
 CONTINUATIONS_MAX: Final = 16
-"""The most CONTINUATION frames in one header block. The largest allowed block needs three."""
+"""The maximum number of CONTINUATION frames per header block. The largest valid block needs three.
+"""
 
 FRAMES_MAX: Final = 256
-"""The most frames that are processed per read. This keeps thousands of tiny calls from starting in
-one event-loop iteration.
+"""The maximum number of frames that are processed per read. This keeps thousands of tiny calls from
+starting in one event-loop iteration.
 """
 
 _HEAD: Final = Struct(">IBI")  # length and type, flags, stream

@@ -122,7 +122,8 @@ def _inflate(coded: bytes) -> bytes:
     """Decode a Huffman-coded string with zlib, falling back to `hpack` for rare characters.
 
     DEFLATE supports codes of up to 15 bits, which cover all printable ASCII except the backslash.
-    The padding and all longer codes start with one bits, and 15 one bits end the DEFLATE block.
+    HPACK's padding and all its longer codes start with a run of 1-bits. A run of 15 such bits is
+    defined here as the end-of-block code, so zlib stops there.
     """
     text = _INFLATER.copy().decompress(coded.translate(_REVERSED_BITS) + b"\xff\xff")
     padding_bits = 8 * len(coded) - sum(text.translate(_CODE_BITS))

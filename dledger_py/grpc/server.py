@@ -44,7 +44,7 @@ log = structlog.get_logger()
 
 RECEIVE_BYTES: Final = 96 << 10  # per read from one connection
 READING_S: Final = 0.005
-UNREAD_BYTES_MAX: Final = 4 * OUT_BYTES  # Reading pauses while a client has more unread output.
+UNREAD_BYTES_MAX: Final = 4 * OUT_BYTES  # Reading pauses above this much unread output.
 ACCEPTS_MAX: Final = 64  # per event-loop iteration
 ACCEPT_PAUSE_S: Final = 0.1  # the pause when the process is out of file descriptors
 SWEEP_S: Final = 1.0
@@ -250,7 +250,7 @@ class GrpcServer:
         while True:
             await trio.lowlevel.wait_readable(self._epoll.fileno())
             until_s = time.monotonic() + READING_S
-            # Serve one socket per clock check. Epoll returns the ready sockets in rotation.
+            # Check the clock after each socket. Epoll returns the ready sockets in rotation.
             while time.monotonic() < until_s and (ready := self._epoll.poll(0, 1)):
                 ((descriptor, events),) = ready
                 connection = self._by_descriptor[descriptor]
@@ -293,7 +293,8 @@ class GrpcServer:
         except OSError as error:
             self._fail(connection, error)
             return
-        # Waiting for WRITABLE also schedules the backlog, unless the client has stopped reading.
+        # The WRITABLE event also resumes a backlog of frames. It fires immediately unless the
+        # client has stopped reading.
         events = WRITABLE if transport.unsent or connection.reader.has_backlog else 0
         if connection.out_bytes <= UNREAD_BYTES_MAX:
             events |= READABLE

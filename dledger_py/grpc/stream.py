@@ -153,7 +153,7 @@ class Stream:
 
     async def _wait_changed(self) -> None:
         if self._closed:
-            await trio.lowlevel.checkpoint()  # This cancels the call's task, but not other tasks.
+            await trio.lowlevel.checkpoint()  # This raises Cancelled in the call's own task.
             raise GrpcError(GrpcStatus.CANCELLED, "the call has ended")
         if self._changes is None:
             self._changes = trio.lowlevel.ParkingLot()

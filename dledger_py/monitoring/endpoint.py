@@ -35,7 +35,7 @@ class Source(Protocol):
     """A server that provides metrics and a readiness status."""
 
     def why_not_ready(self) -> Sequence[str]:
-        """Return one sentence for each reason why the server is not ready, or none if it is."""
+        """Return the reasons why the server is not ready. The result is empty if it is ready."""
 
     async def collect(self, samples: Samples) -> None:
         """Add the server's metrics, with a checkpoint after about every millisecond of work."""
@@ -56,8 +56,8 @@ class Endpoint:
 
     sources: Sequence[Source] = ()
     groups: Mapping[str, Callable[[], bool]] = field(factory=dict)
-    """For each broker group in this process, a function that checks whether this process is the
-    leader.
+    """Maps the name of each local broker group to a function that checks whether the local member
+    is the leader.
     """
     _scrape: _Scrape | None = field(default=None, init=False)
 

@@ -1,7 +1,7 @@
-"""Renders samples in the Prometheus text format, in short slices.
+"""Renders samples in the Prometheus text format, yielding to other tasks between small batches.
 
-Rendering runs on the event loop. A worker thread would hold the GIL for 5 ms after each system call
-that the loop makes.
+Rendering runs on the event loop. A worker thread would compete for the GIL, and would delay the
+event loop by 5 ms after every system call that the loop makes.
 """
 
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ class _Slice:
 
 async def render(samples: Samples) -> list[bytes]:
     """Render the samples and the process metrics as chunks of text. This empties `samples`."""
-    # This lists all open files.
+    # Collecting the process metrics lists all open files, so it runs in a worker thread.
     pieces = [await trio.to_thread.run_sync(generate_latest, _PROCESS)]
     for name in tuple(samples.families):
         family = samples.families.pop(name)

@@ -1,8 +1,12 @@
 """Evaluates the health of a broker group, for `dledger health` and /readyz.
 
-A broker group is healthy if it has a leader, all voters follow that leader and lag by at most
-`LAG_ENTRIES_MAX` entries, their clocks are correct, and every name server routes sends to the
-leader. This module does no I/O.
+A broker group is healthy if all of the following are true:
+- The group has a leader.
+- All voters follow that leader and lag by at most `LAG_ENTRIES_MAX` entries.
+- The voters' clocks are correct.
+- Every name server routes producers to the leader.
+
+This module does no I/O.
 """
 
 from collections.abc import Mapping, Sequence
@@ -52,8 +56,8 @@ class MemberReport:
     node: str
     address: str
     membership: str
-    """One of voter, learner, joining or leaving. It is empty if the member was removed or does not
-    use Raft.
+    """The member's role: voter, learner, joining or leaving. It is empty if the member was removed
+    or does not use Raft.
     """
     leads: bool
     in_touch: bool
@@ -69,7 +73,7 @@ class MemberReport:
 
 
 Routes = Mapping[str, Mapping[int, str]]
-"""The address of each broker id in the group, according to each name server."""
+"""Each name server's route to the broker group. A route maps broker ids to addresses."""
 
 
 def evaluate_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Finding, ...]:
@@ -126,7 +130,7 @@ def _check_quorum_and_leader(
 def _check_member(
     member: MemberReport, leader: MemberReport | None, *, counts: bool
 ) -> Finding | None:
-    """Return a member's problem, which is only a note unless it *counts* towards a majority."""
+    """Return the member's problem, if any. For a non-voter, the severity is only `NOTE`."""
     if member.failure is not None:
         text = f"is down: {member.failure}"
     elif not counts and not member.membership:

@@ -35,7 +35,7 @@ Response = tuple[int, Sequence[bytes]]
 
 @define(eq=False)
 class HttpServer:
-    """Serves each request with the response that `answer` returns for its path."""
+    """Serves each request with the response that `respond` returns for its path."""
 
     respond: Callable[[str], Awaitable[Response]]
     _connections: list[trio.CancelScope] = field(factory=list, init=False)

@@ -21,8 +21,9 @@ class MetricsSettings:
     enabled: bool = setting(True, doc="serve /metrics, /livez and /readyz")
     listen: str = setting(
         "",
-        doc="host:port for metrics and probes; the default is port 5557 (5558 for a name "
-        "server) on the host of listen, or on 127.0.0.1 if access control or TLS is enforced",
+        doc="host:port for metrics and probes; the default port is 5557 (5558 for a name "
+        "server), and the default host is the server's listen host, or 127.0.0.1 if access "
+        "control or TLS is enforced",
     )
 
     def __attrs_post_init__(self) -> None:

@@ -49,7 +49,7 @@ class HotPath(Protocol):
         place: int,
         /,
     ) -> None:
-        """Add identities that share a place, like `DeduplicationCache._add`. (identities.c)"""
+        """Add message identities to the cache, like `DeduplicationCache._add`. (identities.c)"""
 
     def encode_batch(
         self,
@@ -84,10 +84,11 @@ class HotPath(Protocol):
     def append_units(
         self, effects: Sequence[Any], queues: dict[str, dict[int, Any]], full_bytes: int, /
     ) -> tuple[list[Any], int]:
-        """Append units to the tails of consume queues, like `ConsumeQueues._append`.
+        """Append index entries (units) to consume queues, like `ConsumeQueues._append`.
 
-        An effect is declined if it would start a new tail or fill an existing one. Return the
-        declined effects and the number of bytes appended. (tails.c)
+        The entries go into each queue's in-memory buffer, which is called its tail. An effect is
+        declined if it would start a new tail or fill an existing tail. Return the declined effects
+        and the number of bytes appended. (tails.c)
         """
 
     def plan_reads(
@@ -100,7 +101,7 @@ class HotPath(Protocol):
         read_bytes_max: int,
         /,
     ) -> list[Run] | None:
-        """Group the units into ranges of the log to read, like `message_reader._runs`. (pulls.c)"""
+        """Group index entries into log ranges to read, like `message_reader._runs`. (pulls.c)"""
 
     def extract_records(
         self, buffer: bytearray, units: bytes, numbers: Sequence[int], first_offset: int, /

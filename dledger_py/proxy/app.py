@@ -24,7 +24,7 @@ from dledger_py.runtime.port_checks import CannotListen, ListenAddress, NameWait
 log = structlog.get_logger()
 
 SELF_SIGNED_FILE: Final = "grpc-self-signed.pem"
-STOP_S: Final = 3.0  # the time for open calls and then the service to finish at shutdown
+STOP_S: Final = 3.0  # the time for calls and the service to finish at shutdown
 RESTART_MIN_S: Final = 0.1
 RESTART_MAX_S: Final = 10.0
 
@@ -57,8 +57,8 @@ async def serve_in_broker(config: ProxyConfig, listener: socket.socket) -> None:
     with listener:
         while True:
             try:
-                # Load the certificates early. By the first connection, a certificate renewal may
-                # have left the files unusable.
+                # Load the certificates now instead of at the first connection, when a certificate
+                # renewal may have left the files unusable.
                 if tls is None:
                     tls = await trio.to_thread.run_sync(ClientTls.of, config.tls)
                 await trio.lowlevel.wait_readable(listener)

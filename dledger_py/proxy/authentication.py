@@ -26,7 +26,7 @@ from dledger_py.proxy.users import UserTables
 
 CLIENT_ID_CHARS_MAX: Final = 255  # the brokers' limit
 SKEW_S_MAX: Final = 27 * 3600  # Clients send local time as UTC, and some use a 12-hour clock.
-SIGNERS_MAX: Final = 20_000  # the most connections that are remembered as authenticated
+SIGNERS_MAX: Final = 20_000  # the maximum number of authenticated connections to remember
 
 _USER: Final = re.compile(r"[ ,]Credential=([^,/ ]*)")
 _SIGNATURE: Final = re.compile(r"[ ,]Signature=([0-9A-Fa-f]{40})\b")
@@ -76,7 +76,7 @@ class Authenticator:
             if account.secret and account.user.enabled
         ]
         if not secrets:
-            _matches(b"", signed_at, signature)  # Take about as long as for a wrong signature.
+            _matches(b"", signed_at, signature)  # Take as long as a wrong signature would take.
             raise AccessDenied("unknown access key, or the user is disabled")
         secret = next(
             (candidate for candidate in secrets if _matches(candidate, signed_at, signature)), None

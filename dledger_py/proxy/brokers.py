@@ -1,10 +1,11 @@
 """Sends requests to the leader of a broker group on behalf of a client.
 
-After a failure, the request goes to the next member. That member forwards it as soon as there is a
-leader, so a failover does not have to wait for the name servers.
+If a request fails, it is retried on the next member. That member forwards the request as soon as
+there is a leader, so a failover does not have to wait for the name servers.
 
 Invariants:
-- A client's request is signed as that client's user or not at all. It is never signed as a server.
+- A client's request is either signed with that client's credentials or left unsigned. It is never
+  signed with the server's credentials.
 - A request is retried only within the same broker group, which detects duplicate sends.
 """
 
@@ -39,11 +40,11 @@ from dledger_py.remoting.wire.codes import (
 )
 from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, Frame, encode_request
 
-RESERVE_S: Final = 0.15  # Retries stop this long before the deadline, to report the error in time.
-POP_TIMEOUT_S: Final = 15.0  # Each abandoned pop costs its messages a delivery attempt.
-REFRESH_S: Final = 0.5  # Followers forward to a new leader until the proxy learns of it.
-PROBE_S: Final = 0.5  # the time that a deposed leader has to show that it is alive
-CLOCKS_S: Final = 10.0  # the interval between clock readings, unless a time check fails
+RESERVE_S: Final = 0.15  # Retries stop this long before the deadline.
+POP_TIMEOUT_S: Final = 15.0  # This is long because a timed-out pop uses up delivery attempts.
+REFRESH_S: Final = 0.5  # Between refreshes, followers forward to a new leader.
+PROBE_S: Final = 0.5  # how long a former leader has to respond to a liveness probe
+CLOCKS_S: Final = 10.0  # A failed time check also triggers a reading.
 _BACK_OFF: Final = BackOff(first_s=0.005, longest_s=0.1)
 
 
@@ -71,7 +72,7 @@ class Brokers:
     def __init__(
         self, name_servers: NameServers, prompt: Connections, held: Connections, pops: Connections
     ) -> None:
-        """Long polls (`held`) and pops use separate connections, which have separate quotas."""
+        """Long polls and pops use separate connection pools, so they have separate quotas."""
         self._name_servers = name_servers
         self._prompt = prompt
         self._held = held
@@ -82,7 +83,7 @@ class Brokers:
         self._clock_requested_at: dict[str, float] = {}
 
     async def run(self) -> None:
-        """Keep the broker groups up to date, and fail requests to an unresponsive former leader."""
+        """Keep refreshing the broker groups, and disconnect from unresponsive former leaders."""
         leaders: set[str] = set()
         async with trio.open_nursery() as nursery:
             while True:
@@ -130,7 +131,7 @@ class Brokers:
         return False
 
     def as_server(self) -> RequestSender:
-        """Return a sender for one request by the proxy itself, with time to try a second member."""
+        """Return a sender with the server's credentials and enough time to try a second member."""
         return _Server(self._prompt.credentials, trio.current_time() + ATTEMPT_TIMEOUT_S + 0.5)
 
     async def exists(self, broker: str) -> bool:
@@ -213,7 +214,8 @@ class Brokers:
             raise Transient(f"the name server has no broker named {broker[:127]!r}")
         address = self._members.address(groups[broker])
         is_pop = code == RequestCode.POP_MESSAGE
-        # A timeout closes a silent connection, so pops in flight must use a different one.
+        # A timeout closes an unresponsive connection. Pops use a separate connection so that
+        # another request's timeout cannot abort them.
         connections = self._pops if is_pop else self._held if wait_s else self._prompt
         timeout_s = POP_TIMEOUT_S if is_pop else ATTEMPT_TIMEOUT_S
         try:

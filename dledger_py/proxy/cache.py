@@ -15,8 +15,8 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 
 FRESH_S: Final = 1.0  # Older values are refreshed in the background.
-USABLE_S: Final = 3.0  # For older values, callers wait for the refresh.
-PATIENCE_S: Final = 0.5  # the longest that they wait before using the stale value
+USABLE_S: Final = 3.0  # Above this age, callers wait for the refresh.
+PATIENCE_S: Final = 0.5  # how long a caller waits before it uses the stale value
 ENTRIES_MAX: Final = 10_000
 LOADS_MAX: Final = 1_000  # concurrent loads, which continue even if their calls are cancelled
 

@@ -1,7 +1,8 @@
 """The client that makes a call, and its permissions.
 
-Invariant: a caller has the current permissions of the accounts whose secret it signed with. An open
-stream therefore loses its permissions when the user is disabled or the secret changes.
+Invariant: permissions are always checked against the current accounts that match the caller's
+secret. An open stream therefore loses its permissions when the user is disabled or the secret
+changes.
 """
 
 from collections.abc import Mapping
@@ -37,7 +38,7 @@ class Caller:
 
     @property
     def key(self) -> tuple[str, str]:
-        """A key that identifies the client. It includes the user, since anyone can claim an id."""
+        """The client's user and client id. The id alone is not enough, as any user can send it."""
         return self.user, self.client_id
 
     @property
@@ -51,7 +52,8 @@ class Caller:
     def topic(self, resource: pb.Resource, actions: Actions) -> str:
         """Validate a topic and return its name.
 
-        **Raises** ProxyError if the name is invalid or the caller may perform none of the actions.
+        **Raises** ProxyError if the name is invalid, or the caller is not allowed to perform any of
+        the actions.
         """
         name = resource.name
         check_topic(name)

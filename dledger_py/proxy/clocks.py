@@ -1,8 +1,8 @@
 """Tracks the brokers' clocks in the proxy.
 
 Receipt handles and delivery times refer to a broker group's clock. The proxy stores the offset
-between that clock and its own monotonic clock, so it works even if its wall clock is wrong or
-jumps.
+between that clock and the local monotonic clock, so the proxy's wall clock may be wrong or jump
+without causing errors.
 
 See also: docs/decisions/proxies-use-the-brokers-time.md.
 """

@@ -27,8 +27,8 @@ class GrpcSettings:
     enabled: bool = setting(True, doc="serve RocketMQ 5's gRPC clients in this process")
     listen: str = setting(
         "",
-        doc=f"host:port for gRPC clients; the default is port {DEFAULT_PORT}, if it is free, "
-        "on the host of listen",
+        doc="host:port for gRPC clients; defaults to the broker's listen host and port "
+        f"{DEFAULT_PORT}, if that port is free",
     )
     memory_bytes: int = setting(0, doc=_MEMORY_DOC)
 

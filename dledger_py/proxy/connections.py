@@ -11,14 +11,14 @@ from dledger_py.client.transport.connection import Connection, OnRequest
 from dledger_py.client.transport.pool import Pool
 from dledger_py.runtime.client_tls import ClientTls
 
-CONNECT_S: Final = 1.0  # After this, the caller tries another server while connecting continues.
+CONNECT_S: Final = 1.0  # After this, the caller tries another server.
 
 
 class Connections(Pool):
     """A pool with one connection per address.
 
-    `Connection.call` signs requests as a server, whereas `Connection.exchange` sends them
-    unchanged.
+    `Connection.call` signs requests with the server's credentials, whereas `Connection.exchange`
+    sends them unchanged.
     """
 
     def __init__(
@@ -36,9 +36,11 @@ class Connections(Pool):
     async def get(self, address: str) -> Connection:
         """Return the connection to an address, opening it if necessary.
 
+        After a timeout, the connection attempt continues in the background.
+
         **Raises** ClientError if the connection fails or times out.
         """
-        # They may be reloaded.
+        # Get the TLS context on every call, because the certificates may have been reloaded.
         self.tls = self._certificates.outgoing if self._certificates else None
         with trio.move_on_after(CONNECT_S):
             return await super().get(address)

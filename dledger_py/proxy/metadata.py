@@ -194,8 +194,8 @@ class Metadata:
     async def _initial_queues(self, topic: str) -> tuple[str, QueueData]:
         """Return the queues that the first send to a new topic will create.
 
-        They are all in one broker group, so a message group keeps its queue when the real route
-        appears.
+        All the queues are in one broker group, so a message group still maps to the same queue once
+        the topic has been created.
         """
         templates = (
             {} if topic.startswith(_GROUP_TOPIC_PREFIXES) else await self._queues(DEFAULT_TOPIC)

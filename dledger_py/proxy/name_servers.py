@@ -19,7 +19,7 @@ from dledger_py.remoting.wire.schema import Request
 log = structlog.get_logger()
 
 RESPONSE_TIMEOUT_S: Final = 1.0  # A name server responds from memory.
-UNLISTED_S: Final = 10.0  # An unlisted group is kept this long, in case the name server restarted.
+UNLISTED_S: Final = 10.0  # A restarted name server may not list every group yet.
 
 BodyT = TypeVar("BodyT")
 

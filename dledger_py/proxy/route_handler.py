@@ -1,7 +1,7 @@
 """Handles QueryRoute.
 
-Every queue in the response has broker id 0 and the endpoints that the client sent in its request. A
-route therefore does not change when the leader changes, and a client that is configured with
+Every queue in the response has broker id 0, and its endpoints are copied from the client's request.
+A route therefore does not change when the leader changes, and a client that is configured with
 several proxies keeps using all of them.
 
 Source: RocketMQ's RouteActivity.java.

@@ -57,7 +57,9 @@ class MessagingService:
 async def open_service(
     name_servers: Sequence[str], *, access: AccessSettings, tls: ClientTls | None
 ) -> AsyncIterator[MessagingService]:
-    """Run the service for the brokers of the given name servers, which need not be running yet.
+    """Run the service for the cluster that uses these name servers.
+
+    The name servers and brokers do not have to be running yet.
 
     **Raises** SettingsError if the cluster key cannot be read.
     """

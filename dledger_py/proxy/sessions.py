@@ -19,7 +19,7 @@ log = structlog.get_logger()
 
 TOPICS_MAX: Final = 1_000  # per client, matching the brokers' limit
 KEPT_BYTES_MAX: Final = 256 << 20  # for all sessions, enough for about 40,000 typical ones
-REFUSED_MAX: Final = 10_000  # the most unsupported clients that are remembered
+REFUSED_MAX: Final = 10_000  # the maximum number of unsupported clients to remember
 _SESSION_BYTES: Final = 2048
 _GROWTH: Final = 30  # bytes of memory per byte of settings, if they consist of short tags
 
@@ -65,7 +65,7 @@ class Session:
 
 @define(eq=False)
 class Sessions:
-    """The current session of each client, which is the stream that last sent settings."""
+    """Tracks each client's current session, which is the last of its streams to send settings."""
 
     watchers: list[Watcher] = field(factory=list)
     changed: trio.Event = field(factory=trio.Event)
@@ -84,8 +84,9 @@ class Sessions:
     def admit(self, caller: Caller, client_type: int) -> None:
         """Check the type that a client declares.
 
-        A rejection is remembered, because some clients ignore it and their receive requests do not
-        include the type. It is also logged, because some clients do not display the reason.
+        A rejected client is remembered, because some clients ignore the error and go on to send
+        receive requests, which do not include the client type. The rejection is also logged,
+        because some clients do not display the reason.
 
         **Raises** ProxyError if the type is not supported.
         """
@@ -127,7 +128,10 @@ class Sessions:
         self._announce()
 
     def add_topic(self, caller: Caller, topic: str) -> None:
-        """Add the topic of a new transaction, which the settings may list only minutes later."""
+        """Register the client as a producer for the topic of a new transaction.
+
+        The client's settings may not list the topic until minutes later.
+        """
         session = self.get(caller)
         if session is None or not session.settings.HasField("publishing"):
             return

@@ -1,8 +1,9 @@
 """Keeps a copy of the users and permissions of every broker group.
 
 Invariants: the proxy enforces access control if its own settings or any broker group require it. A
-proxy that has the cluster key and a more lenient mode therefore cannot be used to bypass access
-control. The proxy serves no calls until it knows whether to enforce access control.
+proxy with the cluster key therefore cannot be used to bypass access control, even if it is
+configured with a more lenient mode. The proxy serves no calls until it knows whether to enforce
+access control.
 """
 
 import time

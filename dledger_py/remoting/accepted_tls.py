@@ -1,7 +1,7 @@
 """TLS on an accepted connection, for a server that reads only when epoll reports a ready socket.
 
-Invariants: after the first read, the TLS layer never buffers unread data, or the end of the stream,
-unless the socket is also readable. A TLS connection can therefore be paused and resumed in the same
+Invariants: after the first read, the socket is readable whenever the TLS layer has buffered data or
+has reached the end of the stream. A TLS connection can therefore be paused and resumed in the same
 way as a plaintext connection.
 """
 
@@ -13,8 +13,8 @@ from typing import Final
 from dledger_py.runtime.tls import HANDSHAKE_READ_BYTES, TlsError, TlsSocket
 
 HANDSHAKE_BYTES_MAX: Final = 64 << 10
-"""The most bytes that a client may send during its handshake. A handshake with a certificate chain
-needs about a tenth of this.
+"""The maximum number of bytes that a client may send during its handshake. A handshake with a
+certificate chain needs about a tenth of this.
 """
 
 
@@ -34,8 +34,8 @@ class AcceptedTls(TlsSocket):
 
     @property
     def unsent_bytes(self) -> int:
-        """The number of encrypted bytes that are buffered until the socket has accepted all of
-        them.
+        """The number of encrypted bytes in the send buffer. Bytes stay in the buffer until the
+        socket has accepted all of them.
         """
         return self._ahead + self._encrypted.pending
 
@@ -56,7 +56,7 @@ class AcceptedTls(TlsSocket):
             self._socket.shutdown(socket.SHUT_RD)  # This triggers another read event.
 
     def close(self) -> None:
-        """Send close_notify if that does not block, and close without waiting for the client's."""
+        """Send close_notify if that does not block, and close without waiting for a reply."""
         with suppress(OSError):
             self._tls.unwrap()
         with suppress(OSError):

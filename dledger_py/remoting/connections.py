@@ -39,7 +39,7 @@ from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 log = structlog.get_logger()
 
 ACCEPTS_MAX: Final = 64  # per listener and event-loop iteration
-UNREAD_MAX: Final = 256  # the most sockets that are checked for unread requests at shutdown
+UNREAD_MAX: Final = 256  # the maximum number of sockets to check for requests at shutdown
 
 _OUT_OF_RESOURCES: Final = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 _BROKEN_LISTENER: Final = {errno.EBADF, errno.EINVAL, errno.ENOTSOCK}
@@ -48,7 +48,8 @@ STOPPED: Final = "server stopped"
 
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)
 """The SO_LINGER value that resets a connection when the server stops or is killed. Java clients
-before 5.x fail their outstanding requests only on a reset, and otherwise wait for the timeout.
+before 5.x fail their outstanding requests immediately after a reset, but wait for a timeout after
+an orderly close.
 """
 _ORDERLY_CLOSE: Final = struct.pack("ii", 0, 0)
 
@@ -56,8 +57,8 @@ _ORDERLY_CLOSE: Final = struct.pack("ii", 0, 0)
 class ConnectionTable(ABC):
     """Manages the sockets of a server.
 
-    `Server` inherits from this class instead of containing an instance, because its loop reads
-    these attributes for every message.
+    `Server` inherits from this class instead of containing an instance, because the server loop
+    reads these attributes for every message and an indirection would slow it down.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class ConnectionTable(ABC):
         self._listeners: dict[int, Socket] = {}
         self._accepting = True
         self._connections: dict[int, InboundConnection] = {}
-        # The connections whose frames are being read. `_handshakes` manages the others.
+        # The established connections. `_handshakes` manages those that are still being set up.
         self._established: dict[int, InboundConnection] = {}
         serves_tls = tls is not None and tls.settings.mode != "disabled"
         self._handshakes: Handshakes | None = None
@@ -277,7 +278,7 @@ class ConnectionTable(ABC):
             self.close(connection, "not authenticated in time")
 
     def _count_unauthenticated(self, connection: InboundConnection) -> None:
-        """Keep the memory of unauthenticated connections within their share of the budget."""
+        """Update the connection's memory use, and enforce the limit for unauthenticated clients."""
         pending = self._unauthenticated
         pending.count(connection)
         limit_bytes = min(self.limits.unauthenticated_bytes_max, self.budget.limit_bytes // 2)

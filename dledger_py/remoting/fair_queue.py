@@ -1,16 +1,16 @@
 """Decides the order in which connections are served when one iteration cannot serve them all.
 
-The algorithm is start-time fair queueing. Each connection has a *tag*, the virtual time up to which
-it has used its share. Serving a connection increases its tag by the cost of the work, and the
-virtual time is the tag of the connection that was served last. The lowest tag is served first, so a
-lightly loaded connection goes ahead of heavily loaded ones, regardless of their number or their
-backlog.
+The algorithm is start-time fair queueing. Each connection has a *tag*, which measures how much
+service it has received, in virtual time. Serving a connection increases its tag by the cost of the
+work. The current virtual time is the tag of the connection that was served last. The lowest tag is
+served first, so a lightly loaded connection goes ahead of heavily loaded connections, however many
+there are and however large their backlogs are.
 
 Invariants:
-- Work is free if it takes less than half of the typical service time, so a connection with small
-  requests never waits behind connections with large ones. The typical service time is the average
-  length of a turn, weighted by that length.
-- Work is free while no other connection is waiting, because it delays no other work.
+- A connection is not charged for a turn that takes less than half of the typical service time, so
+  small requests never wait behind large requests. The typical service time is an average of recent
+  turn lengths, in which longer turns have more weight.
+- A connection is not charged while no other connection is waiting, because it delays no work.
 - An idle connection accumulates at most CREDIT_NS of credit, however long it has been idle.
 
 This module does no I/O and reads no clock. Costs are in nanoseconds, and the caller measures or
@@ -59,11 +59,11 @@ class FairQueue(Generic[MemberT]):
         self._typical_ns = TYPICAL_NS
 
     def admit(self, connection: MemberT) -> None:
-        """Give a new connection a tag just after those of the lightly loaded connections."""
+        """Initialise a new connection's tag so that it follows the lightly loaded connections."""
         connection.tag_ns = self._virtual_ns + 1
 
     def forgive(self, connection: MemberT) -> None:
-        """Record that the connection was served for free, because no others were waiting."""
+        """Reset the tag of a connection that was served while no other connection was waiting."""
         connection.tag_ns = self._virtual_ns
 
     def charge(self, connection: MemberT, cost_ns: int) -> None:

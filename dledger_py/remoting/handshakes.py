@@ -42,8 +42,8 @@ from dledger_py.runtime.host import Host
 from dledger_py.runtime.tls import TlsError
 
 STEPS_MAX: Final = 32
-"""The most handshake steps that are passed to the worker thread in one batch. On a busy event loop,
-the round trip to the thread can take longer than a step.
+"""The maximum number of handshake steps that are passed to the worker thread in one batch. Steps
+are batched because, on a busy event loop, the round trip to the thread can take longer than a step.
 """
 
 _TLS_FIRST_BYTE: Final = b"\x16"
@@ -265,4 +265,4 @@ def _compute(handshakes: list[_Handshake]) -> None:
         try:
             handshake.done = handshake.tls.try_handshake()
         except TlsError as error:
-            handshake.failure = TlsError(*error.args)  # The traceback would form a cycle.
+            handshake.failure = TlsError(*error.args)  # The copy avoids a traceback cycle.

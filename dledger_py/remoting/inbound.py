@@ -6,9 +6,9 @@ its responses. Handlers use it through the `router.Connection` protocol.
 For back-pressure, a connection is *full* while it has too many outstanding requests or too many
 bytes that the client has not read. The limit is the lower of the per-connection limit and the
 connection's share of the free memory (see `memory_budget`). The server stops reading from a full
-connection until it is below half of every limit. Frames that were already received wait in the
-connection's backlog, so a single read of small requests with large responses cannot exceed the
-limit either.
+connection until its usage falls below half of every limit. Frames that were already received wait
+in the connection's backlog. The limit therefore holds even if one read contains many small requests
+that have large responses.
 """
 
 from collections import deque
@@ -29,8 +29,8 @@ from dledger_py.runtime.host import Socket
 
 log = structlog.get_logger()
 
-# The most requests to one client, such as relayed admin calls, that may await a response. Java
-# allows 65535.
+# The maximum number of outstanding requests from the server to one client, such as relayed admin
+# calls. Java allows 65535.
 REPLIES_AWAITED_MAX: Final = 1024
 
 _OPAQUE_MAX: Final = 2**31 - 1
@@ -48,26 +48,32 @@ class ServerLimits:
     connections_max: int = 10_000
     # A consumer keeps one pull outstanding per queue. Java clients allow up to 65535 calls.
     unanswered_max: int = 16_384
-    # The bodies of sends that are being written to the log. This fits four maximum-size frames.
+    # The total size of the requests in progress, mostly sends that are being written to the log.
+    # This is enough for four maximum-size frames.
     unanswered_bytes_max: int = 64 * 1024 * 1024
-    # Responses that a slow client has not read yet. This fits 32 full pull responses.
+    # The total size of the responses that a slow client has not read yet. This is enough for 32
+    # full pull responses.
     out_bytes_max: int = 8 * 1024 * 1024
-    # Long polls that complete at the same time can exceed `out_bytes_max`. A connection that also
-    # exceeds this limit is closed.
+    # The hard limit on unread responses, above which the connection is closed. Unread responses can
+    # exceed `out_bytes_max` when many long polls complete at the same time.
     out_bytes_fatal: int = 128 * 1024 * 1024
     # A connection is closed after this long without reads or writes, as in RocketMQ.
     idle_timeout_s: float = 120.0
-    # Unfinished TLS handshakes. At a few milliseconds each, all can finish before the timeout.
+    # The maximum number of unfinished TLS handshakes. Each takes a few milliseconds, so this many
+    # can finish before the timeout.
     handshakes_max: int = 1024
-    # The same as in Netty's SslHandler. The timeout also applies to a PROXY protocol header.
+    # The handshake timeout is the same as in Netty's SslHandler. It also applies to a PROXY
+    # protocol header.
     handshake_timeout_s: float = 10.0
-    # Connections that have not sent a valid signature yet, if the server requires authentication.
-    # Every Java client keeps an idle connection to each name server that it is not using.
+    # The maximum number of connections that have not sent a valid signature yet, if the server
+    # requires authentication. It is high because every Java client keeps an idle connection to each
+    # name server that it is not using.
     unauthenticated_max: int = 4096
-    # Equal to the idle timeout, so access control does not close idle connections more often.
+    # This equals the idle timeout, so enabling access control does not shorten the life of an idle
+    # connection.
     unauthenticated_timeout_s: float = 120.0
-    # The total memory of unauthenticated connections, which fits 32 initial sends of 4 MiB. It is
-    # also capped at half of the memory budget.
+    # The total memory that unauthenticated connections may use, which is enough for 32 clients
+    # whose first request is a 4 MiB send. It is also capped at half of the memory budget.
     unauthenticated_bytes_max: int = 128 * 1024 * 1024
 
 
@@ -204,9 +210,9 @@ class InboundConnection:
             self._server.mark_dirty(self)
 
     def respond_all(self, requests: int, request_bytes: int, answers: bytes) -> None:
-        """Queue the concatenated responses to several requests, and mark them as complete.
+        """Queue the concatenated responses to several requests, and mark the requests as complete.
 
-        The caller must arrange a flush. This avoids waking the task that normally flushes.
+        This method does not wake the background flush task, so the caller must arrange a flush.
         """
         if self.closed:
             return
@@ -277,7 +283,7 @@ class InboundConnection:
         )
 
     def can_resume(self) -> bool:
-        """Check whether the connection is below half of every limit, so reading can resume."""
+        """Check whether usage is below half of every limit, so that reading can resume."""
         allowed = self._server.allowed
         return (
             self.unanswered * 2 <= allowed.unanswered

@@ -8,9 +8,9 @@ import structlog
 log = structlog.get_logger()
 
 PERIOD_S: Final = 60.0
-LINES_MAX: Final = 100  # per period, like the next two limits
+LINES_MAX: Final = 100  # All three limits apply per period.
 LINES_PER_REASON_MAX: Final = 20  # This stops one kind of failure from hiding the others.
-LINES_PER_ADDRESS_MAX: Final = 3  # for each reason
+LINES_PER_ADDRESS_MAX: Final = 3  # for each combination of address and reason
 
 
 class LogLimit:

@@ -1,9 +1,9 @@
 """Limits the total memory that the connections of a process use.
 
 The budget covers unread responses, partially received frames and requests in progress. Each
-connection may use a fraction of the free budget, so a single client can use a lot, but a thousand
-slow clients still leave room for another. If the total reaches the limit anyway, the server closes
-the connections that use the most memory and have been idle the longest.
+connection may use a fraction of the remaining budget. A single client can therefore use a lot of
+memory, while even a thousand slow clients cannot use all of it. If the total reaches the limit
+anyway, the server closes the connections that use the most memory and have been idle the longest.
 
 See also: `dledger_py.runtime.machine_memory` determines how much memory is available.
 """

@@ -1,8 +1,9 @@
 """Tracks connections that have not yet completed a handshake or authenticated.
 
-At a limit, the server does not reject the new connection. Instead, it evicts an old connection from
-the address that has the most. A flood therefore displaces its own connections, and a legitimate
-client at the same address has until the flood has replaced all of them.
+When a limit is reached, the server does not reject the new connection. Instead, it evicts an old
+connection from the address that has the most pending connections. A flood of connections therefore
+displaces only connections from its own address. A legitimate client at that address still gets
+through if it finishes before all the older connections have been evicted.
 """
 
 from collections import Counter
@@ -27,8 +28,9 @@ class PendingConnections(Generic[PendingT]):
     def __init__(self) -> None:
         self.held_bytes = 0
         self._deadlines_s: dict[PendingT, float] = {}
-        self._addresses: dict[PendingT, str] = {}  # the address that each is counted under
-        # The memory use of each connection. The connection that has stalled the longest is first.
+        self._addresses: dict[PendingT, str] = {}  # each connection's key in `_by_address`
+        # The memory use of each connection, grouped by address. Within a group, the connection that
+        # has been stalled the longest comes first.
         self._by_address: dict[str, dict[PendingT, int]] = {}
         self._bytes_by_address: Counter[str] = Counter()
 

@@ -60,7 +60,7 @@ def _request_table() -> Iterator[str]:
     for spelling in spellings():
         request = spelling.request
         if not request.__module__.startswith(commands.__name__):
-            continue  # A test declared this request.
+            continue  # Skip request classes that tests define.
         reply = reply_type(request)
         cells = (
             str(int(spelling.code)),

@@ -4,9 +4,9 @@
         @handles(QueryMaxOffset)
         def max_offset(
             self, request: QueryMaxOffset, context: RequestContext
-        ) -> Answer[OffsetReply]: ...
+        ) -> Response[OffsetReply]: ...
 
-A handler returns an `Response`, returns a `DeferredResponse` from `context.deferred()` to complete
+A handler returns a `Response`, returns a `DeferredResponse` from `context.deferred()` to complete
 later, or raises `Refused`. Each call of an `async` handler runs in a separate task. This suits
 requests that wait for another client or for the disk, but is too expensive for frequent requests.
 
@@ -93,7 +93,10 @@ class Response(Generic[ReplyT]):
 
 
 class Connection(Protocol):
-    """A handler's view of a client connection. Handlers may keep soft state in `attributes`."""
+    """A handler's view of a client connection.
+
+    Handlers may store per-connection data in `attributes`.
+    """
 
     id: int
     remote: tuple[str, int]
@@ -225,7 +228,7 @@ def render_head(answer: Response[Any], opaque: int, serialization: int) -> bytes
 
 
 def refusal(error: BaseException) -> Response[Any]:
-    """Convert an exception to a response, using the code of a `Refused` or else SYSTEM_ERROR."""
+    """Convert an exception to a response, with the code SYSTEM_ERROR unless it is `Refused`."""
     if isinstance(error, Refused):
         rendered = render_fields(dict(error.fields)) if error.fields else b""
         return Response(code=error.code, remark=error.remark, rendered=rendered)
@@ -236,7 +239,7 @@ def refusal(error: BaseException) -> Response[Any]:
 
 
 def not_supported(code: int) -> Response[Any]:
-    """Return the response to an unsupported code. The remark's leading space matches Java."""
+    """Return the response to an unsupported code. As in Java, the remark starts with a space."""
     return Response(
         code=ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
         remark=f" request type {code} not supported",
@@ -255,7 +258,8 @@ class BulkHandler(Protocol):
     """A handler that processes many requests in one call, directly from the received bytes."""
 
     bulk_codes: frozenset[int]
-    """The handler receives a connection's raw data once the connection has used one of these codes.
+    """The request codes that enable this handler. After a connection has sent one such request, the
+    server passes that connection's raw data to the handler.
     """
 
     def try_handle_bulk(
@@ -380,7 +384,7 @@ class Routes:
 
 
 def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]] = ()) -> Routes:
-    """Build the routes to *handlers*, covering every code of the requests that they handle.
+    """Build the routes for *handlers*, with one route for each code of each request class.
 
     **Raises** TypeError if two methods handle the same class, or a class in *required* has no
     handler.

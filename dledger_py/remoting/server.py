@@ -57,13 +57,13 @@ __all__ = ["AddressUnavailable", "InboundConnection", "Server", "ServerLimits", 
 
 log = structlog.get_logger()
 
-RECEIVE_SIZE: Final = 512 * 1024  # the shared buffer, read once per connection and iteration
-SEND_SIZE: Final = 1024 * 1024  # the most bytes joined for one send, to avoid useless copying
+RECEIVE_SIZE: Final = 512 * 1024  # the size of the shared receive buffer
+SEND_SIZE: Final = 1024 * 1024  # the maximum size of a joined send buffer, to limit copying
 SENDS_MAX: Final = 4  # per connection and flush, before waiting for the socket to be writable
 READY_MAX: Final = 256  # sockets per iteration
 ITERATIONS_MAX: Final = 16
-ITERATION_NS: Final = 16_000_000  # the time before other tasks run (log, heartbeats, clock)
-QUEUED_NS: Final = 4_000_000  # the same limit for an iteration that serves the fair queue
+ITERATION_NS: Final = 16_000_000  # the maximum time before other tasks get to run
+QUEUED_NS: Final = 4_000_000  # the same, for an iteration that serves the fair queue
 SLICE_NS: Final = 250_000  # the time slice of one connection while others are waiting
 BULKY_BYTES: Final = 64 * 1024  # Responses above this size may be sent after smaller ones.
 SENDING_NS: Final = 3_000_000  # the time that one flush may spend on those large responses
@@ -109,12 +109,12 @@ class Server(ConnectionTable):
         self._routes = routes
         self._bulk_codes = routes.bulk.bulk_codes if routes.bulk else frozenset()
         self._on_iteration_end = on_iteration_end or _do_nothing
-        self._buffer = memoryview(mmap(-1, RECEIVE_SIZE, MAP_PRIVATE))  # allocated on first use
+        self._buffer = memoryview(mmap(-1, RECEIVE_SIZE, MAP_PRIVATE))  # Pages are mapped lazily.
         self._dirty: list[InboundConnection] = []
-        self._bulky: deque[InboundConnection] = deque()  # dirty, with a lot of data to send
+        self._bulky: deque[InboundConnection] = deque()  # connections with large responses
         self._clock = self._host.monotonic_ns
-        # The CPU time at which the iteration ends, and the clock time before which there is no need
-        # to check the CPU time.
+        # The iteration ends when the CPU time reaches `_iteration_until_ns`. The CPU time is not
+        # checked until the monotonic clock reaches `_iteration_checks_from_ns`.
         self._iteration_until_ns = self._iteration_checks_from_ns = self._slice_until_ns = 0
         self._yield_ns = 0  # the deadline for yielding to other tasks
         self._in_iteration = False
@@ -126,7 +126,7 @@ class Server(ConnectionTable):
     async def run(
         self, task_status: trio.TaskStatus[tuple[tuple[str, int], ...]] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve until cancelled, reporting `addresses` to `task_status` once all sockets listen.
+        """Serve until cancelled. Once all sockets are listening, pass `addresses` to `task_status`.
 
         **Raises** AddressUnavailable if the server cannot listen on one of its addresses.
         """
@@ -199,7 +199,7 @@ class Server(ConnectionTable):
     def establish(self, connection: InboundConnection) -> None:
         """Start serving a connection once `Handshakes` has finished with it."""
         self._established[connection.socket.fileno()] = connection
-        if connection.tls is not None and connection.tls.has_unread:  # invisible to epoll
+        if connection.tls is not None and connection.tls.has_unread:  # Epoll cannot detect this.
             self._pause(connection, queued=True)
             self._wakeups.unpark()
 
@@ -390,9 +390,10 @@ class Server(ConnectionTable):
     def _serve_in_parts(
         self, connection: InboundConnection, received: memoryview, is_over: Callable[[], bool]
     ) -> None:
-        """Pass frames to the bulk handler, and dispatch each frame that it declines separately.
+        """Pass frames to the bulk handler, and dispatch the frames that it declines one at a time.
 
-        Once the bulk handler accepts nothing, all the remaining frames are dispatched normally.
+        If a call to the bulk handler consumes no frames, dispatch all the remaining frames
+        normally.
         """
         framer = connection.framer
         if framer.pending_bytes:
@@ -473,8 +474,8 @@ class Server(ConnectionTable):
     def _pause(self, connection: InboundConnection, *, queued: bool) -> None:
         """Stop reading from the connection.
 
-        If `queued` is true, reading resumes on its turn in the fair queue. Otherwise, it resumes
-        once the connection is below half of its limits.
+        If `queued` is true, reading resumes when the connection reaches the front of the fair
+        queue. Otherwise, reading resumes once the connection's usage is below half of its limits.
         """
         if connection.closed:
             return
@@ -522,7 +523,7 @@ class Server(ConnectionTable):
     def _count(self, connection: InboundConnection) -> None:
         """Charge the connection to the memory budget, and update the per-connection limits."""
         budget = self.budget
-        if not connection.closed or connection.out:  # Otherwise it has already been released.
+        if not connection.closed or connection.out:  # Skip connections that have been released.
             before = connection.counted_bytes
             budget.count(connection)
             if connection.counted_bytes != before:

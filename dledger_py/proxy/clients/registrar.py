@@ -4,10 +4,11 @@ This makes gRPC clients visible to operators, and lets brokers send requests for
 the proxy (see `relays`).
 
 Invariants:
-- The heartbeats are signed as a server, so they list only the memberships that the client is
-  authorised for in that broker group.
-- These connections are never used for pops. Otherwise, a broker would release all the popped
-  messages when one consumer left.
+- The heartbeats are signed with the server's credentials, so the proxy must check permissions
+  itself. A heartbeat lists only the producer and consumer groups that the client may use on that
+  broker.
+- The connections that carry the heartbeats are never used for pops. Otherwise, a broker would
+  release all the popped messages when one consumer left.
 """
 
 from contextlib import suppress
@@ -73,7 +74,10 @@ class SessionRegistrar:
         return {(group.name, address) for group in groups for address in group.addresses}
 
     async def _serve(self, broker: str, address: str) -> None:
-        """Keep one broker up to date until the connection closes, which unregisters the clients."""
+        """Keep the sessions registered with one broker until the connection closes.
+
+        The broker unregisters the clients when the connection closes.
+        """
         with suppress(ClientError):
             connection = await self._connections.get(address)
             registered: _Memberships = {}

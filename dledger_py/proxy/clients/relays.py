@@ -1,7 +1,7 @@
 """Relays brokers' requests to gRPC clients: transaction checks, stack traces and verifications.
 
-Invariants: a client receives only what the requesting broker group currently permits it to see.
-Only the stream that received a request can respond to it.
+Invariants: a request is relayed only if the client currently has the necessary permission in the
+broker group that sent the request. Only the stream that received a request can respond to it.
 
 Source: RocketMQ's GrpcClientChannel.java, ClientActivity.java.
 """

@@ -30,8 +30,8 @@ SETTINGS_BYTES_MAX: Final = 256 * 1024  # This fits `TOPICS_MAX` long topic name
 _SENT_AS_STATUS: Final = frozenset(
     {pb.UNAUTHORIZED, pb.TOO_MANY_REQUESTS, pb.NOT_IMPLEMENTED, pb.UNRECOGNIZED_CLIENT_TYPE}
 )
-"""The errors that are sent as a status inside the response. The Node.js client fails at startup on
-such a status, whereas it retries forever after a gRPC error.
+"""The errors that are sent as a status inside the response. Such a status makes the Node.js client
+fail at startup, whereas a gRPC error would make it retry forever.
 """
 
 
@@ -94,7 +94,7 @@ class Telemetry:
             if len(data) > SETTINGS_BYTES_MAX:
                 raise ProxyError(pb.BAD_REQUEST, f"the settings exceed {SETTINGS_BYTES_MAX} bytes")
             await self._handle_settings(session, command.settings)
-        elif kind:  # Accept any kind, since Node.js returns a verification in the request's field.
+        elif kind:  # Accept any kind, since Node.js puts verification results in the wrong field.
             nonce = getattr(getattr(command, kind), "nonce", "")
             if waiting := session.awaited.pop(nonce, None):
                 waiting.send_nowait(command)

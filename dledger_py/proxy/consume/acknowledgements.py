@@ -73,12 +73,12 @@ class AckMessageHandler:
             invisible_ms = checked_invisible_ms(request.invisible_duration, least_ms=0)
             receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
             await receipt.check_time(self.brokers)
-            # Use the renewable form, since an attempt whose response was lost may have replaced the
-            # handle.
+            # Use the renewable form of the handle. If an attempt succeeds but its response is lost,
+            # the original handle is invalid by the time of the retry.
             receipt = await receipt.renewable().change(
                 self.brokers, caller, invisible_ms, suspend=request.suspend
             )
-        except Transient as error:  # A client may adopt the handle even from an error response.
+        except Transient as error:  # Clients may store the handle even from an error response.
             return rpc.ChangeInvisibleDurationResponse(
                 status=error.status, receipt_handle=request.receipt_handle
             )

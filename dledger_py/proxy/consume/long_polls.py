@@ -1,10 +1,12 @@
 """Implements long polling for ReceiveMessage across all the broker groups of a topic.
 
+A *receive* is one ReceiveMessage call.
+
 Invariants:
-- Only notification requests wait on the brokers. They do not pop messages, so a cancelled wait does
-  not cost a delivery attempt.
-- Receives for the same messages share one wait list. A wait list has at most one outstanding
-  notification request per broker group, however many receives join and leave it.
+- The proxy waits for messages with notification requests, never with pops. A notification request
+  does not pop messages, so cancelling the wait does not use up a delivery attempt.
+- Receives that wait for the same messages share one wait list. A wait list has at most one
+  outstanding notification request per broker group, however many receives join and leave it.
 
 See also: docs/decisions/receives-wait-by-notifications.md.
 """
@@ -31,10 +33,10 @@ from dledger_py.proxy.sessions import Session
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.pop import Notification
 
-HOLD_S: Final = 3.0  # the wait per request, and so the delay in detecting a silent member
-ROUND_S_MIN: Final = 0.05  # Notifications ignore filters, so every pop may come back empty.
-REFUSED_PAUSE_S: Final = 0.25  # the polling interval if the broker rejects notification requests
-ROUTE_S: Final = 2.0  # the interval for detecting added or removed broker groups
+HOLD_S: Final = 3.0  # This also determines how soon a dead member is detected.
+ROUND_S_MIN: Final = 0.05  # Notifications ignore filters, so pops may keep finding nothing.
+REFUSED_PAUSE_S: Final = 0.25  # used if the broker rejects notification requests
+ROUTE_S: Final = 2.0  # how often added or removed broker groups are detected
 RESPONSE_RESERVE_S: Final = 0.5  # the time that is reserved before the deadline for the response
 REQUEST_TIMEOUT_S: Final = 3.0  # the clients' default, used if a client's settings are unknown
 SHORTENED_S_MIN: Final = 5.0  # A deadline may shorten the requested wait, but not below this.
@@ -59,7 +61,10 @@ class _WaitList:
     """The broker groups for which a `ReceivePolls._watch` task is running."""
 
     def next_for(self, broker: str) -> Receive | None:
-        """Return the first receive that can pop from this broker group now, or else the first."""
+        """Return the first receive that can pop from this broker group now.
+
+        If there is no such receive, return the first receive that is still open.
+        """
         fallback = None
         for receive in self.receives:
             if not receive.is_closed:
@@ -80,7 +85,7 @@ class ReceivePolls:
     """The cancel scopes of the waiting receives, keyed by client."""
 
     async def take(self, poll: Poll) -> ReceivedBatch | None:
-        """Wait for messages from any one broker group, and return None on timeout.
+        """Return the first batch that any broker group provides, or None on timeout.
 
         **Raises** ProxyError if the broker groups reject the receive or none of them responds.
         """
@@ -109,7 +114,7 @@ class ReceivePolls:
         """Do nothing, because waiting does not depend on the Telemetry stream."""
 
     def terminated(self, caller: Caller) -> None:
-        """Cancel the client's receives, because it would discard their messages."""
+        """Cancel the receives of a client that is shutting down and would discard the messages."""
         for scope in self._waits.get(caller.key, ()):
             scope.cancel()
 

@@ -42,7 +42,9 @@ class Poll:
     batch_size: int
     invisible_ms: int
     attempt_id: str
-    """An ordered pop that is retried with the same id gets the messages of the lost response."""
+    """Identifies an ordered pop. If the response is lost, a retry with this id gets the same
+    messages.
+    """
     until: float
 
     def queue_for(self, config: GroupConfig) -> int:
@@ -71,7 +73,8 @@ class Poll:
             exp=self.subscription.sub_string,
             order=is_fifo,
             attempt_id=self.attempt_id if is_fifo else None,
-            # A consumer may stop at its first failure, and only that message may lose an attempt.
+            # An ordered consumer may stop at its first failure. Pop from a single queue, so that
+            # messages in other queues do not use up a delivery attempt without being processed.
             one_queue=is_fifo or None,
         )
 
@@ -91,7 +94,9 @@ class Receive:
     poll: Poll
     batch: ReceivedBatch | None = None
     is_closed: bool = False
-    """Whether the receive has a batch, has ended or was cancelled. It then accepts no messages."""
+    """Whether the receive has a batch, has ended or was cancelled. A closed receive accepts no
+    further messages.
+    """
     is_busy: bool = False
     """Whether the receive is waiting for a pop response before it sends the next pop."""
     due: deque[str] = field(factory=deque)
@@ -153,8 +158,9 @@ class Receive:
             return trio.current_time()
         if self._has_response and not (self.due or self.in_flight):
             return poll.until
-        # Unfinished pops get half of the time between the end of polling and the client's deadline.
-        # They get nearly all of it if the receive would otherwise fail.
+        # Wait for unfinished pops until halfway between the end of polling and the client's
+        # deadline. If no broker group has responded, wait almost until the deadline, because the
+        # receive would otherwise fail.
         ends_at = (poll.until + poll.caller.deadline) / 2
         if not self._has_response:
             ends_at = max(ends_at, poll.caller.deadline - RESERVE_S)

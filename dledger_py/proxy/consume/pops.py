@@ -25,7 +25,7 @@ from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
-PATIENCE_S_MIN: Final = 0.2  # This is far longer than a commit, so pops rarely overlap.
+PATIENCE_S_MIN: Final = 0.2  # This is much longer than a commit, so pops rarely overlap.
 PATIENCE_S_MAX: Final = 1.0  # A broker group with slower pops is treated as unavailable.
 
 _POPPED: Final = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL)
@@ -36,12 +36,12 @@ class _Health:
     """The recent responsiveness of one broker group."""
 
     patience_s: float = PATIENCE_S_MIN
-    """How long a receive waits for a pop before it tries the next broker group. It adapts to the
-    duration of recent pops, because a group with a slow disk would otherwise lose every race
-    against the others.
+    """How long a receive waits for a pop before it tries the next broker group. The delay adapts to
+    the duration of recent pops. Otherwise, the other broker groups would always respond first, and
+    messages in a group with a slow disk would never be consumed.
     """
     is_suspect: bool = False
-    """Whether a request has failed or been overdue since the group's last response."""
+    """Whether a request has failed or taken too long since the broker group last responded."""
     pops: int = 0
     """The number of pops that are in flight or being retried."""
 
@@ -55,11 +55,12 @@ class PopSender:
     _health: defaultdict[str, _Health] = field(factory=lambda: defaultdict(_Health), init=False)
 
     async def start(self, receive: Receive) -> None:
-        """Schedule a pop from each broker group of a new receive.
+        """Schedule a pop from each broker group for a new receive.
 
-        The order is random, so that all backlogs shrink evenly. A suspect broker group gets only
-        one pop at a time, which detects when it has recovered. If there is only one broker group,
-        this method blocks for the first attempt, which saves a task in the common case.
+        The order is random, so that all backlogs shrink evenly. A broker group that is suspected of
+        being unavailable gets only one pop at a time, which detects when it has recovered. If there
+        is only one broker group, this method makes the first attempt itself, which saves a task in
+        the common case.
         """
         brokers = list(receive.poll.brokers)
         if len(brokers) == 1 and await self._pop(receive, brokers[0]):
@@ -97,7 +98,7 @@ class PopSender:
         self.renewals.release(poll.caller, receipts, suspend=True)
 
     def _is_avoided(self, broker: str, brokers: Collection[str]) -> bool:
-        """Check whether the broker group is suspect while another one in `brokers` is not."""
+        """Check whether the broker group seems unavailable while another in `brokers` does not."""
         health = self._health
         return health[broker].is_suspect and not all(health[name].is_suspect for name in brokers)
 

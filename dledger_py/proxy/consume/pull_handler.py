@@ -115,8 +115,8 @@ class PullMessageHandler:
     ) -> rpc.QueryOffsetResponse:
         """Look up the offset at the start or end of a queue, or at a timestamp.
 
-        The request is sent as a server, because brokers require the Get permission for it, whereas
-        this call requires only Sub.
+        The request is signed with the server's credentials, because brokers require the Get
+        permission for it, whereas this gRPC call requires only Sub.
         """
         broker, topic, queue_id = await self._queue(caller, request.message_queue)
         if not caller.may(on_topic(topic, SUB), broker):

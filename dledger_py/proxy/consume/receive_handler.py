@@ -1,7 +1,8 @@
 """Handles ReceiveMessage, which streams a status, the messages and the delivery time.
 
-Invariants: the proxy itself acknowledges only messages that the consumer group's filter excludes or
-that it has dead-lettered. Messages that it cannot send to the client are released.
+Invariants: the proxy acknowledges a message on its own only if the consumer group's filter excludes
+the message, or after moving it to the dead-letter topic. Messages that cannot be sent to the client
+are released for redelivery.
 
 Source: RocketMQ's ReceiveMessageActivity.java, ReceiveMessageResponseStreamWriter.java.
 """
@@ -71,7 +72,7 @@ class ReceiveMessageHandler:
     async def _pop_into(
         self, caller: Caller, request: rpc.ReceiveMessageRequest, popped: list[Delivery]
     ) -> None:
-        """Pop messages into `popped`, which lists the messages in flight even after an error."""
+        """Pop messages and add them to `popped`, so the caller can release them after an error."""
         poll = await self._plan(caller, request)
         while batch := await self.polls.take(poll):
             popped += batch.deliveries
@@ -90,7 +91,7 @@ class ReceiveMessageHandler:
         raise ProxyError(pb.MESSAGE_NOT_FOUND, "no new message")
 
     async def _plan(self, caller: Caller, request: rpc.ReceiveMessageRequest) -> Poll:
-        """Validate the request and build its `Poll`, checking in the order of Apache's proxy."""
+        """Validate the request in the same order as Apache's proxy, and build its `Poll`."""
         self.proxy.sessions.check_supported(caller)
         until = polling_end(caller, request, self.proxy.sessions.get(caller))
         queue = request.message_queue
@@ -106,8 +107,8 @@ class ReceiveMessageHandler:
         topic = await self.proxy.metadata.topic(name)
         queues = readable_queues(topic)
         # A push consumer has one receive per assignment. A simple consumer has a single receive
-        # that names each queue in turn, so it must not be left waiting on an empty queue or broker
-        # group.
+        # that names each queue in turn. Ignore the queue that a simple consumer names, so that it
+        # does not wait on an empty queue while other queues have messages.
         assigned = queues.get(queue.broker.name) if request.auto_renew else None
         has_queue = assigned is not None and 0 <= queue.id < assigned.read_queue_nums
         return Poll(

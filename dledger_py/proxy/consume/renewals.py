@@ -1,9 +1,12 @@
 """Keeps messages invisible while push consumers process them, and releases abandoned messages.
 
+A *lease* is the proxy's record of a message whose invisible time it keeps extending.
+
 Invariants:
-- Losing this state does not lose messages, because a message that is not renewed is redelivered.
-- Clients hold renewable handles, whereas renewals use exact handles. A client's call through
-  another proxy therefore takes effect and makes the next renewal here fail, which ends the lease.
+- Losing the leases does not lose messages, because a message that is not renewed is redelivered.
+- The client's handle stays valid across renewals, so the client can use it through any proxy.
+  Renewals use the broker's latest handle instead. If the client acknowledges or changes the message
+  through another proxy, the next renewal here fails and the lease ends.
 
 Source: RocketMQ's DefaultReceiptHandleManager.java.
 """
@@ -26,9 +29,9 @@ RENEW_AFTER_S: Final = 35.0  # This leaves time for an election.
 SILENT_S: Final = 32.0  # three missed heartbeats
 LEASE_S_MAX: Final = 3 * 3600.0
 SCAN_S: Final = 2.0
-LAST_ACKS_MS: Final = 1_000  # Acknowledgements may still be in flight when a client shuts down.
-LEASES_MAX: Final = 100_000  # a broker group's limit on messages with an individual invisible time
-CONCURRENT_REQUESTS_MAX: Final = 32  # the most concurrent requests for one client
+LAST_ACKS_MS: Final = 1_000  # Acknowledgements may still be in flight at client shutdown.
+LEASES_MAX: Final = 100_000  # A broker group tracks at most this many changed invisible times.
+CONCURRENT_REQUESTS_MAX: Final = 32  # per client
 
 
 @define(eq=False)

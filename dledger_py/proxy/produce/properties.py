@@ -59,7 +59,7 @@ def properties_of(message: pb.Message, caller: Caller, clocks: BrokerClocks) -> 
         )
     host = system.born_host.strip() or caller.address
     properties[BORN_HOST] = _checked_bounded_text(host, "born host", pb.BAD_REQUEST, TEXT_CHARS_MAX)
-    # The id goes last, because brokers look for it there first.
+    # The id goes last, because brokers search for it from the end of the properties.
     properties[props.UNIQ_KEY] = _checked_bounded_text(
         message_id, "message id", pb.ILLEGAL_MESSAGE_ID, ID_CHARS_MAX
     )

@@ -41,7 +41,7 @@ _NEW_QUEUES: Final = str(DEFAULT_TOPIC_QUEUES)
 _ONE_OK: Final = rpc.SendMessageResponse(
     status=OK, entries=[rpc.SendResultEntry(status=OK)]
 ).SerializeToString()
-"""A successful response for one message. Parsing it is cheaper than building it."""
+"""A serialised success response for one message. Parsing it is cheaper than building a new one."""
 
 
 @define

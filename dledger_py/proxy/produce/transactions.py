@@ -1,10 +1,9 @@
 """Handles EndTransaction.
 
-A transaction's id is the id of its message, and its producer group is named after its topic.
-
-Brokers identify a half message by its log position. The proxy remembers that position from the send
-or from the transaction check. For a transaction that started on another proxy, it searches the
-brokers' key index.
+The transaction id is the message id, and the producer group has the same name as the topic. Brokers
+identify a half message by its log position. The proxy remembers that position from the send or from
+the transaction check. If the transaction started on another proxy, this proxy looks up the position
+in the brokers' key index.
 """
 
 from typing import Final
@@ -25,8 +24,8 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import decode_records
 
-REMEMBERED_MAX: Final = 10_000  # cached half message locations; older ones are looked up
-CANDIDATES_MAX: Final = 32  # the most half messages with the same id, across all topics
+REMEMBERED_MAX: Final = 10_000  # Older locations are looked up on the brokers.
+CANDIDATES_MAX: Final = 32  # the maximum number of results in a lookup by message id
 
 _OUTCOMES: Final = {pb.COMMIT: COMMIT, pb.ROLLBACK: ROLLBACK}
 
@@ -83,8 +82,8 @@ class TransactionHandler:
         try:
             await self.proxy.brokers.call(caller, half.broker, request)
         except ProxyError as error:
-            # Ignore the error if the transaction has ended but a new leader does not know how.
-            # Usually, the first attempt of this same request ended it.
+            # Ignore the error if the transaction has ended but a new leader does not know its
+            # outcome. Usually, an earlier attempt of this request ended the transaction.
             if str(error) != f"{NOT_PENDING} {half.position}":
                 raise
 

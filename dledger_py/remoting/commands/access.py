@@ -25,14 +25,19 @@ class PolicyEntryInfo:
     resource: str
     actions: tuple[str, ...] = ()
     source_ips: tuple[str, ...] = ()
-    """The source addresses and networks that the rule applies to. If empty, it applies to all."""
+    """The source addresses and networks that the rule applies to. If none are listed, the rule
+    applies to all addresses.
+    """
     decision: str = ""
     """Either `Allow` or `Deny`."""
 
 
 @frozen(kw_only=True)
 class PolicyInfo:
-    """A user's Custom entries, or the Default entries that apply if no Custom entry matches."""
+    """A list of a user's policy entries.
+
+    The type is `Custom` or `Default`. Default entries apply only if no Custom entry matches.
+    """
 
     policy_type: str = "Custom"
     entries: tuple[PolicyEntryInfo, ...] = ()
@@ -130,8 +135,8 @@ class GetAcl(Request[None]):
 
 @frozen(kw_only=True)
 class ListAcls(Request[None]):
-    """List the policies that match both substring filters. The response body is an array of
-    `AclInfo`. Code 3010.
+    """List the policies whose subject contains `subject_filter` and whose resource contains
+    `resource_filter`. The response body is an array of `AclInfo`. Code 3010.
     """
 
     code = RequestCode.AUTH_LIST_ACL
@@ -157,7 +162,8 @@ class UserTableReply(Reply):
     """The response to `GetUserTable`.
 
     The body has the same format as in `RegisterUsers`. It is empty if the digest in the request is
-    still current.
+    still current. `leads` is true if the broker is the leader, and `enforces` is true if it
+    enforces access control.
     """
 
     cluster_name: str

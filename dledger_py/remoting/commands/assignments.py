@@ -60,8 +60,8 @@ class Assignments:
 
 @frozen(kw_only=True)
 class SetRequestMode(Request[None]):
-    """Set whether a consumer group pulls or pops a topic. The request body is a `RequestMode`. Code
-    401.
+    """Set whether a consumer group consumes a topic in pull mode or pop mode. The request body is a
+    `RequestMode`. Code 401.
     """
 
     code = RequestCode.SET_MESSAGE_REQUEST_MODE

@@ -20,7 +20,7 @@ class HeartbeatReply(Reply):
 
 @frozen(kw_only=True)
 class Heartbeat(Request[HeartbeatReply]):
-    """Report that a client is alive, and which groups it belongs to. The request body is a
+    """Report that a client is alive, and list the groups that it belongs to. The request body is a
     `heartbeats.HeartbeatData`. Code 34.
     """
 

@@ -65,11 +65,12 @@ class CreateGroups(Request[None]):
 class GroupConfigs:
     group_config_list: tuple[GroupConfig, ...] = ()
     check_only: tuple[GroupConfig, ...] | None = None
-    """Groups to validate without applying them. This extension to RocketMQ's protocol uses a
-    separate key, so that other brokers ignore these groups.
+    """The consumer groups to validate in a dry run. This is an extension to RocketMQ's protocol. It
+    uses a separate key so that RocketMQ's brokers ignore these groups instead of creating them.
     """
     created_before: Int32 | None = None
-    """The number of new groups that would be created before the groups in `check_only`."""
+    """For a dry run, the number of new groups that would be created ahead of those in `check_only`.
+    """
 
 
 @frozen(kw_only=True)

@@ -49,8 +49,9 @@ tools, which wait for one response at a time, use a higher limit.
 """
 
 NESTING_MAX: Final = 32
-"""The depth limit for a member that is stored unchanged, so that writing it cannot exhaust the
-stack. A retry policy has three levels."""
+"""The maximum nesting depth of an opaque JSON value, such as a retry policy (which has three
+levels). The limit keeps the encoder from exhausting the stack.
+"""
 
 
 class MalformedBody(Malformed):

@@ -11,8 +11,8 @@ from dledger_py.remoting.wire.schema import Request, wire
 class QueuesOfClient:
     """A consumer and a set of queues. This is the body of lock and unlock requests.
 
-    RocketMQ's `onlyThisBroker` field is omitted. It controls how masters copy each other's locks,
-    whereas here the broker group replicates them.
+    RocketMQ's `onlyThisBroker` field is omitted. It controls how RocketMQ's masters copy each
+    other's locks, and is not needed because locks are replicated through the log.
     """
 
     client_id: str
@@ -33,7 +33,7 @@ class LockQueues(Request[None]):
 
 @frozen(kw_only=True)
 class QueuesLocked:
-    """The requested queues whose locks the consumer holds."""
+    """The requested queues that the consumer has successfully locked."""
 
     queues: tuple[MessageQueue, ...] = wire("lockOKMQSet", default=())
 

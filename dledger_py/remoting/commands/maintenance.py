@@ -38,8 +38,8 @@ class GetReplicationStatus(Request[None]):
 
 @frozen(kw_only=True)
 class GetEpochs(Request[None]):
-    """Get the log position at which each leader started. The response body is an `Epochs`. Code
-    1007.
+    """Get the log position at which each leader's term began. The response body is an `Epochs`.
+    Code 1007.
     """
 
     code = RequestCode.GET_BROKER_EPOCH_CACHE

@@ -2,9 +2,10 @@
 
 In pop mode, a consumer requests messages from a broker without owning a queue. The messages are
 invisible to the other consumers in its group for the requested time. The consumer acknowledges each
-message with its *handle*, a string that encodes the location of the message and the time of the
-pop. Clients store the handle in the `POP_CK` property and treat it as opaque, with one exception:
-if the popped message is a retry, requests about it must name the group's retry topic.
+message with the message's *handle*, a string that encodes the location of the message and the time
+of the pop. Clients store the handle in the `POP_CK` property and treat it as opaque, with one
+exception. If the handle shows that the message is a retry, the client must name the consumer
+group's retry topic in its requests about that message.
 
 Source: docs/development/protocol/transactions-delays-pop.md; ExtraInfoUtil.java,
 MQClientAPIImpl.java (processPopResponse).
@@ -33,13 +34,14 @@ proxy sets it, because clients keep the original handle while the proxy renews a
 """
 
 RETRY_V2_QID: Final = 997
-"""The `revive_qid` of a handle whose origin is `RETRY_V2`, regardless of its origin field. Java
+"""The `revive_qid` that marks a handle's origin as `RETRY_V2`, regardless of the origin field. Java
 clients before 5.2 do not support that origin, and drop it when they rebuild a handle after changing
 the invisible time.
 """
 
 FROM_FIRST, FROM_LAST = 0, 1
-"""The values of `init_mode`, which sets where a group starts in a queue that it has never consumed.
+"""The values of `init_mode`, which determines where a consumer group starts when it reads a queue
+for the first time.
 """
 
 NUMBER_MAX: Final = 2**63 - 1
@@ -48,8 +50,8 @@ cannot store larger values.
 """
 
 BATCH_BYTES_MAX: Final = 1024
-"""The size limit for the bitmap of one `BatchAck`. It covers 8192 offsets, whereas brokers return
-32 messages at a time.
+"""The size limit for the bitmap of one `BatchAck`. It is enough for 8192 offsets, although a pop
+returns at most 32 messages.
 """
 
 
@@ -72,7 +74,7 @@ class Handle:
     """Identifies a popped message when it is acknowledged."""
 
     first_offset: int
-    """The first offset that the same pop returned from this queue."""
+    """The offset of the first message that the pop returned from this queue."""
     pop_ms: int
     """The time of the pop, according to the broker's clock."""
     invisible_ms: int
@@ -91,9 +93,10 @@ class Handle:
         )
 
     def real_topic(self, group: str, topic: str) -> str:
-        """Return the topic that stores the message, which *group* popped from *topic*.
+        """Return the topic that stores the message, given that *group* popped it from *topic*.
 
-        Requests that acknowledge the message or change its invisible time must name this topic.
+        Requests that acknowledge the message or change its invisible time must name the returned
+        topic.
         """
         return real_topic(group, topic, self.origin)
 
@@ -163,8 +166,8 @@ def message_offsets(queues: Iterable[PoppedQueue]) -> str:
 def order_counts(queues: Iterable[PoppedQueue]) -> str:
     """Format the `order_count_info` field of a pop response.
 
-    The field has a count for each redelivered message. It also has the lowest count of each queue,
-    which is the only one that old clients read.
+    The field contains the number of failed attempts for each redelivered message. It also contains
+    the lowest such number in each queue, because old clients read only that value.
     """
     parts = []
     for queue in queues:
@@ -312,7 +315,7 @@ class BatchAck:
                 f"the acknowledged offsets starting at {self.first_offset} do not fit in 64 bits"
             )
         offsets: list[int] = []
-        while number:  # Visit only the set bits, since a batch may have thousands of sparse rows.
+        while number:  # Visit only the set bits, since a request may have many sparse bitmaps.
             lowest = number & -number
             offsets.append(self.first_offset + lowest.bit_length() - 1)
             number ^= lowest
@@ -342,7 +345,7 @@ class AckMessages(Request[None]):
 
 @frozen(kw_only=True)
 class InvisibleTimeReply(Reply):
-    """The fields of the message's new handle, whose first offset is the offset of the message."""
+    """The fields of the message's new handle. Its `first_offset` is the message's own offset."""
 
     pop_time: int
     invisible_time: int
@@ -409,8 +412,8 @@ class PollingInfoReply(Reply):
 
 @frozen(kw_only=True)
 class PollingInfo(Request[PollingInfoReply]):
-    """Count the pop requests that are waiting on this broker for a consumer group, topic and queue
-    id. Code 200055.
+    """Count this broker's waiting pop requests for a given consumer group, topic and queue id. Code
+    200055.
     """
 
     code = RequestCode.POLLING_INFO

@@ -58,7 +58,7 @@ class QueryGroupTopics(Request[None]):
 
 @frozen(kw_only=True)
 class QuerySubscription(Request[None]):
-    """Get the subscription of a group's connected consumers to a topic. The response body is a
+    """Get a consumer group's current subscription to a topic. The response body is a
     `GroupSubscription`. Code 345.
     """
 
@@ -69,7 +69,10 @@ class QuerySubscription(Request[None]):
 
 @frozen(kw_only=True)
 class GroupSubscription:
-    """A group's subscription. `subscription_data` is None if no connected consumer subscribes."""
+    """A consumer group's subscription to a topic.
+
+    `subscription_data` is None if none of the connected consumers subscribes to the topic.
+    """
 
     group: str
     topic: str
@@ -111,8 +114,8 @@ class TimeSpans:
 
 @frozen(kw_only=True)
 class QueryCorrectionOffsets(Request[None]):
-    """Get the lowest offset of any consumer group in each queue in which `compare_group` has an
-    offset. The response body is a `CorrectionOffsets`. Code 308.
+    """For each queue in which `compare_group` has an offset, get the lowest offset across all
+    consumer groups. The response body is a `CorrectionOffsets`. Code 308.
 
     `filter_groups` is a comma-separated list of groups to ignore.
     """
@@ -144,7 +147,8 @@ class GetAllConsumeStats(Request[None]):
 class AllConsumeStats:
     """The progress of all consumer groups.
 
-    The list has one map per group, which maps the group's name to one entry per topic.
+    Each item in the list maps the name of one consumer group to its statistics, with one
+    `ConsumeStats` per topic.
     """
 
     broker_addr: str

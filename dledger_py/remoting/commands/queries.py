@@ -22,7 +22,9 @@ class QueryReply(Reply):
 
 @frozen(kw_only=True)
 class QueryMessage(Request[QueryReply]):
-    """Find the messages with a given key in a range of store times, newest first. Code 12."""
+    """Find the messages that have a given key and were stored in a given time range, newest first.
+    Code 12.
+    """
 
     code = RequestCode.QUERY_MESSAGE
     topic: str

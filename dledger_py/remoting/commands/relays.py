@@ -1,7 +1,8 @@
 """Requests that a broker relays between two clients.
 
-These are reply messages, and queries from an admin tool to a consumer. A query uses the same
-request code on both hops: from the tool to the broker, and from the broker to the consumer.
+There are two kinds: replies in request-reply messaging, and queries from an admin tool to a
+consumer. A query uses the same request code on both hops: from the tool to the broker, and from the
+broker to the consumer.
 """
 
 from collections.abc import Mapping

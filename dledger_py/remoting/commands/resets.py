@@ -1,7 +1,7 @@
 """Administrative requests that reset a consumer group's offsets or copy them from another group.
 
-The broker stores a reset, and consumers pick it up with their next pull. In the older, client-side
-kind of reset, the broker notifies each client in a format that the client can read.
+Normally the broker stores a reset, and consumers pick it up with their next pull. Client-side
+resets are an older mechanism, in which the broker sends the new offsets to each client.
 """
 
 from collections.abc import Mapping
@@ -88,8 +88,8 @@ def offsets_for(language: str, offsets: Mapping[MessageQueue, int]) -> bytes:
 
 @frozen(kw_only=True)
 class CloneOffsets(Request[None]):
-    """Copy the offsets of one consumer group to another, for one topic or for all topics that it
-    has consumed. Code 314.
+    """Copy the offsets of one consumer group to another, either for one topic or for all topics
+    that the source group has consumed. Code 314.
 
     Unless `offline` is set, the broker skips topics that the source group's connected consumers do
     not subscribe to.

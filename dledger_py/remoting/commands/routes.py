@@ -12,7 +12,7 @@ from attrs import Factory, frozen
 
 @frozen(kw_only=True)
 class BrokerData:
-    """A broker group and the addresses of its members, keyed by broker id. Id 0 accepts sends."""
+    """A broker group and its members' addresses, keyed by broker id. The leader has id 0."""
 
     broker_name: str
     cluster: str = ""
@@ -20,8 +20,8 @@ class BrokerData:
     enable_acting_master: bool = False
     zone_name: str | None = None
     member_addrs: Mapping[int, str] | None = None
-    """The addresses of the members, if `broker_addrs` contains only the group's stable address.
-    This is an extension to RocketMQ's cluster information.
+    """The addresses of the individual members. This field is set if `broker_addrs` contains only
+    the group's stable address. It is an extension to RocketMQ's cluster information.
     """
 
     @property
@@ -62,14 +62,18 @@ class ClusterInfo:
     cluster_addr_table: Mapping[str, tuple[str, ...]] = Factory(dict)
     lost_groups: Mapping[str, BrokerData] | None = None
     """The broker groups whose last member disappeared without unregistering, with the addresses of
-    their members. The ids are only sequence numbers. This is an extension to RocketMQ's protocol,
-    and is omitted if there are no such groups.
+    their members. The members are numbered sequentially instead of by broker id. This is an
+    extension to RocketMQ's protocol, and is omitted if there are no such groups.
     """
 
 
 @frozen(kw_only=True)
 class TopicList:
-    """A list of topic names. A list of system topics also names a broker to query for more."""
+    """A list of topic names.
+
+    In a list of system topics, `broker_addr` is a broker from which the caller can get further
+    system topics.
+    """
 
     topic_list: tuple[str, ...] = ()
     broker_addr: str | None = None

@@ -52,8 +52,8 @@ class GetSystemTopicNames(Request[None]):
 
 @frozen(kw_only=True)
 class GetUnitTopics(Request[None]):
-    """List the topics that are flagged as belonging to a unit. The response body is a
-    `routes.TopicList`. Code 311.
+    """List the topics that have RocketMQ's unit flag. The response body is a `routes.TopicList`.
+    Code 311.
     """
 
     code = RequestCode.GET_UNIT_TOPIC_LIST
@@ -61,7 +61,7 @@ class GetUnitTopics(Request[None]):
 
 @frozen(kw_only=True)
 class GetUnitSubscribedTopics(Request[None]):
-    """List the topics that are flagged as consumed by a unit. The response body is a
+    """List the topics that have RocketMQ's unit subscription flag. The response body is a
     `routes.TopicList`. Code 312.
     """
 
@@ -70,8 +70,8 @@ class GetUnitSubscribedTopics(Request[None]):
 
 @frozen(kw_only=True)
 class GetForeignUnitSubscribedTopics(Request[None]):
-    """List the topics that are consumed by a unit but do not belong to one. The response body is a
-    `routes.TopicList`. Code 313.
+    """List the topics that have the unit subscription flag but not the unit flag. The response body
+    is a `routes.TopicList`. Code 313.
     """
 
     code = RequestCode.GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST
@@ -157,8 +157,8 @@ class GetNamesrvConfig(Request[None]):
 class RegisterReply(Reply):
     """The response to a registration.
 
-    The addresses are set for a slave whose master is registered. The body is the ORDER_TOPIC_CONFIG
-    namespace as a `KeyValueTable`, if it exists.
+    The addresses are set only if the broker is a slave and its master has registered. If the
+    ORDER_TOPIC_CONFIG namespace exists, the body contains it as a `KeyValueTable`.
     """
 
     ha_server_addr: str | None = None

@@ -115,7 +115,7 @@ def render_send_reply(
     """Render the fields of a `SendReply` as JSON, for `Response(rendered=…)`.
 
     This takes 0.4 µs, compared with 2 µs for the generic encoder. The transaction id comes from the
-    client and is escaped. `msg_id` is not, because the broker generates it as ASCII.
+    client and is escaped. `msg_id` needs no escaping, because the broker generates it as ASCII.
     """
     return template % (msg_id, queue_id, queue_offset, json_encode(transaction_id))
 

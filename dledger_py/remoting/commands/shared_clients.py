@@ -1,4 +1,4 @@
-"""Requests with which the members of a broker group share their connected clients.
+"""Requests that the members of a broker group use to exchange information about their clients.
 
 These requests are extensions to RocketMQ's protocol.
 """
@@ -30,8 +30,8 @@ class SharedClient:
     is_consumer: bool
     producer_user: str = ""
     """The user that registered this producer, if access control is enabled. Producers of different
-    users are tracked separately, so that every member can reject replies to a client id that two
-    users claim.
+    users are tracked separately. If two users register the same client id, every member can
+    therefore detect the conflict and reject reply messages for that id.
     """
     presence: Presence
     connection: str
@@ -60,8 +60,8 @@ class SharedClients:
 
 @frozen(kw_only=True)
 class GetSharedClients(Request[None]):
-    """Get the clients that have changed since a given position, or all clients if the position is
-    0. If nothing has changed, the member waits briefly before it responds. Code 59006.
+    """Get the client registrations that have changed since position `after`, or all of them if
+    `after` is 0. If nothing has changed, the member waits briefly before it responds. Code 59006.
     """
 
     code = RequestCode.GET_SHARED_CLIENTS
@@ -70,7 +70,7 @@ class GetSharedClients(Request[None]):
 
 @frozen(kw_only=True)
 class SharedClientReply(Reply):
-    """Carries the code and remark of the client's response. The body is also the client's."""
+    """The code and remark of the client's response. The client's body is passed on unchanged."""
 
     client_code: Int32 = 0
     client_remark: str | None = None

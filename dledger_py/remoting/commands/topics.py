@@ -89,11 +89,12 @@ class CreateTopics(Request[None]):
 class TopicConfigs:
     topic_config_list: tuple[TopicConfig, ...] = ()
     check_only: tuple[TopicConfig, ...] | None = None
-    """Topics to validate without applying them. This extension to RocketMQ's protocol uses a
-    separate key, so that other brokers ignore these topics.
+    """The topics to validate in a dry run. This is an extension to RocketMQ's protocol. It uses a
+    separate key so that RocketMQ's brokers ignore these topics instead of creating them.
     """
     created_before: Int32 | None = None
-    """The number of new topics that would be created before the topics in `check_only`."""
+    """For a dry run, the number of new topics that would be created ahead of those in `check_only`.
+    """
 
 
 @frozen(kw_only=True)

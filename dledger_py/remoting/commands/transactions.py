@@ -40,7 +40,7 @@ class EndTransaction(Request[None]):
 @frozen(kw_only=True)
 class CheckTransactionState(Request[None]):
     """Request the outcome of a transaction from a producer. The broker sends this as a one-way
-    request whose body is the half message, with its real topic and queue. Code 39.
+    request. The body is the half message, with its original topic and queue restored. Code 39.
     """
 
     code = RequestCode.CHECK_TRANSACTION_STATE
@@ -56,7 +56,7 @@ class CheckTransactionState(Request[None]):
 @frozen(kw_only=True)
 class ResumeCheck(Request[None]):
     """Resume transaction checks for an expired half message. `msg_id` is the offset message id of
-    the expired copy. Code 323.
+    the copy that was stored when the half message expired. Code 323.
     """
 
     code = RequestCode.RESUME_CHECK_HALF_MESSAGE

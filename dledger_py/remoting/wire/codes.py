@@ -151,7 +151,7 @@ class ResponseCode(IntEnum):
     SLAVE_NOT_AVAILABLE = 11
     FLUSH_SLAVE_TIMEOUT = 12
     MESSAGE_ILLEGAL = 13  # Clients treat this as permanent and never retry.
-    SERVICE_NOT_AVAILABLE = 14  # All producers retry, so it is used for "not the leader".
+    SERVICE_NOT_AVAILABLE = 14  # All producers retry, so it also signals "not the leader".
     VERSION_NOT_SUPPORTED = 15
     NO_PERMISSION = 16
     TOPIC_NOT_EXIST = 17
@@ -190,8 +190,8 @@ class ResponseCode(IntEnum):
 
 
 PERMANENT_FIELD = "__lasting"
-"""A header field that marks an error as permanent, even if the leader changes. A member that
-forwarded the request does not retry it.
+"""A header field that marks an error as permanent, meaning that a new leader would return it too. A
+member that forwarded the request does not retry after such an error.
 """
 
 CLOSING = "__closing"
@@ -200,8 +200,8 @@ client should send further requests on a new connection.
 """
 
 OUTCOME_UNKNOWN = "leadership changed while the request was under way: it may have been carried out"
-"""The remark of the only SYSTEM_ERROR that a proxy retries. Proxies and other members match this
-text, so it must not change.
+"""The remark that marks a SYSTEM_ERROR as retryable for proxies. Proxies and the members of a
+broker group match this text, so it must not change.
 """
 
 
@@ -233,7 +233,8 @@ VERSION_3_0_7 = 28  # Older clients are not notified of offset resets.
 VERSION_MAX_RECONSUME_TIMES = 121  # For older clients, maxReconsumeTimes is ignored.
 
 # Binary headers store the code in 16 bits, so the pop-related codes arrive truncated. This table
-# restores them. Java does not, so popping with binary headers fails on RocketMQ's brokers.
+# restores them. RocketMQ's brokers do not restore them, and so cannot serve pops with binary
+# headers.
 TRUNCATED_CODES = {
     code - 65536 * 3: code for code in (200050, 200051, 200052, 200053, 200054, 200055, 200151)
 }

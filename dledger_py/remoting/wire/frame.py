@@ -217,8 +217,8 @@ def encode_head(
 def head_renderer(fields: bytes) -> Callable[..., bytes]:
     """Return a fast equivalent of `encode_head` for successful responses without a body.
 
-    `fields` is a %-format template. The returned function takes the template's values, with text as
-    str, followed by the request's opaque.
+    `fields` is a %-format template. The returned function takes the template's values, followed by
+    the request id (`opaque`). Text values must be str.
     """
     template = _head_template(0, RESPONSE, fields).decode()
     prefix = _PREFIX.pack
@@ -232,7 +232,7 @@ def head_renderer(fields: bytes) -> Callable[..., bytes]:
 
 
 def head_parts(fields: bytes) -> tuple[bytes, ...]:
-    """Return the constant parts between the values of the header that `head_renderer` renders."""
+    """Split the header template of `head_renderer` at its placeholders, and return the parts."""
     assert b"%%" not in fields
     return tuple(re.split(rb"%\d*[dsX]", _head_template(0, RESPONSE, fields)))
 
@@ -241,7 +241,7 @@ def request_renderer(code: int, flag: int, fields: bytes) -> Callable[..., bytes
     """Return a fast equivalent of `encode_head` for requests.
 
     `fields` is a %-format template. The returned function takes the body size, the template's
-    values, with text as bytes, and the opaque.
+    values and the request id (`opaque`). Text values must be bytes.
     """
     template = _head_template(code, flag, fields)
     prefix = _PREFIX.pack
@@ -255,7 +255,7 @@ def request_renderer(code: int, flag: int, fields: bytes) -> Callable[..., bytes
 
 
 def _head_template(code: int, flag: int, fields: bytes) -> bytes:
-    """Return a %-format header template that takes the values of `fields` and then the opaque."""
+    """Return a %-format header template whose arguments are the field values and `opaque`."""
     before, _, after = (_HEAD_FIELDS % (code, b"\0", flag, 0)).partition(b"\0")
     after = after.replace(b"%", b"%%").replace(b'"opaque":0', b'"opaque":%d')
     return before.replace(b"%", b"%%") + fields + after
@@ -272,7 +272,8 @@ def encode_request(
 ) -> bytes:
     """Encode a complete request frame.
 
-    Callers number their requests from 1, because ali-ons treats an opaque of 0 as missing.
+    Callers number their requests from 1, because the ali-ons client treats an `opaque` of 0 as
+    missing.
     """
     flag = ONE_WAY if one_way else 0
     rendered = render_fields(fields) if fields else b""

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct, field
 JSON: Final = 0
 BINARY: Final = 1
 
-# The range of Java's int. A larger opaque would not fit in the binary header of a response.
+# The range of Java's int. A larger request id would not fit in the binary header of a response.
 _Int32 = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 
 

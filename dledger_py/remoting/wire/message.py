@@ -50,7 +50,7 @@ _CACHED_TAG_CHARS_MAX: Final = 128  # the longest tag whose hash is cached, in c
 TOPIC_SIZE_V1_MAX: Final = 127
 TOPIC_SIZE_MAX: Final = 255
 BODY_CRC_MASK: Final = 0x7FFFFFFF
-RECONSUME_TIMES_MAX: Final = 0x7FFFFFFF  # the field's maximum, which a producer may already send
+RECONSUME_TIMES_MAX: Final = 0x7FFFFFFF  # Producers can send this, so increments are capped.
 
 _HEAD_V4 = Layout(">IIIiiqqiq8sq8siqi")  # up to and including the body length
 _HEAD = {
@@ -193,8 +193,9 @@ def encode_plain_record(
     """Encode a typical message like `encode_record`, at two thirds of the cost.
 
     The following requirements are not checked. `body_crc` must be the body's CRC-32 masked with
-    `BODY_CRC_MASK`. The hosts must be IPv4, and `sys_flag` must agree. `topic` must have at most
-    127 bytes and be prefixed with its length byte. `properties` must have at most 32767 bytes.
+    `BODY_CRC_MASK`. The hosts must be IPv4, and the IPv6 bits of `sys_flag` must be clear. `topic`
+    must have at most 127 bytes and be prefixed with its length byte. `properties` must have at most
+    32767 bytes.
     """
     body_size = len(body)
     properties_size = len(properties)
@@ -438,7 +439,7 @@ def split_batch_body(body: bytes) -> list[BatchItem]:
 
 
 def batch_items(body: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-    """Yield the flag, body and properties of each message in a batch, without a `BatchItem`.
+    """Yield the flag, body and properties of each message in a batch as a plain tuple.
 
     **Raises** MalformedRecord on reaching an item whose length fields are inconsistent.
     """

@@ -91,7 +91,10 @@ def append(text: str, key: str, value: str) -> str:
 
 
 def find(text: str, key: str) -> str | None:
-    """Return one property without decoding the others (0.2 µs, compared with 1 µs for five)."""
+    """Return one property without decoding the others.
+
+    This takes 0.2 µs, whereas decoding five properties takes 1 µs.
+    """
     at = text.rfind(f"{_PAIR_END}{key}{_KEY_END}")
     if at >= 0:
         start = at + len(key) + 2

@@ -151,5 +151,8 @@ def _endpoint(address: IPv4Address | IPv6Address, port: int) -> tuple[str, int]:
 
 
 def _malformed(problem: str) -> ProxyHeaderError:
-    """Build the error. It must not quote addresses, because logging is rate-limited per reason."""
+    """Build the error for a malformed header.
+
+    The message must not contain addresses, because log lines are rate-limited per distinct message.
+    """
     return ProxyHeaderError(f"malformed PROXY protocol header: {problem}")

@@ -14,8 +14,8 @@ Invariants:
   names the class and the field. All values are strings on the wire, regardless of their type here.
 - Each code belongs to one class, and declaring a second class for it fails at import.
   `add_spelling` registers another code for a class, optionally with different wire names. For
-  example, SEND_MESSAGE_V2 is another *spelling* of `SendMessage` rather than a separate command.
-- A decoder and an encoder are generated for each class and spelling, much as attrs generates
+  example, SEND_MESSAGE_V2 is a *variant* of `SendMessage` rather than a separate command.
+- A decoder and an encoder are generated for each class and variant, much as attrs generates
   `__init__`. They run for every message, and a loop over the fields would be three times as slow.
 
 JSON *bodies* are defined in the modules under `commands`.
@@ -42,7 +42,7 @@ from attrs import define, frozen
 
 from dledger_py.remoting.wire.codes import RequestCode
 
-# Java's int and long, which mypy treats as plain int. An unannotated `int` is a long.
+# Java's int and long, which mypy treats as plain int. A field declared as `int` is a long.
 Int32 = Annotated[int, 32]
 Int64 = Annotated[int, 64]
 
@@ -137,12 +137,12 @@ def add_spelling(
 
 
 def spelling(code: int) -> RequestVariant | None:
-    """Return the spelling that is registered for a code, or None if the code is unknown."""
+    """Return the variant that is registered for a code, or None if the code is unknown."""
     return _SPELLINGS.get(code)
 
 
 def spellings() -> Iterator[RequestVariant]:
-    """Iterate over all registered spellings in ascending order of their codes."""
+    """Iterate over all registered request variants in ascending order of their codes."""
     return iter(sorted(_SPELLINGS.values(), key=lambda spelling: spelling.code))
 
 
@@ -341,7 +341,11 @@ def _generate(
 
 
 def _construction_code(header: type[Header], names: Mapping[str, str]) -> list[str]:
-    """Generate the code that builds the header. Filling a mutable one directly halves the cost."""
+    """Generate the code that builds the header.
+
+    For a mutable class, the code bypasses `__init__` and assigns the attributes directly, which
+    halves the cost.
+    """
     variables = [(name, f"v{number}") for number, name in enumerate(names)]
     if header.__setattr__ is object.__setattr__ and not hasattr(header, "__attrs_post_init__"):
         assignments = [f"header.{name} = {variable}" for name, variable in variables]
@@ -358,8 +362,8 @@ def _decoding_code(number: int, wire_name: str, kind: Any, required: bool) -> li
     found = f"fields[{wire_name!r}]" if required else f"get({wire_name!r})"
     lines = [f"{value} = {found}"]
     if kind is bool:
-        # Parse like Java's Boolean.parseBoolean, but also accept "1". The C++ 1.x client marks a
-        # batch that way, which Java brokers fail to recognise.
+        # Parse like Java's Boolean.parseBoolean, but also accept "1". The C++ 1.x client sends "1"
+        # to mark a batch, and RocketMQ's brokers fail to recognise it.
         lines.append(f'{value} = {value} == "true" or {value}.lower() in ("true", "1")')
     elif kind is not str:
         text = f"t{number}"
