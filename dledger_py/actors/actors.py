@@ -52,8 +52,8 @@ class ActorDown(Exception):
     """
 
     def __init__(self, actor: str, *, definite: bool) -> None:
-        fate = "the call was not received" if definite else "the call may have taken effect"
-        super().__init__(f"actor {actor!r} is down: {fate}")
+        detail = "the call was not received" if definite else "the call may have taken effect"
+        super().__init__(f"actor {actor!r} is down: {detail}")
         self.actor = actor
         self.definite = definite
 

@@ -26,7 +26,7 @@ from dledger_py.actors.actors import MAILBOX_LENGTH_MAX, Actor, Mailbox, Ref
 M = TypeVar("M")
 log = structlog.get_logger()
 
-GRACE_S = 5.0
+GRACE_PERIOD_S = 5.0
 """The default grace period. It is long enough for a final batch and its fdatasync on a busy disk,
 and short enough that an operator does not resort to SIGKILL (init systems wait tens of seconds).
 """
@@ -82,7 +82,7 @@ class Child(Generic[M]):
     make: Callable[[], Actor[M]]
     restart: Restart = field(default=Restart.ALWAYS, kw_only=True)
     mailbox: int = field(default=MAILBOX_LENGTH_MAX, kw_only=True)
-    grace_s: float = field(default=GRACE_S, kw_only=True)
+    grace_s: float = field(default=GRACE_PERIOD_S, kw_only=True)
     _mailbox: Mailbox[M] = field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
@@ -265,10 +265,10 @@ class Slot:
         elif not isinstance(self.actor, Parent):
             # Supervisors are skipped, because they only propagate errors that have been logged. If
             # the FailStop is part of an exception group, log the whole group.
-            alone = isinstance(error, FailStop)
+            is_single_error = isinstance(error, FailStop)
             log.error(
                 "actor.stopped_the_process",
                 **context,
                 reason=str(stop),
-                exc_info=None if alone else error,
+                exc_info=None if is_single_error else error,
             )

@@ -89,7 +89,7 @@ class _Children:
     slots: dict[str, Slot] = field(factory=dict, init=False)
     stopping: bool = field(default=False, init=False)
     nursery: trio.Nursery = field(init=False)
-    _recent: deque[float] = field(factory=deque, init=False)
+    _restart_times: deque[float] = field(factory=deque, init=False)
     _fatal: BaseException | None = field(default=None, init=False)
     _exhausted: RestartsExhausted | None = field(default=None, init=False)
     _scope: trio.CancelScope = field(factory=trio.CancelScope, init=False)
@@ -139,9 +139,9 @@ class _Children:
     def may_restart(self, slot: Slot) -> bool:
         """Count one restart. If it exceeds the limit, stop supervising and return False."""
         now = trio.current_time()
-        while self._recent and self._recent[0] <= now - self.period_s:
-            self._recent.popleft()
-        if len(self._recent) >= self.max_restarts:
+        while self._restart_times and self._restart_times[0] <= now - self.period_s:
+            self._restart_times.popleft()
+        if len(self._restart_times) >= self.max_restarts:
             self._exhausted = RestartsExhausted(
                 self.name, slot.child.name, max_restarts=self.max_restarts, period_s=self.period_s
             )
@@ -149,7 +149,7 @@ class _Children:
             self.stopping = True
             self._scope.cancel()
             return False
-        self._recent.append(now)
+        self._restart_times.append(now)
         self.restarts += 1
         return True
 
@@ -218,8 +218,8 @@ class Supervisor:
         self.name = name
         self.strategy = strategy
         self._children = _Children(name, max_restarts, period_s)
-        self._due: set[Slot] = set()
-        self._ended: deque[Slot] = deque()
+        self._pending_starts: set[Slot] = set()
+        self._exited_slots: deque[Slot] = deque()
         self._child_exited = trio.Event()
         for child in children:
             if child.name in self._children.slots:
@@ -236,7 +236,7 @@ class Supervisor:
         await _serve(self, Mailbox[Never](self.name, 1), task_status)
 
     async def run(self, inbox: Inbox[Never]) -> None:
-        self._due = set(self._children.slots.values())
+        self._pending_starts = set(self._children.slots.values())
         await self._children.run(inbox, lambda: self._supervise(inbox))
 
     def statistics(self) -> SupervisorStatistics:
@@ -249,13 +249,16 @@ class Supervisor:
     async def _supervise(self, inbox: Inbox[Never]) -> None:
         """Handle children that have exited, and start the pending children in order."""
         while True:
-            if self._ended:
-                await self._react(self._ended.popleft())
+            if self._exited_slots:
+                await self._handle_exit(self._exited_slots.popleft())
                 continue
-            due = next((slot for slot in self._children.slots.values() if slot in self._due), None)
-            if due is not None:
-                self._due.discard(due)
-                await due.start(self._children.nursery)
+            next_slot = next(
+                (slot for slot in self._children.slots.values() if slot in self._pending_starts),
+                None,
+            )
+            if next_slot is not None:
+                self._pending_starts.discard(next_slot)
+                await next_slot.start(self._children.nursery)
                 continue
             inbox.ready()
             self._child_exited = trio.Event()
@@ -264,36 +267,40 @@ class Supervisor:
     def _on_end(self, slot: Slot) -> None:
         if self._children.is_fatal(slot) or self._children.stopping or slot.stop_requested:
             return
-        self._ended.append(slot)
+        self._exited_slots.append(slot)
         self._child_exited.set()
 
-    async def _react(self, ended: Slot) -> None:
-        if ended.state in ALIVE or ended in self._due or not _wants_restart(ended):
+    async def _handle_exit(self, exited_slot: Slot) -> None:
+        if (
+            exited_slot.state in ALIVE
+            or exited_slot in self._pending_starts
+            or not _should_restart(exited_slot)
+        ):
             return
-        if not self._children.may_restart(ended):
+        if not self._children.may_restart(exited_slot):
             await trio.sleep_forever()  # The enclosing scope has been cancelled.
         log.info(
             "actor.restart_decided",
             supervisor=self.name,
-            actor=ended.child.name,
+            actor=exited_slot.child.name,
             strategy=self.strategy.value,
         )
-        self._due.add(ended)
-        for slot in reversed(self._restarted_with(ended)):
+        self._pending_starts.add(exited_slot)
+        for slot in reversed(self._restarted_with(exited_slot)):
             await slot.stop()
             if slot.child.restart is not Restart.NEVER:
-                self._due.add(slot)
+                self._pending_starts.add(slot)
 
-    def _restarted_with(self, ended: Slot) -> list[Slot]:
-        """Return the other children that must be restarted with `ended`, in start order."""
+    def _restarted_with(self, exited_slot: Slot) -> list[Slot]:
+        """Return the other children that must be restarted with `exited_slot`, in start order."""
         slots = list(self._children.slots.values())
         match self.strategy:
             case Strategy.ONE_FOR_ONE:
                 return []
             case Strategy.REST_FOR_ONE:
-                return slots[slots.index(ended) + 1 :]
+                return slots[slots.index(exited_slot) + 1 :]
             case Strategy.ONE_FOR_ALL:
-                return [slot for slot in slots if slot is not ended]
+                return [slot for slot in slots if slot is not exited_slot]
 
 
 @define(eq=False)
@@ -374,14 +381,14 @@ class DynamicSupervisor:
     def _on_end(self, slot: Slot) -> None:
         if self._children.is_fatal(slot) or self._children.stopping or slot.stop_requested:
             return
-        if not _wants_restart(slot):
+        if not _should_restart(slot):
             self._children.slots.pop(slot.child.name, None)
         elif self._children.may_restart(slot):
             log.info("actor.restarted", supervisor=self.name, actor=slot.child.name)
             slot.spawn(self._children.nursery)
 
 
-def _wants_restart(slot: Slot) -> bool:
+def _should_restart(slot: Slot) -> bool:
     match slot.child.restart:
         case Restart.ALWAYS:
             return True

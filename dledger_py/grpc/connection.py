@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 RECEIVE_WINDOW_BYTES: Final = 8 << 20
 """The connection's receive window. Half of it sustains 1 Gbit/s at a round-trip time of 30 ms."""
 
-OUT_BYTES: Final = 256 << 10
+OUTPUT_BUFFER_BYTES: Final = 256 << 10
 """Outgoing messages are split into frames only while the output buffer is smaller than this."""
 
-LARGE_BYTES_MAX: Final = 32 << 20
+LARGE_MESSAGES_BYTES_MAX: Final = 32 << 20
 """The limit on the total size of the large messages that a client may send concurrently on one
 connection. A single message is always admitted, regardless of its size.
 """
@@ -55,7 +55,7 @@ class Http2Connection:
         self.reader = Http2FrameReader()
         self.streams: dict[int, Stream] = {}
         self.unauthenticated = False
-        self.last_received_s = self.used_s = now_s  # times of the last data and the last call
+        self.last_received_s = self.last_used_s = now_s  # times of the last data and the last call
         self.pinged = False
         self.call_bytes = 0  # the memory that the streams use
         self.out_bytes = 0  # output that the socket has not accepted yet
@@ -70,8 +70,8 @@ class Http2Connection:
         self._unacknowledged_bytes = 0
         self._send_window = self._initial_send_window = frames.INITIAL_WINDOW_BYTES
         self._senders: OrderedDict[Stream, None] = OrderedDict()
-        self._large: dict[Stream, int] = {}
-        self._large_waiting: dict[Stream, int] = {}
+        self._large_messages: dict[Stream, int] = {}
+        self._waiting_large_messages: dict[Stream, int] = {}
 
     def start(self) -> None:
         """Write the server's connection preface."""
@@ -92,7 +92,7 @@ class Http2Connection:
         """Remove a stream that has been closed."""
         del self.streams[stream.id]
         self._senders.pop(stream, None)
-        if self._large:
+        if self._large_messages:
             self.release_large(stream)
 
     # --- receiving -------------------------------------------------------------------------------
@@ -102,8 +102,8 @@ class Http2Connection:
 
         **Raises** Http2Error if the client violates the protocol or a limit.
         """
-        renewed = (now_s - self.last_received_s) * self._limits.control_frames_per_s
-        self._allowance = min(self._allowance + renewed, self._limits.control_frames_max)
+        replenished_frames = (now_s - self.last_received_s) * self._limits.control_frames_per_s
+        self._allowance = min(self._allowance + replenished_frames, self._limits.control_frames_max)
         self.last_received_s, self.pinged = now_s, False
         for kind, flags, stream_id, payload in self.reader.read(data):
             if kind == frames.DATA:
@@ -119,10 +119,9 @@ class Http2Connection:
     def _on_headers(self, flags: int, stream_id: int, block: bytes) -> None:
         metadata, size = self._decoder.decode(block)  # Every block can update the HPACK table.
         if stream_id <= self._last_stream_id or not stream_id & 1:
-            raise Http2Error(
-                "received HEADERS with a reused or even stream id"
-            )  # Requests have no trailers.
-        self._last_stream_id, self.used_s = stream_id, self.last_received_s
+            # A gRPC request has no trailers, so each stream has only one HEADERS frame.
+            raise Http2Error("received HEADERS with a reused or even stream id")
+        self._last_stream_id, self.last_used_s = stream_id, self.last_received_s
         if len(self.streams) >= self._limits.calls_max or self._last_accepted_id is not None:
             self._charge(1)
             self.reset(stream_id, ErrorCode.REFUSED_STREAM)
@@ -210,26 +209,26 @@ class Http2Connection:
         A queued stream is woken when it is admitted. Without this limit, a burst of calls would
         fill the memory with incomplete messages.
         """
-        if stream not in self._large:
-            self._large_waiting[stream] = size_bytes
+        if stream not in self._large_messages:
+            self._waiting_large_messages[stream] = size_bytes
             self._admit_waiting()
-        return stream in self._large
+        return stream in self._large_messages
 
     def release_large(self, stream: Stream) -> None:
-        self._large.pop(stream, None)
-        self._large_waiting.pop(stream, None)
+        self._large_messages.pop(stream, None)
+        self._waiting_large_messages.pop(stream, None)
         self._admit_waiting()
 
     def _admit_waiting(self) -> None:
-        free_bytes = min(LARGE_BYTES_MAX, self.server.budget.share_bytes) - sum(
-            self._large.values()
+        free_bytes = min(LARGE_MESSAGES_BYTES_MAX, self.server.budget.share_bytes) - sum(
+            self._large_messages.values()
         )
-        while self._large_waiting:
-            stream, size_bytes = next(iter(self._large_waiting.items()))
-            if self._large and size_bytes > free_bytes:
+        while self._waiting_large_messages:
+            stream, size_bytes = next(iter(self._waiting_large_messages.items()))
+            if self._large_messages and size_bytes > free_bytes:
                 return
             free_bytes -= size_bytes
-            self._large[stream] = self._large_waiting.pop(stream)
+            self._large_messages[stream] = self._waiting_large_messages.pop(stream)
             stream.wake()
 
     # --- sending ---------------------------------------------------------------------------------
@@ -275,7 +274,7 @@ class Http2Connection:
         return out
 
     def _write_data(self) -> None:
-        while self._senders and self._send_window and self.out_bytes < OUT_BYTES:
+        while self._senders and self._send_window and self.out_bytes < OUTPUT_BUFFER_BYTES:
             stream, _ = self._senders.popitem(last=False)
             window = self._initial_send_window + stream.window_offset
             size = min(len(stream.unsent), window, self._send_window, frames.PAYLOAD_BYTES_MAX)

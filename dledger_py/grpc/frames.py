@@ -107,24 +107,24 @@ class Http2FrameReader:
         self.has_settings = False
         self.has_backlog = False  # If set, call `read` again without new data.
         self._has_preface = False
-        self._rest = b""
+        self._buffered = b""
         self._header_frames: list[Frame] = []
 
     def held_bytes(self) -> int:
-        return len(self._rest) + sum(len(frame[3]) for frame in self._header_frames)
+        return len(self._buffered) + sum(len(frame[3]) for frame in self._header_frames)
 
     def read(self, received: bytes | memoryview) -> Iterator[Frame]:
         """Add data to the stream, and yield the frames that it completes.
 
         **Raises** Http2Error if a frame is invalid.
         """
-        data = self._rest + received
+        data = self._buffered + received
         position, size = 0, len(data)
         if not self._has_preface:
             if not PREFACE.startswith(data[: len(PREFACE)]):
                 raise Http2Error("the client sent no HTTP/2 preface; this port serves gRPC")
             if size < len(PREFACE):
-                self._rest = data
+                self._buffered = data
                 return
             self._has_preface, position = True, len(PREFACE)
         self.has_backlog = False
@@ -159,7 +159,7 @@ class Http2FrameReader:
                 yield frame
         else:
             self.has_backlog = True
-        self._rest = data[position:]
+        self._buffered = data[position:]
 
     def _continue_headers(self, frame: Frame) -> Iterator[Frame]:
         kind, flags, stream_id, _ = frame

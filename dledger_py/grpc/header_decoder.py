@@ -118,16 +118,16 @@ def _read_string(block: bytes, position: int) -> tuple[bytes, int]:
     return _inflate(raw) if block[position] & 0x80 else raw, start + length
 
 
-def _inflate(coded: bytes) -> bytes:
+def _inflate(encoded: bytes) -> bytes:
     """Decode a Huffman-coded string with zlib, falling back to `hpack` for rare characters.
 
     DEFLATE supports codes of up to 15 bits, which cover all printable ASCII except the backslash.
     HPACK's padding and all its longer codes start with a run of 1-bits. A run of 15 such bits is
     defined here as the end-of-block code, so zlib stops there.
     """
-    text = _INFLATER.copy().decompress(coded.translate(_REVERSED_BITS) + b"\xff\xff")
-    padding_bits = 8 * len(coded) - sum(text.translate(_CODE_BITS))
-    return text if 0 <= padding_bits < 8 else decode_huffman(coded)
+    text = _INFLATER.copy().decompress(encoded.translate(_REVERSED_BITS) + b"\xff\xff")
+    padding_bits = 8 * len(encoded) - sum(text.translate(_CODE_BITS))
+    return text if 0 <= padding_bits < 8 else decode_huffman(encoded)
 
 
 def _deflate_header() -> bytes:

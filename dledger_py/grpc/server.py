@@ -22,7 +22,7 @@ import trio
 from attrs import Factory, define
 
 from dledger_py.grpc.calls import GrpcStatus, Service
-from dledger_py.grpc.connection import OUT_BYTES, Http2Connection
+from dledger_py.grpc.connection import OUTPUT_BUFFER_BYTES, Http2Connection
 from dledger_py.grpc.frames import ErrorCode, Http2Error
 from dledger_py.grpc.headers import encode_trailers
 from dledger_py.grpc.limits import GrpcLimits
@@ -44,14 +44,14 @@ log = structlog.get_logger()
 
 RECEIVE_BYTES: Final = 96 << 10  # per read from one connection
 READING_S: Final = 0.005
-UNREAD_BYTES_MAX: Final = 4 * OUT_BYTES  # Reading pauses above this much unread output.
+UNREAD_BYTES_MAX: Final = 4 * OUTPUT_BUFFER_BYTES  # Reading pauses above this much unread output.
 ACCEPTS_MAX: Final = 64  # per event-loop iteration
 ACCEPT_PAUSE_S: Final = 0.1  # the pause when the process is out of file descriptors
 SWEEP_S: Final = 1.0
 DRAIN_POLL_S: Final = 0.01
 
-_STOPPING: Final = "the server is shutting down"
-_NOTHING: Final = memoryview(b"")
+_SHUTDOWN_REASON: Final = "the server is shutting down"
+_EMPTY_BUFFER: Final = memoryview(b"")
 
 
 @define(eq=False)
@@ -62,7 +62,7 @@ class _Transport:
     slot: ConnectionSlot
     handshake: trio.CancelScope = Factory(trio.CancelScope)
     events: int = 0  # the events that epoll monitors, or 0 during the handshake
-    unsent: memoryview = _NOTHING
+    unsent: memoryview = _EMPTY_BUFFER
 
 
 class GrpcServer:
@@ -112,26 +112,26 @@ class GrpcServer:
                 async with trio.open_nursery() as self._nursery:
                     for task in (self._read_ready, self._flush_dirty, self._sweep):
                         self._nursery.start_soon(task)
-                    async with trio.open_nursery() as accepting:
-                        accepting.start_soon(self._accept, listener)
+                    async with trio.open_nursery() as accept_nursery:
+                        accept_nursery.start_soon(self._accept, listener)
                         await stop.wait()
-                        accepting.cancel_scope.cancel()
+                        accept_nursery.cancel_scope.cancel()
                     listener.close()
                     await self._drain()
                     self._nursery.cancel_scope.cancel()
             finally:
-                trailers = encode_trailers(GrpcStatus.UNAVAILABLE, _STOPPING)
+                trailers = encode_trailers(GrpcStatus.UNAVAILABLE, _SHUTDOWN_REASON)
                 for connection in list(self._transports):
                     for stream in list(connection.streams.values()):
                         stream.finish(trailers)
-                    self._close(connection, _STOPPING, ErrorCode.NO_ERROR)
+                    self._close(connection, _SHUTDOWN_REASON, ErrorCode.NO_ERROR)
 
     async def _drain(self) -> None:
         for connection, transport in list(self._transports.items()):
             if transport.events:
-                connection.go_away(ErrorCode.NO_ERROR, _STOPPING)
+                connection.go_away(ErrorCode.NO_ERROR, _SHUTDOWN_REASON)
             else:
-                self._close(connection, _STOPPING, ErrorCode.NO_ERROR)
+                self._close(connection, _SHUTDOWN_REASON, ErrorCode.NO_ERROR)
         with trio.move_on_after(self.limits.drain_s):
             while True:
                 if not any(conn.streams or conn.out_bytes for conn in self._transports):
@@ -242,7 +242,7 @@ class GrpcServer:
             self._transports[connection].slot.peer = join_address(*endpoints.source)
             self._handshakes.update_address(connection)
             self._unauthenticated.update_address(connection)
-        return reader.taken
+        return reader.consumed_bytes
 
     # --- reading and writing ---------------------------------------------------------------------
 
@@ -331,9 +331,9 @@ class GrpcServer:
                 self._close(connection, "not authenticated in time", ErrorCode.NO_ERROR)
             for connection in list(self._by_descriptor.values()):
                 if connection.streams:
-                    connection.used_s = now_s
+                    connection.last_used_s = now_s
                     self._keep_alive(connection, now_s - connection.last_received_s)
-                elif now_s - connection.used_s >= limits.idle_timeout_s:
+                elif now_s - connection.last_used_s >= limits.idle_timeout_s:
                     self._close(connection, "idle", ErrorCode.NO_ERROR)
 
     def _keep_alive(self, connection: Http2Connection, silent_s: float) -> None:

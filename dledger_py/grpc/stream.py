@@ -29,7 +29,9 @@ CALL_BYTES: Final = 8 << 10
 """The memory that a call's task uses in addition to its headers and messages."""
 
 _PREFIX: Final = Struct(">BI")  # whether the message is compressed, and its length
-_TIMED_OUT: Final = headers.encode_trailers(GrpcStatus.DEADLINE_EXCEEDED, "the deadline has passed")
+_TIMEOUT_TRAILERS: Final = headers.encode_trailers(
+    GrpcStatus.DEADLINE_EXCEEDED, "the deadline has passed"
+)
 
 
 class Stream:
@@ -80,7 +82,7 @@ class Stream:
             while self.unsent:
                 await self._wait_changed()
         self._scope = None
-        self.finish(_TIMED_OUT if scope.cancelled_caught else trailers)
+        self.finish(_TIMEOUT_TRAILERS if scope.cancelled_caught else trailers)
 
     def _trailers_for(self, error: Exception) -> bytes:
         while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
@@ -143,11 +145,11 @@ class Stream:
         return _PREFIX.size + int(length)
 
     def _open_window(self, size: int) -> None:
-        allowed = len(self._received) + self._receive_window
-        if allowed >= max(size, INITIAL_WINDOW_BYTES // 2):
+        allowed_bytes = len(self._received) + self._receive_window
+        if allowed_bytes >= max(size, INITIAL_WINDOW_BYTES // 2):
             return
         if size <= INITIAL_WINDOW_BYTES or self._connection.admit_large(self, size):
-            increment = max(size, INITIAL_WINDOW_BYTES) - allowed
+            increment = max(size, INITIAL_WINDOW_BYTES) - allowed_bytes
             self._receive_window += increment
             self._connection.write(frames.WINDOW_UPDATE, 0, self.id, increment.to_bytes(4))
 

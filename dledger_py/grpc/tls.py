@@ -19,7 +19,7 @@ import trio
 from dledger_py.remoting.accepted_tls import AcceptedTls
 from dledger_py.remoting.secret_files import create_secret_file
 from dledger_py.remoting.wire.proxy_header import (
-    RECOGNISED_BYTES,
+    DETECTION_BYTES,
     UNEXPECTED_HEADER,
     ProxyHeaderError,
     starts_header,
@@ -58,7 +58,7 @@ class TlsAcceptor:
         an unexpected PROXY protocol header, and OSError if the connection fails.
         """
         await trio.lowlevel.wait_readable(sock)
-        first = sock.recv(RECOGNISED_BYTES, socket.MSG_PEEK)
+        first = sock.recv(DETECTION_BYTES, socket.MSG_PEEK)
         if not first:
             raise ConnectionAbortedError
         if starts_header(first):

@@ -27,7 +27,7 @@ from dledger_py.runtime.port_checks import NameWaiter
 
 log = structlog.get_logger()
 
-RESTART_S: Final = 1.0
+RESTART_DELAY_S: Final = 1.0
 WAITING_S: Final = 0.5  # Probes are served once startup has waited this long for DNS.
 
 
@@ -73,7 +73,7 @@ class Endpoint:
                     await HttpServer(self.respond).run(listener)
                 except* Exception:
                     log.exception("metrics.failed")
-                await trio.sleep(RESTART_S)
+                await trio.sleep(RESTART_DELAY_S)
 
     async def respond(self, path: str) -> tuple[int, Sequence[bytes]]:
         """Return the HTTP status and the chunks of the body for a request path."""
@@ -104,8 +104,10 @@ class Endpoint:
             return 404, [
                 f"the broker groups of this server are {', '.join(self.groups)}\n".encode()
             ]
-        if not_led := [name for name in names if not self.groups[name]()]:
-            return 503, [f"this member is not the leader of {name}\n".encode() for name in not_led]
+        if follower_groups := [name for name in names if not self.groups[name]()]:
+            return 503, [
+                f"this member is not the leader of {name}\n".encode() for name in follower_groups
+            ]
         return 200, [b"ok\n"]
 
     async def _shared_scrape(self) -> list[bytes]:
@@ -134,7 +136,7 @@ class Endpoint:
 
 
 @define(eq=False)
-class _WaitingServer:
+class _StartingServer:
     """The `Source` for a server that is still waiting for DNS."""
 
     names: NameWaiter
@@ -157,7 +159,7 @@ async def open_name_waiter(
         await trio.sleep(WAITING_S)
         with suppress(FailStop):  # The startup code reports this error.
             if listener := await trio.to_thread.run_sync(open_port):
-                await Endpoint([_WaitingServer(names)]).serve(listener)
+                await Endpoint([_StartingServer(names)]).serve(listener)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve_probes)
@@ -178,11 +180,11 @@ def _collect_connection_budget(out: Samples) -> None:
         budget.limit,
     )
     for port in ("remoting", "grpc", "console"):
-        name, meaning = (
+        name, help_text = (
             "dledger_client_connections_refused_total",
             "Client connections closed because of the connection limit.",
         )
-        out.counter(name, meaning, budget.refused[port], port=port)
+        out.counter(name, help_text, budget.refused[port], port=port)
 
 
 def collect_server(out: Samples, server: ServerStatistics, *, ready: bool) -> None:

@@ -29,14 +29,14 @@ class _Slice:
 async def render(samples: Samples) -> list[bytes]:
     """Render the samples and the process metrics as chunks of text. This empties `samples`."""
     # Collecting the process metrics lists all open files, so it runs in a worker thread.
-    pieces = [await trio.to_thread.run_sync(generate_latest, _PROCESS)]
+    chunks = [await trio.to_thread.run_sync(generate_latest, _PROCESS)]
     for name in tuple(samples.families):
         family = samples.families.pop(name)
         for start in range(0, len(family.series), SLICE_SERIES):
-            metric = Metric(name, family.meaning, family.kind)
+            metric = Metric(name, family.help_text, family.kind)
             for series in family.series[start : start + SLICE_SERIES]:
                 metric.add_sample(*series)
             text = generate_latest(_Slice(metric))
-            pieces.append(text.split(b"\n", 2)[2] if start else text)  # Emit HELP and TYPE once.
+            chunks.append(text.split(b"\n", 2)[2] if start else text)  # Emit HELP and TYPE once.
             await trio.lowlevel.checkpoint()
-    return pieces
+    return chunks

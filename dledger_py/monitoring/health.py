@@ -81,7 +81,7 @@ def evaluate_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Fin
     leader = next((member for member in members if member.leads), None)
     voters = voters_among(members)
     findings = [_check_quorum_and_leader(members[0].broker_name, voters, leader)]
-    findings += [_check_member(member, leader, counts=member in voters) for member in members]
+    findings += [_check_member(member, leader, is_voter=member in voters) for member in members]
     findings += [_check_disk(member, leader) for member in members]
     findings += [_check_clock(member) for member in members]
     if leader is not None:
@@ -104,15 +104,15 @@ def _check_quorum_and_leader(
     in_touch = any(voter.in_touch for voter in voters)
     old = [voter for voter in voters if voter.membership != "joining"]
     new = [voter for voter in voters if voter.membership != "leaving"]
-    for needed in (old, new):  # A membership change needs a majority of both sets.
-        majority = len(needed) // 2 + 1
-        active = sum(voter.in_touch for voter in needed)
+    for voter_set in (old, new):  # A membership change needs a majority of both sets.
+        majority = len(voter_set) // 2 + 1
+        active = sum(voter.in_touch for voter in voter_set)
         if active < majority and any(voter.membership for voter in voters):
             verb = "is active" if active == 1 else "are active"
             return Finding(
                 severity=Severity.UNAVAILABLE,
                 about="quorum",
-                text=f"{name} has lost its quorum: {active} of {len(needed)} voters {verb}, but "
+                text=f"{name} has lost its quorum: {active} of {len(voter_set)} voters {verb}, but "
                 f"{majority} are needed",
                 broker_name=name,
             )
@@ -128,12 +128,12 @@ def _check_quorum_and_leader(
 
 
 def _check_member(
-    member: MemberReport, leader: MemberReport | None, *, counts: bool
+    member: MemberReport, leader: MemberReport | None, *, is_voter: bool
 ) -> Finding | None:
     """Return the member's problem, if any. For a non-voter, the severity is only `NOTE`."""
     if member.failure is not None:
         text = f"is down: {member.failure}"
-    elif not counts and not member.membership:
+    elif not is_voter and not member.membership:
         text = f"is running at {member.address}, but was removed from its group and can be stopped"
     elif leader is None:
         return None
@@ -146,7 +146,7 @@ def _check_member(
     learner = member.membership == "learner"
     subject = f"{member.node or member.address} of {member.broker_name}"
     return Finding(
-        severity=Severity.DEGRADED if counts else Severity.NOTE,
+        severity=Severity.DEGRADED if is_voter else Severity.NOTE,
         about="member",
         text=f"{subject}{', a learner,' if learner else ''} {text}",
         broker_name=member.broker_name,
@@ -209,20 +209,22 @@ def _check_routes(
 ) -> list[Finding]:
     """Report the name servers that do not route to the leader or omit a running member."""
     name = leader.broker_name
-    routed = [address for address, ids in routes.items() if ids.get(0) == leader.address]
+    correct_name_servers = [
+        address for address, ids in routes.items() if ids.get(0) == leader.address
+    ]
     findings = []
     for name_server, ids in routes.items():
-        absent = [
+        missing_nodes = [
             member.node
             for member in members
             if member.failure is None and member.address not in ids.values()
         ]
-        if name_server not in routed:
-            severity = Severity.DEGRADED if routed else Severity.UNAVAILABLE
+        if name_server not in correct_name_servers:
+            severity = Severity.DEGRADED if correct_name_servers else Severity.UNAVAILABLE
             text = f"does not route messages to {leader.node}, the leader of {name}"
-        elif absent:
+        elif missing_nodes:
             severity = Severity.DEGRADED
-            text = f"has no registration for {', '.join(absent)} of {name}"
+            text = f"has no registration for {', '.join(missing_nodes)} of {name}"
         else:
             continue
         findings.append(

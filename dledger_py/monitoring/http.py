@@ -90,8 +90,8 @@ class HttpServer:
         head = h11.Response(status_code=status, reason=HTTPStatus(status).phrase, headers=headers)
         await stream.send_all(parser.send(head))
         if method != b"HEAD":
-            for piece in body:
-                await stream.send_all(piece)
+            for chunk in body:
+                await stream.send_all(chunk)
 
     async def _response(self, request: h11.Request) -> Response:
         if request.method not in (b"GET", b"HEAD"):

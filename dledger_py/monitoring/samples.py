@@ -20,7 +20,7 @@ class Family:
     """All series of one metric."""
 
     kind: Kind
-    meaning: str
+    help_text: str
     series: list[tuple[str, dict[str, str], float]] = field(factory=list)
     """The name, labels and value of each series."""
 
@@ -36,25 +36,27 @@ class Samples:
         """Return a view that adds to the same scrape with additional labels."""
         return Samples(self.families, {**self.labels, **labels})
 
-    def gauge(self, name: str, meaning: str, value: float, **labels: str) -> None:
-        self._family(name, "gauge", meaning).series.append((name, {**self.labels, **labels}, value))
+    def gauge(self, name: str, help_text: str, value: float, **labels: str) -> None:
+        self._family(name, "gauge", help_text).series.append(
+            (name, {**self.labels, **labels}, value)
+        )
 
-    def counter(self, name: str, meaning: str, value: float, **labels: str) -> None:
+    def counter(self, name: str, help_text: str, value: float, **labels: str) -> None:
         """Add a counter value. `name` must end with `_total`."""
-        family = self._family(name.removesuffix("_total"), "counter", meaning)
+        family = self._family(name.removesuffix("_total"), "counter", help_text)
         family.series.append((name, {**self.labels, **labels}, value))
 
-    def histogram(self, name: str, meaning: str, values: Distribution) -> None:
-        series, labels = self._family(name, "histogram", meaning).series, dict(self.labels)
+    def histogram(self, name: str, help_text: str, values: Distribution) -> None:
+        series, labels = self._family(name, "histogram", help_text).series, dict(self.labels)
         bounds = [*(str(float(bound)) for bound in values.bounds), "+Inf"]
         for bound, count in zip(bounds, accumulate(values.counts), strict=True):
             series.append((f"{name}_bucket", {**labels, "le": bound}, count))
         series.append((f"{name}_count", labels, sum(values.counts)))
         series.append((f"{name}_sum", labels, values.total))
 
-    def _family(self, name: str, kind: Kind, meaning: str) -> Family:
+    def _family(self, name: str, kind: Kind, help_text: str) -> Family:
         if name not in self.families:
-            self.families[name] = Family(kind, meaning)
+            self.families[name] = Family(kind, help_text)
         return self.families[name]
 
 

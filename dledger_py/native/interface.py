@@ -22,7 +22,7 @@ class HotPath(Protocol):
         now_ms: int,
         requests_max: int,
         rules: tuple[Any, ...],
-        gathered: tuple[Any, ...],
+        put_batch: tuple[Any, ...],
         cache_filter: tuple[bytearray, int],
         publisher_secret: Callable[[Any, str, str], bytes | None] | None,
         /,
@@ -94,7 +94,7 @@ class HotPath(Protocol):
     def plan_reads(
         self,
         units: bytes,
-        chosen: Sequence[int],
+        unit_numbers: Sequence[int],
         messages_max: int,
         bytes_max: int,
         gap_bytes_max: int,

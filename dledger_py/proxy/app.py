@@ -24,9 +24,9 @@ from dledger_py.runtime.port_checks import CannotListen, ListenAddress, NameWait
 log = structlog.get_logger()
 
 SELF_SIGNED_FILE: Final = "grpc-self-signed.pem"
-STOP_S: Final = 3.0  # the time for calls and the service to finish at shutdown
-RESTART_MIN_S: Final = 0.1
-RESTART_MAX_S: Final = 10.0
+SHUTDOWN_TIMEOUT_S: Final = 3.0  # the time for calls and the service to finish at shutdown
+RESTART_DELAY_MIN_S: Final = 0.1
+RESTART_DELAY_MAX_S: Final = 10.0
 
 
 async def serve(config: ProxyConfig) -> None:
@@ -52,7 +52,7 @@ async def serve(config: ProxyConfig) -> None:
 
 async def serve_in_broker(config: ProxyConfig, listener: socket.socket) -> None:
     """Run the proxy until cancelled, restarting it after a failure."""
-    pause_s = RESTART_MIN_S
+    pause_s = RESTART_DELAY_MIN_S
     tls: ClientTls | None = None
     with listener:
         while True:
@@ -67,7 +67,7 @@ async def serve_in_broker(config: ProxyConfig, listener: socket.socket) -> None:
             except* Exception:
                 log.exception("proxy.failed", restart_in_s=pause_s)
             await trio.sleep(pause_s)
-            pause_s = min(2 * pause_s, RESTART_MAX_S)
+            pause_s = min(2 * pause_s, RESTART_DELAY_MAX_S)
 
 
 def open_port(config: ProxyConfig, setting: str) -> socket.socket:
@@ -124,4 +124,4 @@ async def _stop_when_cancelled(stop: trio.Event, shield: trio.CancelScope) -> No
         await trio.sleep_forever()
     finally:
         stop.set()
-        shield.deadline = trio.current_time() + STOP_S
+        shield.deadline = trio.current_time() + SHUTDOWN_TIMEOUT_S

@@ -40,11 +40,11 @@ from dledger_py.remoting.wire.codes import (
 )
 from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, Frame, encode_request
 
-RESERVE_S: Final = 0.15  # Retries stop this long before the deadline.
+DEADLINE_MARGIN_S: Final = 0.15  # Stop retrying this early, to report the error in time.
 POP_TIMEOUT_S: Final = 15.0  # This is long because a timed-out pop uses up delivery attempts.
-REFRESH_S: Final = 0.5  # Between refreshes, followers forward to a new leader.
-PROBE_S: Final = 0.5  # how long a former leader has to respond to a liveness probe
-CLOCKS_S: Final = 10.0  # A failed time check also triggers a reading.
+REFRESH_INTERVAL_S: Final = 0.5  # Between refreshes, followers forward to a new leader.
+PROBE_TIMEOUT_S: Final = 0.5  # how long a former leader has to respond to a liveness probe
+CLOCK_READ_INTERVAL_S: Final = 10.0  # A failed time check also triggers a reading.
 _BACK_OFF: Final = BackOff(first_s=0.005, longest_s=0.1)
 
 
@@ -58,7 +58,7 @@ class RequestSender(Protocol):
 
 
 @frozen
-class _Server:
+class _ServerSender:
     credentials: Credentials | None
     deadline: float
 
@@ -70,12 +70,16 @@ class Brokers:
     """Sends requests to broker groups by name. Failed requests raise ProxyError."""
 
     def __init__(
-        self, name_servers: NameServers, prompt: Connections, held: Connections, pops: Connections
+        self,
+        name_servers: NameServers,
+        short_requests: Connections,
+        long_polls: Connections,
+        pops: Connections,
     ) -> None:
         """Long polls and pops use separate connection pools, so they have separate quotas."""
         self._name_servers = name_servers
-        self._prompt = prompt
-        self._held = held
+        self._short_requests = short_requests
+        self._long_polls = long_polls
         self._pops = pops
         self._members = MemberChooser()
         self.clocks = BrokerClocks()
@@ -92,10 +96,10 @@ class Brokers:
                 groups = self._name_servers.groups.values()
                 previous, leaders = leaders, {group.leader for group in groups if group.leader}
                 for address in previous - leaders:
-                    for connections in (self._prompt, self._held, self._pops):
+                    for connections in (self._short_requests, self._long_polls, self._pops):
                         if connection := connections.opened(address):
-                            nursery.start_soon(_abort_if_silent, connection)
-                await trio.sleep(REFRESH_S)
+                            nursery.start_soon(_abort_if_unresponsive, connection)
+                await trio.sleep(REFRESH_INTERVAL_S)
 
     async def follow_clocks(self) -> None:
         """Keep `clocks` up to date until cancelled."""
@@ -103,10 +107,10 @@ class Brokers:
             try:
                 self.clocks.keep_only(await self._name_servers.group_names())
             except Transient:
-                await trio.sleep(REFRESH_S)
+                await trio.sleep(REFRESH_INTERVAL_S)
             else:
                 await self.read_clocks()
-                await trio.sleep(CLOCKS_S)
+                await trio.sleep(CLOCK_READ_INTERVAL_S)
 
     async def read_clocks(self) -> None:
         """Read the clock of every broker group that has a leader."""
@@ -132,7 +136,9 @@ class Brokers:
 
     def as_server(self) -> RequestSender:
         """Return a sender with the server's credentials and enough time to try a second member."""
-        return _Server(self._prompt.credentials, trio.current_time() + ATTEMPT_TIMEOUT_S + 0.5)
+        return _ServerSender(
+            self._short_requests.credentials, trio.current_time() + ATTEMPT_TIMEOUT_S + 0.5
+        )
 
     async def exists(self, broker: str) -> bool:
         if broker not in self._name_servers.groups:
@@ -197,7 +203,7 @@ class Brokers:
             except Transient:
                 if deadline == inf:
                     deadline = trio.current_time() + CALL_TIMEOUT_S
-                if trio.current_time() >= deadline - RESERVE_S:
+                if trio.current_time() >= deadline - DEADLINE_MARGIN_S:
                     raise
             failures += 1
             await self.pause(failures)
@@ -216,7 +222,7 @@ class Brokers:
         is_pop = code == RequestCode.POP_MESSAGE
         # A timeout closes an unresponsive connection. Pops use a separate connection so that
         # another request's timeout cannot abort them.
-        connections = self._pops if is_pop else self._held if wait_s else self._prompt
+        connections = self._pops if is_pop else self._long_polls if wait_s else self._short_requests
         timeout_s = POP_TIMEOUT_S if is_pop else ATTEMPT_TIMEOUT_S
         try:
             connection = connections.opened(address) or await connections.get(address)
@@ -235,10 +241,10 @@ class Brokers:
         raise Transient(reason)
 
 
-async def _abort_if_silent(connection: Connection) -> None:
+async def _abort_if_unresponsive(connection: Connection) -> None:
     """Abort a connection whose broker does not respond, for example after a power failure."""
     try:
-        await connection.call(GetBrokerConfig(), timeout_s=PROBE_S)
+        await connection.call(GetBrokerConfig(), timeout_s=PROBE_TIMEOUT_S)
     except CallTimedOut:
         connection.abort(partial(ConnectionLost, f"{connection.address} does not respond"))
     except ClientError:

@@ -16,7 +16,7 @@ from dledger_py.proxy.statuses import ProxyError
 
 FRESH_S: Final = 1.0  # Older values are refreshed in the background.
 USABLE_S: Final = 3.0  # Above this age, callers wait for the refresh.
-PATIENCE_S: Final = 0.5  # how long a caller waits before it uses the stale value
+STALE_TIMEOUT_S: Final = 0.5  # how long a caller waits before it uses the stale value
 ENTRIES_MAX: Final = 10_000
 LOADS_MAX: Final = 1_000  # concurrent loads, which continue even if their calls are cancelled
 
@@ -57,7 +57,9 @@ class Cache(Generic[KeyT, ValueT]):
         """Fetch the current value, or return the cached one if the servers do not respond soon."""
         while True:
             load = self._start(key)
-            with trio.move_on_at(load.started_at + PATIENCE_S if key in self._entries else inf):
+            with trio.move_on_at(
+                load.started_at + STALE_TIMEOUT_S if key in self._entries else inf
+            ):
                 await load.done.wait()
             if entry := self._entries.get(key):
                 return entry[1]

@@ -11,7 +11,7 @@ from dledger_py.client.transport.connection import Connection, OnRequest
 from dledger_py.client.transport.pool import Pool
 from dledger_py.runtime.client_tls import ClientTls
 
-CONNECT_S: Final = 1.0  # After this, the caller tries another server.
+CONNECT_TIMEOUT_S: Final = 1.0  # After this, the caller tries another server.
 
 
 class Connections(Pool):
@@ -42,6 +42,6 @@ class Connections(Pool):
         """
         # Get the TLS context on every call, because the certificates may have been reloaded.
         self.tls = self._certificates.outgoing if self._certificates else None
-        with trio.move_on_after(CONNECT_S):
+        with trio.move_on_after(CONNECT_TIMEOUT_S):
             return await super().get(address)
-        raise Unreachable(address, f"could not connect within {CONNECT_S:g} s")
+        raise Unreachable(address, f"could not connect within {CONNECT_TIMEOUT_S:g} s")

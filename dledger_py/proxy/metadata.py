@@ -28,7 +28,7 @@ from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, GetTopic,
 from dledger_py.remoting.wire.codes import ResponseCode
 
 MIXED: Final = "MIXED"
-STAGGER_S: Final = 0.2  # the delay before also querying the next broker group
+STAGGER_DELAY_S: Final = 0.2  # the delay before also querying the next broker group
 _GROUP_TOPIC_PREFIXES: Final = ("%RETRY%", "%DLQ%")
 
 ValueT = TypeVar("ValueT")
@@ -55,7 +55,7 @@ class Topic:
     """False if the topic does not exist yet and the first send will create it."""
     message_type: str
     body_bytes_max: int
-    turns: Iterator[int]
+    round_robin_counter: Iterator[int]
     """A counter that distributes sends over the queues in round-robin order."""
     writable: tuple[tuple[str, int], ...] = field(init=False)
     """The broker group and queue id of each writable queue."""
@@ -142,14 +142,14 @@ class Metadata:
             if topic.message_type != "FIFO":
                 return []
             brokers.update(topic.queues)
-        return self._prefer_with_leader(sorted(brokers))
+        return self._prefer_groups_with_leader(sorted(brokers))
 
     async def body_bytes_max(self) -> int:
         """Return the largest message body size that any broker group accepts."""
-        names = self._prefer_with_leader(await self._name_servers.group_names())
+        names = self._prefer_groups_with_leader(await self._name_servers.group_names())
         return max([(await self._settings.get(name)).body_bytes_max for name in names])
 
-    def _prefer_with_leader(self, brokers: list[str]) -> list[str]:
+    def _prefer_groups_with_leader(self, brokers: list[str]) -> list[str]:
         """Return the broker groups that have a leader, or all of them if none has.
 
         This keeps an unavailable group from delaying the others.
@@ -162,7 +162,7 @@ class Metadata:
         if not queues and cached and cached.exists:  # The name server may have restarted.
             queues = cached.queues
         found = await _first_found(
-            self._prefer_with_leader(list(queues)), partial(self._topic_config, name)
+            self._prefer_groups_with_leader(list(queues)), partial(self._topic_config, name)
         )
         if found:
             broker, config = found
@@ -183,7 +183,9 @@ class Metadata:
             if config
             else default_type,
             body_bytes_max=settings.body_bytes_max,
-            turns=cached.turns if cached else count(random.randrange(1024)),
+            round_robin_counter=cached.round_robin_counter
+            if cached
+            else count(random.randrange(1024)),
         )
 
     async def _queues(self, topic: str) -> Mapping[str, QueueData]:
@@ -203,8 +205,8 @@ class Metadata:
         for broker, data in templates.items():
             if data.perm & PERM_WRITE and (await self._settings.get(broker)).creates_topics:
                 queues = min(data.write_queue_nums, DEFAULT_TOPIC_QUEUES)
-                sized = evolve(data, read_queue_nums=queues, write_queue_nums=queues)
-                return broker, evolve(sized, perm=PERM_READ | PERM_WRITE)
+                resized_queues = evolve(data, read_queue_nums=queues, write_queue_nums=queues)
+                return broker, evolve(resized_queues, perm=PERM_READ | PERM_WRITE)
         raise ProxyError(
             pb.TOPIC_NOT_FOUND,
             f"CODE: 17  DESC: No topic route info in name server for the topic: {topic}",
@@ -220,7 +222,9 @@ class Metadata:
 
     async def _find_group(self, name: str, broker: str | None) -> GroupConfig | None:
         brokers = (
-            [broker] if broker else self._prefer_with_leader(await self._name_servers.group_names())
+            [broker]
+            if broker
+            else self._prefer_groups_with_leader(await self._name_servers.group_names())
         )
         found = await _first_found(brokers, partial(self._group_config, name))
         return found[1] if found else None
@@ -246,7 +250,7 @@ async def _first_found(
 ) -> tuple[str, ValueT] | None:
     """Return the first broker group that has a value, together with that value.
 
-    The groups are queried in order, but a slow group delays the next by at most `STAGGER_S`.
+    The groups are queried in order, but a slow group delays the next by at most `STAGGER_DELAY_S`.
 
     **Raises** ProxyError if no value was found and a broker group failed.
     """
@@ -266,7 +270,7 @@ async def _first_found(
         for broker in brokers:
             done = trio.Event()
             nursery.start_soon(query, broker, done)
-            with trio.move_on_after(STAGGER_S):
+            with trio.move_on_after(STAGGER_DELAY_S):
                 await done.wait()
     if errors and not found:
         raise errors[0]

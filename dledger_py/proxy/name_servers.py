@@ -19,7 +19,7 @@ from dledger_py.remoting.wire.schema import Request
 log = structlog.get_logger()
 
 RESPONSE_TIMEOUT_S: Final = 1.0  # A name server responds from memory.
-UNLISTED_S: Final = 10.0  # A restarted name server may not list every group yet.
+UNLISTED_GROUP_TTL_S: Final = 10.0  # A restarted name server may not list every group yet.
 
 BodyT = TypeVar("BodyT")
 
@@ -46,7 +46,7 @@ class NameServers:
                 self.groups[name] = BrokerGroup(name, data.members)
                 self._listed_at[name] = now
         for name, listed_at in list(self._listed_at.items()):
-            if listed_at < now - UNLISTED_S:
+            if listed_at < now - UNLISTED_GROUP_TTL_S:
                 del self.groups[name], self._listed_at[name]
             elif listed_at < now:  # The leader is unknown.
                 members = dict(enumerate(self.groups[name].addresses, start=1))

@@ -11,7 +11,7 @@ GROUP_CHARS_MAX: Final = 255
 HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 
 _NAME: Final = re.compile("^[%|a-zA-Z0-9_-]+$")
-_ILLEGAL: Final = f"contains illegal characters, allowing only {_NAME.pattern}"
+_ILLEGAL_CHARACTERS_REASON: Final = f"contains illegal characters, allowing only {_NAME.pattern}"
 _SYSTEM_TOPICS: Final = frozenset(
     {
         "BenchmarkTest",
@@ -38,7 +38,7 @@ def check_topic(name: str) -> None:
     elif len(name) > TOPIC_CHARS_MAX:
         reason = f"The specified topic is longer than topic max length {TOPIC_CHARS_MAX}."
     elif not _NAME.fullmatch(name):
-        reason = f"The specified topic[{name}] {_ILLEGAL}"
+        reason = f"The specified topic[{name}] {_ILLEGAL_CHARACTERS_REASON}"
     elif name in _SYSTEM_TOPICS or name.startswith("rmq_sys_"):
         reason = "cannot access system topic"
     else:
@@ -56,7 +56,7 @@ def check_group(name: str) -> None:
     elif len(name) > GROUP_CHARS_MAX:
         reason = f"the specified group is longer than group max length {GROUP_CHARS_MAX}."
     elif not _NAME.fullmatch(name):
-        reason = f"the specified group[{name}] {_ILLEGAL}"
+        reason = f"the specified group[{name}] {_ILLEGAL_CHARACTERS_REASON}"
     elif name.startswith("CID_RMQ_SYS_"):
         reason = "cannot use system consumer group"
     else:

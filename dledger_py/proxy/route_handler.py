@@ -21,9 +21,11 @@ from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.routes import QueueData
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 
-REPEATED_BYTES_MAX: Final = 4096  # The response repeats the topic and endpoints for each queue.
+REPEATED_FIELDS_BYTES_MAX: Final = (
+    4096  # The response repeats the topic and endpoints for each queue.
+)
 
-_ACCEPTED: Final = {
+_ACCEPTED_TYPES: Final = {
     "NORMAL": [pb.NORMAL],
     "FIFO": [pb.FIFO],
     "DELAY": [pb.DELAY],
@@ -50,7 +52,7 @@ class RouteHandler:
         name = caller.topic(request.topic, PUB + SUB)
         check_repeated_fields(request.topic, request.endpoints)
         topic = await self.proxy.metadata.current_topic(name)
-        accepted = _ACCEPTED.get(topic.message_type, [])
+        accepted = _ACCEPTED_TYPES.get(topic.message_type, [])
         response = rpc.QueryRouteResponse(status=OK)
         for broker, data in topic.queues.items():
             for queue_id, permission in enumerate(_permissions(data)):
@@ -69,9 +71,9 @@ def check_repeated_fields(topic: pb.Resource, endpoints: pb.Endpoints) -> None:
 
     **Raises** ProxyError if they are too large.
     """
-    if topic.ByteSize() + endpoints.ByteSize() > REPEATED_BYTES_MAX:
+    if topic.ByteSize() + endpoints.ByteSize() > REPEATED_FIELDS_BYTES_MAX:
         raise ProxyError(
-            pb.ILLEGAL_ACCESS_POINT, f"topic and endpoints exceed {REPEATED_BYTES_MAX} bytes"
+            pb.ILLEGAL_ACCESS_POINT, f"topic and endpoints exceed {REPEATED_FIELDS_BYTES_MAX} bytes"
         )
 
 

@@ -69,8 +69,8 @@ async def open_service(
         names = NameServers(name_servers, connections)
         brokers = Brokers(
             names,
-            prompt=connections,
-            held=Connections(nursery, keys, tls),
+            short_requests=connections,
+            long_polls=Connections(nursery, keys, tls),
             pops=Connections(nursery, keys, tls),
         )
         metadata = Metadata(nursery, names, brokers)

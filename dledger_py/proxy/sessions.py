@@ -21,9 +21,11 @@ TOPICS_MAX: Final = 1_000  # per client, matching the brokers' limit
 KEPT_BYTES_MAX: Final = 256 << 20  # for all sessions, enough for about 40,000 typical ones
 REFUSED_MAX: Final = 10_000  # the maximum number of unsupported clients to remember
 _SESSION_BYTES: Final = 2048
-_GROWTH: Final = 30  # bytes of memory per byte of settings, if they consist of short tags
+_SETTINGS_MEMORY_FACTOR: Final = (
+    30  # bytes of memory per byte of settings, if they consist of short tags
+)
 
-_SUPPORTED: Final = frozenset(
+_SUPPORTED_CLIENT_TYPES: Final = frozenset(
     {
         pb.CLIENT_TYPE_UNSPECIFIED,
         pb.PRODUCER,
@@ -57,7 +59,7 @@ class Session:
     consumer: ConsumerData | None = None
     topics: set[str] = field(factory=set)
     """The topics for which the client can receive transaction checks."""
-    awaited: dict[str, trio.MemorySendChannel[rpc.TelemetryCommand]] = field(factory=dict)
+    pending_commands: dict[str, trio.MemorySendChannel[rpc.TelemetryCommand]] = field(factory=dict)
     """The channels that are waiting for the client's responses to commands, keyed by nonce."""
     size_bytes: int = 0
     opened_s: float = field(factory=time.time)
@@ -90,7 +92,7 @@ class Sessions:
 
         **Raises** ProxyError if the type is not supported.
         """
-        if client_type not in _SUPPORTED and caller.key not in self._refused:
+        if client_type not in _SUPPORTED_CLIENT_TYPES and caller.key not in self._refused:
             log.warning(
                 "proxy.client_refused",
                 client_id=caller.client_id,
@@ -99,7 +101,7 @@ class Sessions:
             )
         if client_type != pb.CLIENT_TYPE_UNSPECIFIED:
             self._refused.pop(caller.key, None)
-        if client_type not in _SUPPORTED:
+        if client_type not in _SUPPORTED_CLIENT_TYPES:
             self._refused[caller.key] = client_type
             if len(self._refused) > REFUSED_MAX:
                 del self._refused[next(iter(self._refused))]
@@ -118,14 +120,14 @@ class Sessions:
 
         **Raises** ProxyError if the memory limit for sessions would be exceeded.
         """
-        growth = _SESSION_BYTES + _GROWTH * settings.ByteSize() - session.size_bytes
+        growth = _SESSION_BYTES + _SETTINGS_MEMORY_FACTOR * settings.ByteSize() - session.size_bytes
         if self._size_bytes + growth > KEPT_BYTES_MAX:
             raise ProxyError(pb.TOO_MANY_REQUESTS, "this proxy has reached its limit of clients")
         self._size_bytes += growth
         session.size_bytes += growth
         session.settings = settings
         self._current[session.caller.key] = session
-        self._announce()
+        self._notify_changed()
 
     def add_topic(self, caller: Caller, topic: str) -> None:
         """Register the client as a producer for the topic of a new transaction.
@@ -137,24 +139,24 @@ class Sessions:
             return
         if topic not in session.topics and len(session.topics) < TOPICS_MAX:
             session.topics.add(topic)
-            self._announce()
+            self._notify_changed()
 
     def close(self, session: Session) -> None:
         """Remove a session whose stream has ended."""
         self._size_bytes -= session.size_bytes
         if self.get(session.caller) is session:
             del self._current[session.caller.key]
-            self._announce()
+            self._notify_changed()
             for watcher in self.watchers:
                 watcher.disconnected(session.caller)
 
     def terminate(self, caller: Caller) -> None:
         if self._current.pop(caller.key, None):
-            self._announce()
+            self._notify_changed()
         for watcher in self.watchers:
             watcher.terminated(caller)
 
-    def _announce(self) -> None:
+    def _notify_changed(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
 

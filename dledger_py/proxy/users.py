@@ -28,8 +28,10 @@ from dledger_py.remoting.commands.access import GetUserTable, UserTableReply
 
 log = structlog.get_logger()
 
-REFRESH_S: Final = 1.0
-LOAD_S: Final = 2.5  # how long a call waits for the initial load, within the clients' 3 s timeout
+REFRESH_INTERVAL_S: Final = 1.0
+LOAD_TIMEOUT_S: Final = (
+    2.5  # how long a call waits for the initial load, within the clients' 3 s timeout
+)
 
 
 @frozen
@@ -77,10 +79,10 @@ class UserTables:
     async def wait_loaded(self) -> None:
         """Wait until the users have been loaded for the first time.
 
-        **Raises** Transient if that takes longer than `LOAD_S`.
+        **Raises** Transient if that takes longer than `LOAD_TIMEOUT_S`.
         """
         if not self._loaded.is_set():
-            with trio.move_on_after(LOAD_S):
+            with trio.move_on_after(LOAD_TIMEOUT_S):
                 return await self._loaded.wait()
             raise Transient("the proxy is still loading the users and their policies")
 
@@ -89,7 +91,7 @@ class UserTables:
         while True:
             with suppress(Transient):
                 await self.refresh()
-            await trio.sleep(REFRESH_S)
+            await trio.sleep(REFRESH_INTERVAL_S)
 
     async def refresh(self) -> None:
         """Reload the users of all broker groups.

@@ -39,7 +39,7 @@ from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 log = structlog.get_logger()
 
 ACCEPTS_MAX: Final = 64  # per listener and event-loop iteration
-UNREAD_MAX: Final = 256  # the maximum number of sockets to check for requests at shutdown
+UNREAD_SOCKETS_MAX: Final = 256  # the maximum number of sockets to check for requests at shutdown
 
 _OUT_OF_RESOURCES: Final = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 _BROKEN_LISTENER: Final = {errno.EBADF, errno.EINVAL, errno.ENOTSOCK}
@@ -95,9 +95,9 @@ class ConnectionTable(ABC):
         self._unauthenticated = PendingConnections[InboundConnection]()
         self._log_limit = LogLimit()
         self._queue: FairQueue[InboundConnection] = FairQueue()
-        self._waiting_for_none = trio.lowlevel.ParkingLot()
+        self._drain_waiters = trio.lowlevel.ParkingLot()
         self._tick = 0
-        self._accepted = self._turned_away = 0
+        self._accepted = self._rejected = 0
 
     @abstractmethod
     def mark_dirty(self, connection: InboundConnection, *, wake: bool = True) -> None:
@@ -162,15 +162,15 @@ class ConnectionTable(ABC):
 
     def _admit(self, sock: Socket, peer: Any) -> None:
         if len(self._connections) >= self.limits.connections_max and not self._close_one_pending():
-            self._turned_away += 1
+            self._rejected += 1
             sock.close()
             # Log only one rejection in a hundred, because rejected clients retry immediately.
-            if self._turned_away % 100 == 1:
+            if self._rejected % 100 == 1:
                 log.warning(
                     "remoting.connection_refused",
                     peer=f"{peer[0]}:{peer[1]}",
                     connections_max=self.limits.connections_max,
-                    turned_away=self._turned_away,
+                    turned_away=self._rejected,
                 )
             return
         try:
@@ -182,7 +182,7 @@ class ConnectionTable(ABC):
             sock.close()
             return
         if not self._acquire_slot(connection):
-            self._turned_away += 1
+            self._rejected += 1
             sock.close()
             return
         self._accepted += 1
@@ -234,7 +234,7 @@ class ConnectionTable(ABC):
         for fd in self._listeners:
             self._epoll.modify(fd, 0)
 
-    def _accept_again(self) -> None:
+    def _resume_accepting(self) -> None:
         if not self._accepting:
             self._accepting = True
             assert self._epoll is not None
@@ -246,7 +246,7 @@ class ConnectionTable(ABC):
     async def wait_no_connections(self) -> None:
         """Wait until all connections are closed."""
         if self._connections:
-            await self._waiting_for_none.park()
+            await self._drain_waiters.park()
 
     def close_idle(self) -> None:
         """Close the connections that have no outstanding requests."""
@@ -257,7 +257,7 @@ class ConnectionTable(ABC):
         if connection.closed or connection.unanswered or connection.held_bytes():
             return
         assert self._epoll is not None
-        if connection.socket.fileno() not in dict(self._epoll.poll(0, UNREAD_MAX)):
+        if connection.socket.fileno() not in dict(self._epoll.poll(0, UNREAD_SOCKETS_MAX)):
             self.close(connection, STOPPED)
 
     def close_listeners(self) -> None:
@@ -300,11 +300,12 @@ class ConnectionTable(ABC):
         if reason != STOPPED:
             with suppress(OSError):
                 connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ORDERLY_CLOSE)
-        ordinary = reason.endswith("by peer") and not connection.unanswered  # as in a health check
-        level = log.warning if broken else log.debug if ordinary else log.info
-        limited = broken or (connection.unauthenticated and not ordinary)
+        # A health check connects and then disconnects without any outstanding requests.
+        is_routine = reason.endswith("by peer") and not connection.unanswered
+        level = log.warning if broken else log.debug if is_routine else log.info
+        is_rate_limited = broken or (connection.unauthenticated and not is_routine)
         address = connection.remote[0]
-        if not limited or self._log_limit.allows(address, reason, self._host.monotonic_s()):
+        if not is_rate_limited or self._log_limit.allows(address, reason, self._host.monotonic_s()):
             level(
                 "remoting.connection_closed",
                 peer=connection.peer,
@@ -333,6 +334,6 @@ class ConnectionTable(ABC):
         self._epoll.unregister(fd)
         connection.socket.close()
         connection_budget().release(connection.slot)
-        self._accept_again()
+        self._resume_accepting()
         if not self._connections:
-            self._waiting_for_none.unpark_all()
+            self._drain_waiters.unpark_all()

@@ -22,10 +22,10 @@ Source: Goyal, Vin, Cheng, "Start-time Fair Queuing", SIGCOMM 1996.
 import heapq
 from typing import Final, Generic, Protocol, TypeVar
 
-MEMORY_NS: Final = 20_000_000
+AVERAGING_WINDOW_NS: Final = 20_000_000
 """The amount of recent work over which the typical service time is averaged."""
 
-TYPICAL_NS: Final = 10_000_000.0
+INITIAL_SERVICE_TIME_NS: Final = 10_000_000.0
 """The initial estimate of the typical service time. It is deliberately high, because a connection
 that is charged by mistake has to wait for all the others.
 """
@@ -43,49 +43,51 @@ class QueuedConnection(Protocol):
     queued: bool
 
 
-MemberT = TypeVar("MemberT", bound=QueuedConnection)
+ConnectionT = TypeVar("ConnectionT", bound=QueuedConnection)
 
 
-class FairQueue(Generic[MemberT]):
+class FairQueue(Generic[ConnectionT]):
     """The connections that are waiting for a turn, ordered by how much service they have used."""
 
-    __slots__ = ("_added", "_typical_ns", "_virtual_ns", "waiting")
+    __slots__ = ("_sequence", "_service_time_ns", "_virtual_ns", "waiting")
 
     def __init__(self) -> None:
-        self.waiting: list[tuple[int, int, MemberT]] = []
+        self.waiting: list[tuple[int, int, ConnectionT]] = []
         """A heap of the waiting connections. Entries whose `queued` flag was cleared are stale."""
-        self._added = 0
+        self._sequence = 0
         self._virtual_ns = 0
-        self._typical_ns = TYPICAL_NS
+        self._service_time_ns = INITIAL_SERVICE_TIME_NS
 
-    def admit(self, connection: MemberT) -> None:
+    def admit(self, connection: ConnectionT) -> None:
         """Initialise a new connection's tag so that it follows the lightly loaded connections."""
         connection.tag_ns = self._virtual_ns + 1
 
-    def forgive(self, connection: MemberT) -> None:
+    def forgive(self, connection: ConnectionT) -> None:
         """Reset the tag of a connection that was served while no other connection was waiting."""
         connection.tag_ns = self._virtual_ns
 
-    def charge(self, connection: MemberT, cost_ns: int) -> None:
+    def charge(self, connection: ConnectionT, cost_ns: int) -> None:
         """Record that the connection was served for *cost_ns* while others were waiting."""
-        typical_ns = self._typical_ns
-        self._typical_ns += (cost_ns - typical_ns) * min(1.0, cost_ns / MEMORY_NS)
-        if cost_ns * 2 > typical_ns:
+        service_time_ns = self._service_time_ns
+        self._service_time_ns += (cost_ns - service_time_ns) * min(
+            1.0, cost_ns / AVERAGING_WINDOW_NS
+        )
+        if cost_ns * 2 > service_time_ns:
             connection.tag_ns = max(connection.tag_ns, self._virtual_ns - CREDIT_NS) + cost_ns
 
-    def must_wait(self, connection: MemberT) -> bool:
+    def must_wait(self, connection: ConnectionT) -> bool:
         """Check whether the waiting connections have priority over this one."""
         return bool(self.waiting) and connection.tag_ns > self._virtual_ns
 
-    def add(self, connection: MemberT) -> None:
+    def add(self, connection: ConnectionT) -> None:
         """Add the connection to the queue, unless it is already queued."""
         if not connection.queued:
             connection.queued = True
-            self._added += 1
+            self._sequence += 1
             tag_ns = max(connection.tag_ns, self._virtual_ns - CREDIT_NS)
-            heapq.heappush(self.waiting, (tag_ns, self._added, connection))
+            heapq.heappush(self.waiting, (tag_ns, self._sequence, connection))
 
-    def take(self) -> MemberT:
+    def take(self) -> ConnectionT:
         """Remove and return the connection to serve next."""
         tag_ns, _, connection = heapq.heappop(self.waiting)
         connection.queued = False

@@ -31,7 +31,7 @@ from dledger_py.remoting.pending import PendingConnections
 from dledger_py.remoting.plain_refusal import PlainRefusal
 from dledger_py.remoting.proxy_protocol import HeaderReader, TrustedBalancers
 from dledger_py.remoting.wire.proxy_header import (
-    RECOGNISED_BYTES,
+    DETECTION_BYTES,
     UNEXPECTED_HEADER,
     Endpoints,
     ProxyHeaderError,
@@ -47,10 +47,10 @@ are batched because, on a busy event loop, the round trip to the thread can take
 """
 
 _TLS_FIRST_BYTE: Final = b"\x16"
-_PLAIN_REFUSED: Final = "the client did not use TLS, but tls.mode is enforcing"
+_PLAINTEXT_REASON: Final = "the client did not use TLS, but tls.mode is enforcing"
 
 
-class Table(Protocol):
+class ConnectionOwner(Protocol):
     """The methods of `ConnectionTable` that `Handshakes` uses."""
 
     limits: ServerLimits
@@ -66,7 +66,7 @@ class Table(Protocol):
 @define(eq=False)
 class _Handshake:
     tls: AcceptedTls
-    answered: bool = False  # whether the last step produced a response
+    has_responded: bool = False  # whether the last step produced a response
     done: bool = False
     failure: TlsError | None = None
 
@@ -75,7 +75,7 @@ class Handshakes:
     """Manages a server's connections until they are established."""
 
     def __init__(
-        self, table: Table, tls: ClientTls | None, balancers: TrustedBalancers, host: Host
+        self, table: ConnectionOwner, tls: ClientTls | None, balancers: TrustedBalancers, host: Host
     ) -> None:
         """Pass None for `tls` if the port does not serve TLS."""
         self.unfinished = PendingConnections[InboundConnection]()
@@ -116,12 +116,12 @@ class Handshakes:
         """Close the connections whose PROXY protocol header or TLS handshake has timed out."""
         for connection in self.unfinished.overdue(now_s):
             reader = self._header_readers.get(connection)
-            awaited = (
+            expected_data = (
                 "a complete PROXY protocol header"
-                if reader and reader.taken
+                if reader and reader.consumed_bytes
                 else "the TLS handshake"
             )
-            self._table.close(connection, f"timed out waiting for {awaited}", broken=True)
+            self._table.close(connection, f"timed out waiting for {expected_data}", broken=True)
 
     def forget(self, connection: InboundConnection) -> None:
         """Stop tracking a connection that has been closed or established."""
@@ -160,10 +160,10 @@ class Handshakes:
     def _read_header(self, connection: InboundConnection, reader: HeaderReader) -> None:
         header = reader.read_nowait()
         if header is None:
-            if reader.taken and connection not in self.unfinished:
+            if reader.consumed_bytes and connection not in self.unfinished:
                 self._track_unfinished(connection)
             return
-        if reader.taken:  # Neither a frame nor a TLS handshake starts with these bytes.
+        if reader.consumed_bytes:  # Neither a frame nor a TLS handshake starts with these bytes.
             raise ProxyHeaderError("the data is neither a PROXY protocol header nor a frame")
         del self._header_readers[connection]
         if not self._enforcing:
@@ -178,7 +178,7 @@ class Handshakes:
         sock = connection.socket
         assert self._tls is not None
         assert isinstance(sock, socket.socket), "simulations have no TLS"
-        first = sock.recv(RECOGNISED_BYTES, socket.MSG_PEEK)
+        first = sock.recv(DETECTION_BYTES, socket.MSG_PEEK)
         if not first:
             self._fail(connection, None)
         elif starts_header(first):
@@ -207,7 +207,7 @@ class Handshakes:
         self._table.watch(connection)
         steps = self._steps.setdefault(connection.remote[0], OrderedDict())
         steps[connection] = handshake
-        steps.move_to_end(connection, last=not handshake.answered)
+        steps.move_to_end(connection, last=not handshake.has_responded)
         self._wakeups.unpark()
 
     def _take_steps(self) -> dict[InboundConnection, _Handshake]:
@@ -222,8 +222,8 @@ class Handshakes:
         return batch
 
     def _finish_step(self, connection: InboundConnection, handshake: _Handshake) -> None:
-        handshake.answered = handshake.tls.unsent_bytes > 0
-        if handshake.answered:
+        handshake.has_responded = handshake.tls.unsent_bytes > 0
+        if handshake.has_responded:
             self.unfinished.count(connection)
         failure: OSError | None = handshake.failure
         try:
@@ -248,7 +248,7 @@ class Handshakes:
 
     def _fail(self, connection: InboundConnection, error: OSError | None) -> None:
         if connection in self._refusals:
-            self._table.close(connection, _PLAIN_REFUSED, broken=True)
+            self._table.close(connection, _PLAINTEXT_REASON, broken=True)
         elif isinstance(error, TlsError):
             self._table.close(connection, f"TLS: {error}", broken=True)
         elif connection in self._handshakes and connection.remote[0] not in self._balancers:

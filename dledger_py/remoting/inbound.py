@@ -120,9 +120,9 @@ class InboundConnection:
     """A connection from a client. `router.Connection` documents the interface for handlers."""
 
     __slots__ = (
-        "_awaited",
         "_close_callbacks",
         "_next_opaque",
+        "_reply_callbacks",
         "_server",
         "attributes",
         "backlog",
@@ -187,7 +187,7 @@ class InboundConnection:
         self.unanswered = 0
         self.unanswered_bytes = 0
         self._server = server
-        self._awaited: dict[int, Callable[[Frame | None], None]] = {}
+        self._reply_callbacks: dict[int, Callable[[Frame | None], None]] = {}
         self._next_opaque = 1
         self._close_callbacks: list[Callable[[], None]] = []
 
@@ -209,7 +209,7 @@ class InboundConnection:
         elif self.paused and not self.dirty:
             self._server.mark_dirty(self)
 
-    def respond_all(self, requests: int, request_bytes: int, answers: bytes) -> None:
+    def respond_all(self, requests: int, request_bytes: int, responses: bytes) -> None:
         """Queue the concatenated responses to several requests, and mark the requests as complete.
 
         This method does not wake the background flush task, so the caller must arrange a flush.
@@ -218,8 +218,8 @@ class InboundConnection:
             return
         self.unanswered -= requests
         self.unanswered_bytes -= request_bytes
-        self.out.append(answers)
-        self.out_bytes += len(answers)
+        self.out.append(responses)
+        self.out_bytes += len(responses)
         if not self.dirty:
             self._server.mark_dirty(self, wake=False)
 
@@ -238,7 +238,7 @@ class InboundConnection:
         opaque = self._next_opaque
         self._next_opaque = opaque % _OPAQUE_MAX + 1
         if on_reply is not None:
-            self._awaited[opaque] = on_reply
+            self._reply_callbacks[opaque] = on_reply
         fields = encode(request)
         frame = encode_request(
             request.code,
@@ -252,7 +252,7 @@ class InboundConnection:
         return opaque
 
     def forget(self, number: int) -> None:
-        self._awaited.pop(number, None)
+        self._reply_callbacks.pop(number, None)
 
     def on_close(self, callback: Callable[[], None]) -> None:
         if self.closed:
@@ -341,7 +341,7 @@ class InboundConnection:
 
     def deliver_response(self, frame: Frame) -> None:
         """Pass a client's response to the waiting callback. Unexpected responses are ignored."""
-        callback = self._awaited.pop(frame.opaque, None)
+        callback = self._reply_callbacks.pop(frame.opaque, None)
         if callback is not None:
             callback(frame)
 
@@ -351,8 +351,8 @@ class InboundConnection:
         self.queued = False
         self.backlog.clear()
         self.backlog_bytes = 0
-        replies = [_with_none(callback) for callback in self._awaited.values()]
-        self._awaited.clear()
+        replies = [_notify_no_reply(callback) for callback in self._reply_callbacks.values()]
+        self._reply_callbacks.clear()
         callbacks, self._close_callbacks = self._close_callbacks, []
         return replies + callbacks
 
@@ -379,7 +379,7 @@ class InboundConnection:
     def _is_backlogged(self) -> bool:
         """Check whether the client has too much unread data or too many outstanding requests."""
         return (
-            len(self._awaited) >= REPLIES_AWAITED_MAX
+            len(self._reply_callbacks) >= REPLIES_AWAITED_MAX
             or self.out_bytes >= self._server.allowed.out_bytes
         )
 
@@ -393,7 +393,7 @@ class InboundConnection:
             self._server.mark_dirty(self)
 
 
-def _with_none(callback: Callable[[Frame | None], None]) -> Callable[[], None]:
+def _notify_no_reply(callback: Callable[[Frame | None], None]) -> Callable[[], None]:
     return lambda: callback(None)
 
 

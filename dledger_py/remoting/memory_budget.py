@@ -39,7 +39,7 @@ DEFAULT_MAX_BYTES: Final = 1 << 30
 """The lower and upper bounds of the default budget."""
 
 
-class Holder(Protocol):
+class MemoryConsumer(Protocol):
     """The attributes and methods that the budget needs on a connection."""
 
     counted_bytes: int
@@ -53,7 +53,7 @@ class Holder(Protocol):
         ...
 
 
-HolderT = TypeVar("HolderT", bound=Holder)
+ConnectionT = TypeVar("ConnectionT", bound=MemoryConsumer)
 
 
 class MemoryBudget:
@@ -72,53 +72,53 @@ class MemoryBudget:
     def resize(self, limit_bytes: int) -> None:
         """Change the limit. A limit of 0 derives the limit from the machine's memory."""
         self.limit_bytes = limit_bytes or default_limit_bytes(memory_bytes())
-        self._share()
+        self._update_share()
 
     @property
     def exceeded(self) -> bool:
         return self.used_bytes > self.limit_bytes
 
-    def count(self, holder: Holder) -> None:
+    def count(self, connection: MemoryConsumer) -> None:
         """Charge the connection's current memory use to the budget."""
-        held = holder.held_bytes()
-        if held < COUNTED_MIN_BYTES:
-            held = 0
-        if held != holder.counted_bytes:
-            self.used_bytes += held - holder.counted_bytes
-            holder.counted_bytes = held
-            self._share()
+        size_bytes = connection.held_bytes()
+        if size_bytes < COUNTED_MIN_BYTES:
+            size_bytes = 0
+        if size_bytes != connection.counted_bytes:
+            self.used_bytes += size_bytes - connection.counted_bytes
+            connection.counted_bytes = size_bytes
+            self._update_share()
 
-    def forget(self, holder: Holder) -> None:
+    def forget(self, connection: MemoryConsumer) -> None:
         """Release the memory that was charged for a closed connection."""
-        self.used_bytes -= holder.counted_bytes
-        holder.counted_bytes = 0
-        self._share()
+        self.used_bytes -= connection.counted_bytes
+        connection.counted_bytes = 0
+        self._update_share()
 
-    def choose_victims(self, holders: Iterable[tuple[HolderT, float]]) -> list[HolderT]:
+    def choose_victims(self, candidates: Iterable[tuple[ConnectionT, float]]) -> list[ConnectionT]:
         """Choose the connections to close in order to free an eighth of the budget.
 
-        `holders` pairs each connection with the number of seconds since it last read or wrote.
+        `candidates` pairs each connection with the number of seconds since it last read or wrote.
         Connections are ranked by their memory use multiplied by that time.
         """
         ranked = sorted(
             (
-                (size * (IDLE_MIN_S + idle_s), holder)
-                for holder, idle_s in holders
-                if (size := holder.droppable_bytes()) >= COUNTED_MIN_BYTES
+                (size * (IDLE_MIN_S + idle_s), connection)
+                for connection, idle_s in candidates
+                if (size := connection.droppable_bytes()) >= COUNTED_MIN_BYTES
             ),
             key=lambda entry: entry[0],
             reverse=True,
         )
         excess = self.used_bytes - self.limit_bytes + self.limit_bytes // FREE_SHARE_DIVISOR
-        victims: list[HolderT] = []
-        for _, holder in ranked:
+        victims: list[ConnectionT] = []
+        for _, connection in ranked:
             if excess <= 0:
                 break
-            victims.append(holder)
-            excess -= holder.droppable_bytes()
+            victims.append(connection)
+            excess -= connection.droppable_bytes()
         return victims
 
-    def _share(self) -> None:
+    def _update_share(self) -> None:
         free = self.limit_bytes - self.used_bytes
         self.share_bytes = max(SHARE_MIN_BYTES, free // FREE_SHARE_DIVISOR)
 

@@ -20,7 +20,7 @@ class PlainRefusal:
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock
         self._head = bytearray()
-        self._answered = False
+        self._has_responded = False
 
     def read(self) -> bool:
         """Read from the socket, and return False when the connection should be closed.
@@ -28,7 +28,7 @@ class PlainRefusal:
         **Raises** OSError if the socket fails.
         """
         content = self._socket.recv(HEAD_BYTES_MAX)
-        if self._answered or not content:
+        if self._has_responded or not content:
             return bool(content)
         head = self._head
         head += content
@@ -42,6 +42,6 @@ class PlainRefusal:
         if not request.flag & (ONE_WAY | RESPONSE):
             self._socket.send(encode_response(request, ResponseCode.NO_PERMISSION, remark=REMARK))
         self._socket.shutdown(socket.SHUT_WR)
-        self._answered = True
+        self._has_responded = True
         head.clear()
         return True

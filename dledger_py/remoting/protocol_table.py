@@ -57,16 +57,16 @@ def protocol_page() -> str:
 def _request_table() -> Iterator[str]:
     yield "| code | name | class | request fields | response fields | description |"
     yield "| --- | --- | --- | --- | --- | --- |"
-    for spelling in spellings():
-        request = spelling.request
+    for variant in spellings():
+        request = variant.request
         if not request.__module__.startswith(commands.__name__):
             continue  # Skip request classes that tests define.
         reply = reply_type(request)
         cells = (
-            str(int(spelling.code)),
-            RequestCode(spelling.code).name,
+            str(int(variant.code)),
+            RequestCode(variant.code).name,
             f"`{request.__module__.rpartition('.')[2]}.{request.__name__}`",
-            _request_fields(spelling),
+            _request_fields(variant),
             _fields(reply, wire_names(reply)) if reply else "-",
             _summary(request),
         )
@@ -80,13 +80,11 @@ def _code_table() -> Iterator[str]:
         yield f"| {int(code)} | {code.name} |"
 
 
-def _request_fields(spelling: RequestVariant) -> str:
-    if spelling.names != wire_names(spelling.request) and spelling.code != spelling.request.code:
-        aliases = (f"{name} = {attribute}" for attribute, name in spelling.names.items())
-        return f"the fields of code {int(spelling.request.code)}, abbreviated: " + ", ".join(
-            aliases
-        )
-    return _fields(spelling.request, spelling.names)
+def _request_fields(variant: RequestVariant) -> str:
+    if variant.names != wire_names(variant.request) and variant.code != variant.request.code:
+        aliases = (f"{name} = {attribute}" for attribute, name in variant.names.items())
+        return f"the fields of code {int(variant.request.code)}, abbreviated: " + ", ".join(aliases)
+    return _fields(variant.request, variant.names)
 
 
 def _fields(header: type[Header], names: Any) -> str:

@@ -69,7 +69,7 @@ class HeaderReader:
 
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock
-        self.taken = b""
+        self.consumed_bytes = b""
         """The bytes of an incomplete header that have been consumed so far. If the result is
         `NO_HEADER`, these bytes (at most three) only resembled a header and are the start of the
         client's data.
@@ -86,12 +86,12 @@ class HeaderReader:
             return None
         if not available:
             raise ConnectionAbortedError
-        header = parse_header(self.taken + available)
+        header = parse_header(self.consumed_bytes + available)
         if header is None:  # Consume the bytes, or the socket would stay readable.
-            self.taken += self._socket.recv(len(available))
+            self.consumed_bytes += self._socket.recv(len(available))
         elif header.size_bytes:
-            self._socket.recv(header.size_bytes - len(self.taken))
-            self.taken = b""
+            self._socket.recv(header.size_bytes - len(self.consumed_bytes))
+            self.consumed_bytes = b""
         return header
 
     async def read(self) -> ProxyHeader:

@@ -137,7 +137,7 @@ class ResponseWriter(Connection, Protocol):
     def respond(self, request_size: int, head: bytes, body: bytes) -> None:
         """Queue a response (empty for a one-way request), and mark the request as complete."""
 
-    def respond_all(self, requests: int, request_bytes: int, answers: bytes) -> None:
+    def respond_all(self, requests: int, request_bytes: int, responses: bytes) -> None:
         """Queue the concatenated responses to several requests.
 
         *request_bytes* is the total size of the requests. The responses are sent with the server's
@@ -192,15 +192,15 @@ class DeferredResponse(Generic[ReplyT]):
         """Whether the connection has closed, so that the response will not be sent."""
         return self._connection.closed
 
-    def respond(self, answer: Response[ReplyT]) -> None:
+    def respond(self, response: Response[ReplyT]) -> None:
         """Send the response. It is discarded if the request is one-way or the connection closed."""
         assert not self.completed, "the request already has a response"
         self.completed = True
         if self._flag & ONE_WAY:
             self._connection.respond(self._size, b"", b"")
             return
-        body = answer.body
-        head = render_head(answer, self._opaque, self._serialization)
+        body = response.body
+        head = render_head(response, self._opaque, self._serialization)
         self._connection.respond(self._size, head, body)
 
     def refuse(self, error: Exception) -> None:
@@ -208,22 +208,22 @@ class DeferredResponse(Generic[ReplyT]):
         self.respond(refusal(error))
 
 
-def respond(connection: ResponseWriter, frame: Frame, answer: Response[Any]) -> None:
+def respond(connection: ResponseWriter, frame: Frame, response: Response[Any]) -> None:
     """Respond to *frame* immediately, without a `DeferredResponse`."""
     if frame.flag & ONE_WAY:
         connection.respond(frame.size, b"", b"")
         return
-    head = render_head(answer, frame.opaque, frame.serialization)
-    connection.respond(frame.size, head, answer.body)
+    head = render_head(response, frame.opaque, frame.serialization)
+    connection.respond(frame.size, head, response.body)
 
 
-def render_head(answer: Response[Any], opaque: int, serialization: int) -> bytes:
+def render_head(response: Response[Any], opaque: int, serialization: int) -> bytes:
     """Encode the part of a response that precedes its body."""
-    fields = answer.rendered
-    if not fields and answer.header is not None:
-        fields = render_fields(encode(answer.header))
+    fields = response.rendered
+    if not fields and response.header is not None:
+        fields = render_fields(encode(response.header))
     return encode_head(
-        answer.code, RESPONSE, opaque, fields, answer.remark, len(answer.body), serialization
+        response.code, RESPONSE, opaque, fields, response.remark, len(response.body), serialization
     )
 
 
@@ -282,7 +282,7 @@ def fast_path(code: RequestCode) -> Callable[[TryHandleT], TryHandleT]:
     return mark
 
 
-class _Mark(Protocol[ReplyT]):
+class _HandlerDecorator(Protocol[ReplyT]):
     """The type of the `handles(...)` decorator, which checks the method's response type."""
 
     @overload
@@ -303,7 +303,7 @@ class _Mark(Protocol[ReplyT]):
     ) -> Callable[P, Response[ReplyT] | DeferredResponse[ReplyT]]: ...
 
 
-def handles(request: type[Request[ReplyT]]) -> _Mark[ReplyT]:
+def handles(request: type[Request[ReplyT]]) -> _HandlerDecorator[ReplyT]:
     """Mark a method as the handler for `request`.
 
     **Raises** TypeError if the method's request parameter is annotated with a different class.
@@ -324,7 +324,7 @@ def handles(request: type[Request[ReplyT]]) -> _Mark[ReplyT]:
         setattr(method, _HANDLES, request)
         return method
 
-    return cast("_Mark[ReplyT]", mark)
+    return cast("_HandlerDecorator[ReplyT]", mark)
 
 
 @frozen
@@ -374,8 +374,8 @@ class Routes:
         if type(result) is Response:
             respond(connection, frame, result)
         elif route.is_async:
-            waiting: Awaitable[Any] = result
-            return waiting
+            pending_response: Awaitable[Any] = result
+            return pending_response
         else:
             assert type(result) is DeferredResponse, (
                 f"the handler for {route.request.__name__} returned {result!r}"
@@ -409,14 +409,14 @@ def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]]
     if missing:
         raise TypeError(f"no handler for {', '.join(missing)}")
     table = {
-        spelling.code: Route(
-            spelling.request,
-            spelling.decode,
-            methods[spelling.request],
-            inspect.iscoroutinefunction(methods[spelling.request]),
+        variant.code: Route(
+            variant.request,
+            variant.decode,
+            methods[variant.request],
+            inspect.iscoroutinefunction(methods[variant.request]),
         )
-        for spelling in spellings()
-        if spelling.request in methods
+        for variant in spellings()
+        if variant.request in methods
     }
     return Routes(table, fast_paths, bulk)
 

@@ -60,13 +60,13 @@ log = structlog.get_logger()
 RECEIVE_SIZE: Final = 512 * 1024  # the size of the shared receive buffer
 SEND_SIZE: Final = 1024 * 1024  # the maximum size of a joined send buffer, to limit copying
 SENDS_MAX: Final = 4  # per connection and flush, before waiting for the socket to be writable
-READY_MAX: Final = 256  # sockets per iteration
+READY_SOCKETS_MAX: Final = 256  # sockets per iteration
 ITERATIONS_MAX: Final = 16
 ITERATION_NS: Final = 16_000_000  # the maximum time before other tasks get to run
-QUEUED_NS: Final = 4_000_000  # the same, for an iteration that serves the fair queue
+QUEUED_ITERATION_NS: Final = 4_000_000  # the same, for an iteration that serves the fair queue
 SLICE_NS: Final = 250_000  # the time slice of one connection while others are waiting
-BULKY_BYTES: Final = 64 * 1024  # Responses above this size may be sent after smaller ones.
-SENDING_NS: Final = 3_000_000  # the time that one flush may spend on those large responses
+LARGE_RESPONSE_BYTES: Final = 64 * 1024  # Responses above this size may be sent after smaller ones.
+LARGE_FLUSH_NS: Final = 3_000_000  # the time that one flush may spend on those large responses
 
 
 class Server(ConnectionTable):
@@ -111,7 +111,7 @@ class Server(ConnectionTable):
         self._on_iteration_end = on_iteration_end or _do_nothing
         self._buffer = memoryview(mmap(-1, RECEIVE_SIZE, MAP_PRIVATE))  # Pages are mapped lazily.
         self._dirty: list[InboundConnection] = []
-        self._bulky: deque[InboundConnection] = deque()  # connections with large responses
+        self._large_senders: deque[InboundConnection] = deque()  # connections with large responses
         self._clock = self._host.monotonic_ns
         # The iteration ends when the CPU time reaches `_iteration_until_ns`. The CPU time is not
         # checked until the monotonic clock reaches `_iteration_checks_from_ns`.
@@ -152,35 +152,35 @@ class Server(ConnectionTable):
 
         Large responses that do not fit in this flush are completed shortly afterwards.
         """
-        if self._flushing or not (self._dirty or self._bulky or self._queue.waiting):
+        if self._flushing or not (self._dirty or self._large_senders or self._queue.waiting):
             return
         self._flushing = True
         try:
             while self._dirty:
                 dirty, self._dirty = self._dirty, []
                 for connection in dirty:
-                    if connection.out_bytes > BULKY_BYTES:
-                        self._bulky.append(connection)
+                    if connection.out_bytes > LARGE_RESPONSE_BYTES:
+                        self._large_senders.append(connection)
                     else:
-                        self._send_and_relieve(connection)
-            if self._bulky:
-                self._send_bulky(self._clock() + SENDING_NS)
+                        self._flush_connection(connection)
+            if self._large_senders:
+                self._send_large_responses(self._clock() + LARGE_FLUSH_NS)
         finally:
             self._flushing = False
-        if (self._bulky or self._queue.waiting) and not self._in_iteration:
+        if (self._large_senders or self._queue.waiting) and not self._in_iteration:
             self._wakeups.unpark()
 
-    def _send_bulky(self, until_ns: int) -> None:
-        while self._bulky:
-            self._send_and_relieve(self._bulky.popleft())
+    def _send_large_responses(self, until_ns: int) -> None:
+        while self._large_senders:
+            self._flush_connection(self._large_senders.popleft())
             if self._clock() >= until_ns:
                 return
 
-    def _send_and_relieve(self, connection: InboundConnection) -> None:
+    def _flush_connection(self, connection: InboundConnection) -> None:
         connection.dirty = False
         self._send(connection)
         if connection.counted_bytes or connection.out:
-            self._count(connection)
+            self._update_memory_use(connection)
         if connection.paused and not connection.queued and connection.can_resume():
             self._resume(connection)
         if self.closes_after_responses:
@@ -215,7 +215,7 @@ class Server(ConnectionTable):
                 for connection in self._established.values()
             ),
             accepted=self._accepted,
-            turned_away=self._turned_away,
+            turned_away=self._rejected,
             requests=self._requests,
             received_bytes=self._received_bytes,
             sent_bytes=self._sent_bytes,
@@ -227,7 +227,7 @@ class Server(ConnectionTable):
         """Serve the sockets that are ready."""
         iterations = 0
         while True:
-            ready = epoll.poll(0, READY_MAX)
+            ready = epoll.poll(0, READY_SOCKETS_MAX)
             if not ready:
                 iterations = 0
                 await self._host.wait_readable(epoll.fileno())
@@ -251,7 +251,7 @@ class Server(ConnectionTable):
                 self._iterate(())
             else:
                 self.flush()
-            if self._queue.waiting or self._bulky:
+            if self._queue.waiting or self._large_senders:
                 await trio.lowlevel.checkpoint()
             else:
                 await self._wakeups.park()
@@ -267,14 +267,14 @@ class Server(ConnectionTable):
                 if self._tick - connection.last_active_tick > ticks_max:
                     self.close(connection, "idle")
             self._close_overdue()
-            self._accept_again()
+            self._resume_accepting()
 
     async def _respond_later(
-        self, connection: InboundConnection, frame: Frame, answer: Awaitable[Any]
+        self, connection: InboundConnection, frame: Frame, response: Awaitable[Any]
     ) -> None:
         """Wait for an async handler, and send its response."""
         try:
-            result = await answer
+            result = await response
         except FailStop:
             raise
         except (Refused, Malformed) as error:
@@ -291,7 +291,7 @@ class Server(ConnectionTable):
         """Serve the ready sockets, or the connections in the fair queue if `ready` is empty."""
         self._in_iteration = True
         try:
-            limit_ns = ITERATION_NS if ready else QUEUED_NS
+            limit_ns = ITERATION_NS if ready else QUEUED_ITERATION_NS
             self._iteration_until_ns = self._host.cpu_ns() + limit_ns
             self._iteration_checks_from_ns = self._clock() + limit_ns
             if ready:
@@ -360,7 +360,7 @@ class Server(ConnectionTable):
         else:
             self._queue.forgive(connection)
         if connection.counted_bytes or connection.may_need_accounting():
-            self._count(connection)
+            self._update_memory_use(connection)
         if connection.backlog:
             self._pause(connection, queued=not connection.is_full())
         elif connection.paused:
@@ -459,8 +459,8 @@ class Server(ConnectionTable):
                 connection.defer_frames(frames[number:])
                 return
             self._serve_one(connection, frame)
-            if connection.out_bytes > BULKY_BYTES and not self._queue.waiting:
-                self._count(connection)
+            if connection.out_bytes > LARGE_RESPONSE_BYTES and not self._queue.waiting:
+                self._update_memory_use(connection)
                 self._send(connection)  # The client can read while the next response is built.
                 if connection.closed:
                     return
@@ -507,7 +507,7 @@ class Server(ConnectionTable):
             connection.unanswered_bytes += frame.size
             if self._overloaded and frame.size > COUNTED_MIN_BYTES:
                 raise Overloaded(self.budget)
-            waiting = self._routes.respond(connection, frame)
+            pending_response = self._routes.respond(connection, frame)
         except FailStop:
             raise
         except Overloaded as error:
@@ -516,11 +516,11 @@ class Server(ConnectionTable):
         except Exception as error:
             log_failure(connection, frame, error)
             return
-        if waiting is not None:
+        if pending_response is not None:
             assert self._nursery is not None
-            self._nursery.start_soon(self._respond_later, connection, frame, waiting)
+            self._nursery.start_soon(self._respond_later, connection, frame, pending_response)
 
-    def _count(self, connection: InboundConnection) -> None:
+    def _update_memory_use(self, connection: InboundConnection) -> None:
         """Charge the connection to the memory budget, and update the per-connection limits."""
         budget = self.budget
         if not connection.closed or connection.out:  # Skip connections that have been released.
@@ -531,19 +531,19 @@ class Server(ConnectionTable):
             if connection.unauthenticated:
                 self._count_unauthenticated(connection)
         if budget.exceeded:
-            self._make_room()
+            self._evict_for_memory()
         self._overloaded = budget.exceeded
         if budget.share_bytes != self._share_bytes:
             self._share_bytes = budget.share_bytes
             self.allowed.update(self.limits, budget.share_bytes)
 
-    def _make_room(self) -> None:
+    def _evict_for_memory(self) -> None:
         """Close the connections that have used the most memory for the longest time."""
         now_ns = self._clock()
-        holders = (
+        candidates = (
             (connection, connection.stalled_s(now_ns)) for connection in self._connections.values()
         )
-        for connection in self.budget.choose_victims(holders):
+        for connection in self.budget.choose_victims(candidates):
             self.close(connection, "the client used too much memory for too long", broken=True)
 
     # --- sending -------------------------------------------------------------------------------
@@ -597,8 +597,8 @@ class Server(ConnectionTable):
     def _close_all(self) -> None:
         """Send the remaining responses and close all sockets. The epoll set must still be open."""
         self.flush()
-        while self._bulky:
-            self._send_bulky(0)
+        while self._large_senders:
+            self._send_large_responses(0)
         for connection in list(self._connections.values()):
             self.close(connection, STOPPED)
         self.close_listeners()

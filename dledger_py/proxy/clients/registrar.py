@@ -35,10 +35,8 @@ from dledger_py.remoting.commands.heartbeats import (
 from dledger_py.remoting.wire.codes import OUR_VERSION, LanguageCode, RequestCode
 from dledger_py.remoting.wire.frame import Frame
 
-HEARTBEAT_S: Final = 30.0  # the same as in RocketMQ's clients
-CHECK_INTERVAL_S: Final = (
-    1.0  # the interval for detecting new members, lost connections and new permissions
-)
+HEARTBEAT_INTERVAL_S: Final = 30.0  # the same as in RocketMQ's clients
+CHECK_INTERVAL_S: Final = 1.0  # for new members, lost connections and permission changes
 BATCH_DELAY_S: Final = 0.05  # the delay for batching session changes
 
 
@@ -58,14 +56,14 @@ class SessionRegistrar:
     _sessions: Sessions
     _name_servers: NameServers
     _connections: Connections
-    _served: set[tuple[str, str]] = field(factory=set, init=False)
+    _active_members: set[tuple[str, str]] = field(factory=set, init=False)
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             while True:
                 if any(self._sessions):
-                    for member in self._members() - self._served:
-                        self._served.add(member)
+                    for member in self._members() - self._active_members:
+                        self._active_members.add(member)
                         nursery.start_soon(self._serve, *member)
                 await _wait_change(self._sessions.changed)
 
@@ -87,13 +85,13 @@ class SessionRegistrar:
                 for removed in registered.keys() - current.keys():
                     await connection.call(UnregisterClient(**removed._asdict()))
                 if trio.current_time() >= heartbeat_at:
-                    registered, heartbeat_at = {}, trio.current_time() + HEARTBEAT_S
+                    registered, heartbeat_at = {}, trio.current_time() + HEARTBEAT_INTERVAL_S
                 for membership, details in current.items():
                     if registered.get(membership) != details:
                         await self._send_heartbeat(connection, membership, *details)
                 registered = current
                 await _wait_change(changed)
-        self._served.remove((broker, address))
+        self._active_members.remove((broker, address))
 
     def _memberships(self, broker: str) -> _Memberships:
         memberships: _Memberships = {}

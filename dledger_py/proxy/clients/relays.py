@@ -146,7 +146,7 @@ class ClientRelays:
         verify = rpc.VerifyMessageCommand(
             nonce=secrets.token_hex(8), message=to_grpc_message(decode_record(frame.body))
         )
-        started = trio.current_time()
+        started_at = trio.current_time()
         command = rpc.TelemetryCommand(verify_message_command=verify)
         status = (await _send_command(session, verify.nonce, command)).status
         if status.code not in _RESULTS:
@@ -154,14 +154,14 @@ class ClientRelays:
         return ConsumeResult(
             consume_result=_RESULTS[status.code],
             remark="from gRPC client",
-            spent_time_mills=int((trio.current_time() - started) * 1000),
+            spent_time_mills=int((trio.current_time() - started_at) * 1000),
         )
 
     def _consumer(self, broker: str, group: str, client_id: str | None) -> Session:
         for session in self.proxy.sessions:
             caller, consumer = session.caller, session.consumer
-            is_named = consumer and (consumer.group_name, caller.client_id) == (group, client_id)
-            if is_named and caller.may(on_group(group, SUB), broker):
+            is_match = consumer and (consumer.group_name, caller.client_id) == (group, client_id)
+            if is_match and caller.may(on_group(group, SUB), broker):
                 return session
         raise Refused(f"The Consumer <{group}> <{client_id}> not online")
 
@@ -169,12 +169,12 @@ class ClientRelays:
 async def _send_command(
     session: Session, nonce: str, command: rpc.TelemetryCommand
 ) -> rpc.TelemetryCommand:
-    session.awaited[nonce], responses = trio.open_memory_channel[rpc.TelemetryCommand](1)
+    session.pending_commands[nonce], responses = trio.open_memory_channel[rpc.TelemetryCommand](1)
     try:
         await session.call.send(command.SerializeToString())
         return await responses.receive()
     finally:
-        session.awaited.pop(nonce, None)
+        session.pending_commands.pop(nonce, None)
 
 
 def _refusal(status: pb.Status) -> Refused:

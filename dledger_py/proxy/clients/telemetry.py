@@ -27,7 +27,7 @@ settings arrive before all of its routes.
 
 SETTINGS_BYTES_MAX: Final = 256 * 1024  # This fits `TOPICS_MAX` long topic names with filters.
 
-_SENT_AS_STATUS: Final = frozenset(
+_IN_BAND_ERROR_CODES: Final = frozenset(
     {pb.UNAUTHORIZED, pb.TOO_MANY_REQUESTS, pb.NOT_IMPLEMENTED, pb.UNRECOGNIZED_CLIENT_TYPE}
 )
 """The errors that are sent as a status inside the response. Such a status makes the Node.js client
@@ -49,7 +49,7 @@ class Telemetry:
             while await self._handle_next(session):
                 pass
         except ProxyError as error:
-            if error.code in _SENT_AS_STATUS:
+            if error.code in _IN_BAND_ERROR_CODES:
                 raise
             is_invalid = error.code < pb.INTERNAL_ERROR
             raise GrpcError(
@@ -96,8 +96,8 @@ class Telemetry:
             await self._handle_settings(session, command.settings)
         elif kind:  # Accept any kind, since Node.js puts verification results in the wrong field.
             nonce = getattr(getattr(command, kind), "nonce", "")
-            if waiting := session.awaited.pop(nonce, None):
-                waiting.send_nowait(command)
+            if response_channel := session.pending_commands.pop(nonce, None):
+                response_channel.send_nowait(command)
         return True
 
     async def _handle_settings(self, session: Session, settings: pb.Settings) -> None:
@@ -112,9 +112,11 @@ class Telemetry:
             combined = session.topics | topics
             session.topics = combined if len(combined) <= TOPICS_MAX else topics
         elif settings.HasField("subscription"):
-            consumer = _consumer_of(caller, settings)
-            subscribed = [subscription.topic for subscription in consumer.subscription_data_set]
-            group = await metadata.ensure_consumer_group(consumer.group_name, subscribed)
+            consumer = _to_consumer_data(caller, settings)
+            subscribed_topics = [
+                subscription.topic for subscription in consumer.subscription_data_set
+            ]
+            group = await metadata.ensure_consumer_group(consumer.group_name, subscribed_topics)
             client_settings.complete_for_consumer(settings, group)
             session.consumer = _with_version(consumer, self.proxy.brokers.clocks.now_ms())
         else:
@@ -129,15 +131,17 @@ class Telemetry:
         await session.call.send(response.SerializeToString())
 
 
-def _consumer_of(caller: Caller, settings: pb.Settings) -> ConsumerData:
+def _to_consumer_data(caller: Caller, settings: pb.Settings) -> ConsumerData:
     subscriptions = (
         client_settings.to_subscription(caller.topic(entry.topic, SUB), entry.expression)
         for entry in settings.subscription.subscriptions
     )
-    is_pushed = settings.client_type == pb.PUSH_CONSUMER
+    is_push_consumer = settings.client_type == pb.PUSH_CONSUMER
     return ConsumerData(
         group_name=caller.group(settings.subscription.group),
-        consume_type=ConsumeType.CONSUME_PASSIVELY if is_pushed else ConsumeType.CONSUME_ACTIVELY,
+        consume_type=ConsumeType.CONSUME_PASSIVELY
+        if is_push_consumer
+        else ConsumeType.CONSUME_ACTIVELY,
         subscription_data_set=tuple(subscriptions),
     )
 

@@ -20,7 +20,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.client.transport.retry import CALL_TIMEOUT_S
-from dledger_py.proxy.brokers import RESERVE_S
+from dledger_py.proxy.brokers import DEADLINE_MARGIN_S
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import LONG_POLLING_S
 from dledger_py.proxy.consume.assignments import readable_queues
@@ -34,12 +34,12 @@ from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.pop import Notification
 
 HOLD_S: Final = 3.0  # This also determines how soon a dead member is detected.
-ROUND_S_MIN: Final = 0.05  # Notifications ignore filters, so pops may keep finding nothing.
-REFUSED_PAUSE_S: Final = 0.25  # used if the broker rejects notification requests
+POLL_INTERVAL_S_MIN: Final = 0.05  # Notifications ignore filters, so pops may keep finding nothing.
+FALLBACK_POLL_INTERVAL_S: Final = 0.25  # used if the broker rejects notification requests
 ROUTE_S: Final = 2.0  # how often added or removed broker groups are detected
-RESPONSE_RESERVE_S: Final = 0.5  # the time that is reserved before the deadline for the response
+RESPONSE_MARGIN_S: Final = 0.5  # the time that is reserved before the deadline for the response
 REQUEST_TIMEOUT_S: Final = 3.0  # the clients' default, used if a client's settings are unknown
-SHORTENED_S_MIN: Final = 5.0  # A deadline may shorten the requested wait, but not below this.
+SHORTENED_WAIT_S_MIN: Final = 5.0  # A deadline may shorten the requested wait, but not below this.
 
 
 class _WaitListKey(NamedTuple):
@@ -57,7 +57,7 @@ class _WaitList:
     brokers: Collection[str] = ()
     receives: dict[Receive, None] = field(factory=dict)
     """The waiting receives, in order of arrival."""
-    watched: set[str] = field(factory=set)
+    watched_brokers: set[str] = field(factory=set)
     """The broker groups for which a `ReceivePolls._watch` task is running."""
 
     def next_for(self, broker: str) -> Receive | None:
@@ -156,7 +156,7 @@ class ReceivePolls:
 
     async def _maintain(self, key: _WaitListKey, wait_list: _WaitList) -> None:
         """Keep a wait list's broker groups up to date, and remove the list once it is unused."""
-        while wait_list.receives or wait_list.watched:
+        while wait_list.receives or wait_list.watched_brokers:
             await trio.sleep(ROUTE_S)
             if wait_list.receives and key.assigned_broker is None:
                 with suppress(ProxyError):  # The pops report a deleted or unreadable topic.
@@ -167,20 +167,20 @@ class ReceivePolls:
     def _watch_all(self, wait_list: _WaitList, brokers: Collection[str]) -> None:
         wait_list.brokers = brokers
         for broker in brokers:
-            if broker not in wait_list.watched:
-                wait_list.watched.add(broker)
+            if broker not in wait_list.watched_brokers:
+                wait_list.watched_brokers.add(broker)
                 self.proxy.nursery.start_soon(self._watch, wait_list, broker)
 
     async def _watch(self, wait_list: _WaitList, broker: str) -> None:
         """Schedule a pop for one waiting receive after each notification from the broker group."""
         while broker in wait_list.brokers and (receive := wait_list.next_for(broker)):
-            started = trio.current_time()
+            started_at = trio.current_time()
             await self._wait_notified(receive.poll, broker)
             if receive := wait_list.next_for(broker):
                 await receive.schedule(broker).wait()
                 if not receive.is_closed:
-                    await trio.sleep_until(started + ROUND_S_MIN)
-        wait_list.watched.remove(broker)
+                    await trio.sleep_until(started_at + POLL_INTERVAL_S_MIN)
+        wait_list.watched_brokers.remove(broker)
 
     async def _wait_notified(self, poll: Poll, broker: str) -> None:
         try:
@@ -199,7 +199,7 @@ class ReceivePolls:
             if not is_refused:
                 self.pops.suspect(broker)
         if is_refused:
-            await trio.sleep(REFUSED_PAUSE_S)
+            await trio.sleep(FALLBACK_POLL_INTERVAL_S)
 
 
 def polling_end(
@@ -213,9 +213,9 @@ def polling_end(
     """
     now, wait_s = trio.current_time(), float(LONG_POLLING_S)
     if request.HasField("long_polling_timeout"):
-        requested = request.long_polling_timeout
-        wait_s = min(wait_s, requested.seconds + requested.nanos / 1e9)
-        if max(0, caller.deadline - now) < min(wait_s, SHORTENED_S_MIN):
+        requested_timeout = request.long_polling_timeout
+        wait_s = min(wait_s, requested_timeout.seconds + requested_timeout.nanos / 1e9)
+        if max(0, caller.deadline - now) < min(wait_s, SHORTENED_WAIT_S_MIN):
             supports_code = caller.metadata.get("x-mq-client-version", "") >= "5.0.3"
             raise ProxyError(
                 pb.ILLEGAL_POLLING_TIME if supports_code else pb.BAD_REQUEST,
@@ -227,7 +227,7 @@ def polling_end(
         # half of that timeout is reserved for the response.
         remaining_s = caller.deadline - now
         wait_s = min(wait_s, remaining_s - min(_request_timeout_s(session), remaining_s) / 2)
-    return max(now, min(now + wait_s, caller.deadline - RESPONSE_RESERVE_S))
+    return max(now, min(now + wait_s, caller.deadline - RESPONSE_MARGIN_S))
 
 
 def _request_timeout_s(session: Session | None) -> float:
@@ -237,11 +237,11 @@ def _request_timeout_s(session: Session | None) -> float:
     return timeout.seconds + timeout.nanos / 1e9
 
 
-def hold_ms(until: float) -> int:
+def suspend_timeout_ms(until: float) -> int:
     """Return how long a broker may suspend the next request of a long poll."""
     return max(0, math.ceil(1000 * min(HOLD_S, until - trio.current_time())))
 
 
 def is_out_of_time(caller: Caller, until: float) -> bool:
     """Check whether a long poll has too little time left for another attempt."""
-    return trio.current_time() >= min(caller.deadline - RESERVE_S, until + CALL_TIMEOUT_S)
+    return trio.current_time() >= min(caller.deadline - DEADLINE_MARGIN_S, until + CALL_TIMEOUT_S)

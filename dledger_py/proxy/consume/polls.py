@@ -11,7 +11,7 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py.client.transport.retry import CALL_TIMEOUT_S
-from dledger_py.proxy.brokers import RESERVE_S
+from dledger_py.proxy.brokers import DEADLINE_MARGIN_S
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.consume.receipts import Delivery
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -163,7 +163,7 @@ class Receive:
         # receive would otherwise fail.
         ends_at = (poll.until + poll.caller.deadline) / 2
         if not self._has_response:
-            ends_at = max(ends_at, poll.caller.deadline - RESERVE_S)
+            ends_at = max(ends_at, poll.caller.deadline - DEADLINE_MARGIN_S)
         return min(ends_at, poll.until + CALL_TIMEOUT_S)
 
     def check_errors(self) -> None:

@@ -28,14 +28,18 @@ from dledger_py.remoting.wire.schema import Malformed
 PATIENCE_S_MIN: Final = 0.2  # This is much longer than a commit, so pops rarely overlap.
 PATIENCE_S_MAX: Final = 1.0  # A broker group with slower pops is treated as unavailable.
 
-_POPPED: Final = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL)
+_POP_RESPONSE_CODES: Final = (
+    ResponseCode.SUCCESS,
+    ResponseCode.POLLING_TIMEOUT,
+    ResponseCode.POLLING_FULL,
+)
 
 
 @define
 class _Health:
     """The recent responsiveness of one broker group."""
 
-    patience_s: float = PATIENCE_S_MIN
+    hedge_delay_s: float = PATIENCE_S_MIN
     """How long a receive waits for a pop before it tries the next broker group. The delay adapts to
     the duration of recent pops. Otherwise, the other broker groups would always respond first, and
     messages in a group with a slow disk would never be consumed.
@@ -83,7 +87,7 @@ class PopSender:
         self.proxy.nursery.start_soon(self._pop_with_retries, receive, broker)
         if self._is_avoided(broker, receive.poll.brokers):
             return
-        overdue_at = trio.current_time() + health.patience_s
+        overdue_at = trio.current_time() + health.hedge_delay_s
         receive.is_busy = True
         while broker in receive.in_flight and not receive.is_closed:
             if trio.current_time() >= overdue_at:
@@ -137,9 +141,11 @@ class PopSender:
 
         **Raises** ProxyError if the request fails.
         """
-        started = trio.current_time()
+        started_at = trio.current_time()
         try:
-            reply = await self.proxy.brokers.attempt(poll.caller, broker, request, accept=_POPPED)
+            reply = await self.proxy.brokers.attempt(
+                poll.caller, broker, request, accept=_POP_RESPONSE_CODES
+            )
             if reply.code == ResponseCode.POLLING_FULL:
                 raise ProxyError(pb.TOO_MANY_REQUESTS, "polling full")
             deliveries = list(parse_deliveries(broker, request, reply))
@@ -151,6 +157,6 @@ class PopSender:
                 raise
             return []
         if deliveries:  # An empty pop needs no commit, so its duration is not representative.
-            patience_s = max(PATIENCE_S_MIN, 2 * (trio.current_time() - started))
-            self._health[broker].patience_s = min(patience_s, PATIENCE_S_MAX)
+            hedge_delay_s = max(PATIENCE_S_MIN, 2 * (trio.current_time() - started_at))
+            self._health[broker].hedge_delay_s = min(hedge_delay_s, PATIENCE_S_MAX)
         return deliveries

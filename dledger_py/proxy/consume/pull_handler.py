@@ -17,10 +17,10 @@ from dledger_py.proxy.client_settings import RECEIVE_BATCH, to_subscription
 from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.consume.long_polls import (
     HOLD_S,
-    ROUND_S_MIN,
-    hold_ms,
+    POLL_INTERVAL_S_MIN,
     is_out_of_time,
     polling_end,
+    suspend_timeout_ms,
 )
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.messages import to_grpc_message
@@ -46,7 +46,7 @@ from dledger_py.remoting.wire.message import decode_records
 from dledger_py.remoting.wire.properties import TAGS
 
 _NOT_FOUND: Final = pb.Status(code=pb.MESSAGE_NOT_FOUND, message="no new message")
-_MOVED: Final = pb.Status(code=pb.ILLEGAL_OFFSET, message="the offset is not in the queue")
+_OFFSET_MOVED: Final = pb.Status(code=pb.ILLEGAL_OFFSET, message="the offset is not in the queue")
 
 
 @define(eq=False)
@@ -59,7 +59,7 @@ class PullMessageHandler:
         """Stream a status, the messages, and the offset for the next pull."""
         until = polling_end(caller, request, self.proxy.sessions.get(caller))
         group = caller.group(request.group)
-        broker, topic, queue_id = await self._queue(caller, request.message_queue)
+        broker, topic, queue_id = await self._resolve_queue(caller, request.message_queue)
         subscription = to_subscription(topic, request.filter_expression)
         pull = PullMessage(
             consumer_group=group,
@@ -77,7 +77,7 @@ class PullMessageHandler:
             for record in decode_records(reply.body)
             if not tags or record.property(TAGS) in tags
         ]
-        empty_status = _MOVED if reply.code == ResponseCode.PULL_OFFSET_MOVED else _NOT_FOUND
+        empty_status = _OFFSET_MOVED if reply.code == ResponseCode.PULL_OFFSET_MOVED else _NOT_FOUND
         first = rpc.PullMessageResponse(status=OK if messages else empty_status)
         last = rpc.PullMessageResponse(next_offset=reply.header.next_begin_offset)
         for response in (first, *messages, last):
@@ -87,7 +87,7 @@ class PullMessageHandler:
         self, caller: Caller, request: rpc.UpdateOffsetRequest
     ) -> rpc.UpdateOffsetResponse:
         group, offset = caller.group(request.group), _checked_offset(request.offset)
-        broker, topic, queue_id = await self._queue(caller, request.message_queue)
+        broker, topic, queue_id = await self._resolve_queue(caller, request.message_queue)
         update = UpdateConsumerOffset(
             consumer_group=group, topic=topic, queue_id=queue_id, commit_offset=offset
         )
@@ -98,7 +98,7 @@ class PullMessageHandler:
         self, caller: Caller, request: rpc.GetOffsetRequest
     ) -> rpc.GetOffsetResponse:
         group = caller.group(request.group)
-        broker, topic, queue_id = await self._queue(caller, request.message_queue)
+        broker, topic, queue_id = await self._resolve_queue(caller, request.message_queue)
         query = QueryConsumerOffset(
             consumer_group=group, topic=topic, queue_id=queue_id, set_zero_if_not_found=False
         )
@@ -118,7 +118,7 @@ class PullMessageHandler:
         The request is signed with the server's credentials, because brokers require the Get
         permission for it, whereas this gRPC call requires only Sub.
         """
-        broker, topic, queue_id = await self._queue(caller, request.message_queue)
+        broker, topic, queue_id = await self._resolve_queue(caller, request.message_queue)
         if not caller.may(on_topic(topic, SUB), broker):
             raise ProxyError(
                 pb.UNAUTHORIZED, f"access denied: no Sub permission on {topic!r} at {broker}"
@@ -141,7 +141,7 @@ class PullMessageHandler:
         reply = await self.proxy.brokers.call(self.proxy.brokers.as_server(), broker, query)
         return rpc.QueryOffsetResponse(status=OK, offset=reply.header.offset)
 
-    async def _queue(self, caller: Caller, queue: pb.MessageQueue) -> tuple[str, str, int]:
+    async def _resolve_queue(self, caller: Caller, queue: pb.MessageQueue) -> tuple[str, str, int]:
         """Check that a queue is readable, and return its broker group, topic and queue id."""
         topic, broker = caller.topic(queue.topic, SUB), queue.broker.name
         data = readable_queues(await self.proxy.metadata.topic(topic)).get(broker)
@@ -155,8 +155,8 @@ class PullMessageHandler:
         self, caller: Caller, broker: str, pull: PullMessage, until: float
     ) -> Reply[PullReply]:
         while True:
-            started = trio.current_time()
-            pull = evolve(pull, suspend_timeout_millis=hold_ms(until))
+            started_at = trio.current_time()
+            pull = evolve(pull, suspend_timeout_millis=suspend_timeout_ms(until))
             try:
                 reply = await self.proxy.brokers.attempt(
                     caller, broker, pull, accept=PULL_CODES, wait_s=HOLD_S
@@ -166,7 +166,7 @@ class PullMessageHandler:
             except Transient:
                 if is_out_of_time(caller, until):
                     raise
-            await trio.sleep_until(started + ROUND_S_MIN)
+            await trio.sleep_until(started_at + POLL_INTERVAL_S_MIN)
 
 
 def _checked_offset(offset: int) -> int:

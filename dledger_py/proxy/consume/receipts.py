@@ -38,7 +38,11 @@ from dledger_py.remoting.wire.message import Record, decode_records
 INVISIBLE_MS_MAX: Final = 12 * 3_600_000  # the brokers' limit
 HANDLE_CHARS_MAX: Final = 512  # enough for seven numbers and a broker name
 
-_GONE: Final = (ResponseCode.NO_MESSAGE, ResponseCode.MESSAGE_ILLEGAL, ResponseCode.TOPIC_NOT_EXIST)
+_NOT_FOUND_CODES: Final = (
+    ResponseCode.NO_MESSAGE,
+    ResponseCode.MESSAGE_ILLEGAL,
+    ResponseCode.TOPIC_NOT_EXIST,
+)
 """The codes which mean that the message, its queue or its topic does not exist. They become
 INVALID_RECEIPT_HANDLE (40013), because clients retry forever on any other status.
 """
@@ -91,12 +95,14 @@ class ReceiptHandle:
         handle = self.handle
         request = AckMessage(
             consumer_group=self.group,
-            topic=self._stored_in,
+            topic=self._storage_topic,
             queue_id=handle.queue_id,
             extra_info=handle.encode(),
             offset=handle.offset,
         )
-        if (await brokers.call(caller, handle.broker_name, request, accept=(0, *_GONE))).code:
+        if (
+            await brokers.call(caller, handle.broker_name, request, accept=(0, *_NOT_FOUND_CODES))
+        ).code:
             raise Expired
 
     async def change(
@@ -109,7 +115,7 @@ class ReceiptHandle:
         handle = self.handle
         request = ChangeInvisibleTime(
             consumer_group=self.group,
-            topic=self._stored_in,
+            topic=self._storage_topic,
             queue_id=handle.queue_id,
             extra_info=handle.encode(),
             offset=handle.offset,
@@ -119,7 +125,7 @@ class ReceiptHandle:
         try:
             pop_ms = (await brokers.call(caller, handle.broker_name, request)).header.pop_time
         except ProxyError as error:
-            if error.broker_code in _GONE:
+            if error.broker_code in _NOT_FOUND_CODES:
                 raise Expired from error
             raise
         if pop_ms == handle.pop_ms:  # An ordered message keeps its original pop time.
@@ -144,7 +150,7 @@ class ReceiptHandle:
         await self.ack(brokers, caller)
 
     @property
-    def _stored_in(self) -> str:
+    def _storage_topic(self) -> str:
         if self.topic.startswith(RETRY_PREFIX):
             return self.topic
         return self.handle.real_topic(self.group, self.topic)

@@ -33,7 +33,7 @@ from dledger_py.remoting.wire.properties import TAGS
 
 INVISIBLE_MS_MIN: Final = 10_000  # the same as in Apache's proxy
 
-_FOUND: Final = rpc.ReceiveMessageResponse(status=OK).SerializeToString()
+_OK_RESPONSE: Final = rpc.ReceiveMessageResponse(status=OK).SerializeToString()
 
 
 @define(eq=False)
@@ -53,7 +53,7 @@ class ReceiveMessageHandler:
             await self._pop_into(caller, request, popped)
             if request.auto_renew:
                 self.renewals.begin(caller, (delivery.receipt for delivery in popped))
-            await call.send(_FOUND)
+            await call.send(_OK_RESPONSE)
             for delivery in popped:
                 await call.send(_encode(delivery, is_renewed=request.auto_renew))
             await call.send(self._delivery_time())
@@ -73,7 +73,7 @@ class ReceiveMessageHandler:
         self, caller: Caller, request: rpc.ReceiveMessageRequest, popped: list[Delivery]
     ) -> None:
         """Pop messages and add them to `popped`, so the caller can release them after an error."""
-        poll = await self._plan(caller, request)
+        poll = await self._build_poll(caller, request)
         while batch := await self.polls.take(poll):
             popped += batch.deliveries
             retries_max = max(0, batch.config.retry_max_times)
@@ -90,7 +90,7 @@ class ReceiveMessageHandler:
                 raise ProxyError(pb.MESSAGE_NOT_FOUND, "no match message")
         raise ProxyError(pb.MESSAGE_NOT_FOUND, "no new message")
 
-    async def _plan(self, caller: Caller, request: rpc.ReceiveMessageRequest) -> Poll:
+    async def _build_poll(self, caller: Caller, request: rpc.ReceiveMessageRequest) -> Poll:
         """Validate the request in the same order as Apache's proxy, and build its `Poll`."""
         self.proxy.sessions.check_supported(caller)
         until = polling_end(caller, request, self.proxy.sessions.get(caller))

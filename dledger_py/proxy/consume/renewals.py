@@ -28,7 +28,7 @@ INVISIBLE_MS: Final = 60_000
 RENEW_AFTER_S: Final = 35.0  # This leaves time for an election.
 SILENT_S: Final = 32.0  # three missed heartbeats
 LEASE_S_MAX: Final = 3 * 3600.0
-SCAN_S: Final = 2.0
+SCAN_INTERVAL_S: Final = 2.0
 LAST_ACKS_MS: Final = 1_000  # Acknowledgements may still be in flight at client shutdown.
 LEASES_MAX: Final = 100_000  # A broker group tracks at most this many changed invisible times.
 CONCURRENT_REQUESTS_MAX: Final = 32  # per client
@@ -56,7 +56,7 @@ class Renewals:
     proxy: ProxyContext
     count: int = field(default=0, init=False)
     _consumers: dict[tuple[str, str], _Consumer] = field(factory=dict, init=False)
-    _busy: set[tuple[_Consumer, str]] = field(factory=set, init=False)
+    _in_progress: set[tuple[_Consumer, str]] = field(factory=set, init=False)
     """The renewals in progress. They are tracked per broker group, so an unavailable group does not
     delay the others.
     """
@@ -129,7 +129,7 @@ class Renewals:
     async def run(self) -> None:
         """Renew leases as they become due, until cancelled."""
         while True:
-            await trio.sleep(SCAN_S)
+            await trio.sleep(SCAN_INTERVAL_S)
             self.start_due(self.proxy.nursery, trio.current_time())
 
     def start_due(self, nursery: trio.Nursery, now: float) -> None:
@@ -144,8 +144,8 @@ class Renewals:
                 elif lease.renew_at <= now:
                     due.setdefault(receipt.handle.broker_name, []).append(receipt)
             for broker, receipts in due.items():
-                if (consumer, broker) not in self._busy:
-                    self._busy.add((consumer, broker))
+                if (consumer, broker) not in self._in_progress:
+                    self._in_progress.add((consumer, broker))
                     nursery.start_soon(self._renew_all, consumer, broker, receipts)
 
     async def _renew_all(self, consumer: _Consumer, broker: str, due: list[ReceiptHandle]) -> None:
@@ -153,7 +153,7 @@ class Renewals:
         async with trio.open_nursery() as nursery:
             for _ in due[:CONCURRENT_REQUESTS_MAX]:
                 nursery.start_soon(self._renew, consumer, remaining)
-        self._busy.remove((consumer, broker))
+        self._in_progress.remove((consumer, broker))
 
     async def _renew(self, consumer: _Consumer, remaining: Iterator[ReceiptHandle]) -> None:
         for receipt in remaining:

@@ -36,9 +36,9 @@ from dledger_py.remoting.wire.codes import RequestCode
 MESSAGES_MAX: Final = 1024  # per request, since each message may need a task
 HANDLE_CHARS_MAX: Final = 2048  # the brokers' limit
 
-_SEND: Final = int(RequestCode.SEND_MESSAGE_V2)
-_NEW_QUEUES: Final = str(DEFAULT_TOPIC_QUEUES)
-_ONE_OK: Final = rpc.SendMessageResponse(
+_SEND_CODE: Final = int(RequestCode.SEND_MESSAGE_V2)
+_DEFAULT_QUEUE_COUNT: Final = str(DEFAULT_TOPIC_QUEUES)
+_SINGLE_OK_RESPONSE: Final = rpc.SendMessageResponse(
     status=OK, entries=[rpc.SendResultEntry(status=OK)]
 ).SerializeToString()
 """A serialised success response for one message. Parsing it is cheaper than building a new one."""
@@ -73,8 +73,8 @@ class SendMessageHandler:
         topic = await self.proxy.metadata.topic(caller.topic(first.topic, PUB))
         if len(messages) > 1:
             return await self._send_all(caller, topic, messages)
-        response = rpc.SendMessageResponse.FromString(_ONE_OK)
-        send = self._checked(caller, topic, first, response.entries[0])
+        response = rpc.SendMessageResponse.FromString(_SINGLE_OK_RESPONSE)
+        send = self._validate(caller, topic, first, response.entries[0])
         await self._store(caller, topic, send)
         return response
 
@@ -84,7 +84,7 @@ class SendMessageHandler:
         """Cancel the delivery of a delayed message."""
         topic = await self.proxy.metadata.topic(caller.topic(request.topic, PUB))
         topic.check_type("DELAY")
-        broker = _broker_in(request.recall_handle)
+        broker = _parse_broker_name(request.recall_handle)
         if broker not in topic.queues:
             raise ProxyError(pb.INTERNAL_SERVER_ERROR, "recall handle is invalid")
         recall = RecallMessage(topic=topic.name, recall_handle=request.recall_handle)
@@ -101,7 +101,7 @@ class SendMessageHandler:
         for number, message in enumerate(messages):
             if message.topic != messages[0].topic:
                 raise ProxyError(pb.MESSAGE_CORRUPTED, "topic in message is not same")
-            send = self._checked(caller, topic, message, response.entries.add(status=OK))
+            send = self._validate(caller, topic, message, response.entries.add(status=OK))
             sequences.setdefault(send.properties.get(props.SHARDING_KEY, number), []).append(send)
         async with trio.open_nursery() as nursery:
             for sends in sequences.values():
@@ -119,12 +119,12 @@ class SendMessageHandler:
                 return
 
     async def _store(self, caller: Caller, topic: Topic, send: _Send) -> None:
-        broker, queue_id = self._queue(topic, send.properties.get(props.SHARDING_KEY))
+        broker, queue_id = self._choose_queue(topic, send.properties.get(props.SHARDING_KEY))
         fields = {  # `commands.send.LETTERS` defines these keys.
             "a": topic.name,
             "b": topic.name,
             "c": DEFAULT_TOPIC,
-            "d": _NEW_QUEUES,
+            "d": _DEFAULT_QUEUE_COUNT,
             "e": str(queue_id),
             "f": str(send.sys_flag),
             "g": str(send.born_ms),
@@ -134,7 +134,7 @@ class SendMessageHandler:
         is_half = send.sys_flag & records.TRANSACTION_PREPARED
         if is_half:
             self.proxy.sessions.add_topic(caller, topic.name)
-        response = await self.proxy.brokers.exchange(caller, broker, _SEND, fields, send.body)
+        response = await self.proxy.brokers.exchange(caller, broker, _SEND_CODE, fields, send.body)
         if response.code:
             raise to_proxy_error(response)
         entry = send.entry
@@ -147,7 +147,7 @@ class SendMessageHandler:
             half = HalfLocation(broker=broker, offset=entry.offset, position=position)
             self.transactions.remember(topic.name, entry.transaction_id, half)
 
-    def _checked(
+    def _validate(
         self, caller: Caller, topic: Topic, message: pb.Message, entry: rpc.SendResultEntry
     ) -> _Send:
         body, system = message.body, message.system_properties
@@ -166,16 +166,16 @@ class SendMessageHandler:
             sys_flag |= records.TRANSACTION_PREPARED
         return _Send(body, properties, sys_flag, milliseconds(system.born_timestamp), entry)
 
-    def _queue(self, topic: Topic, group: str | None) -> tuple[str, int]:
+    def _choose_queue(self, topic: Topic, group: str | None) -> tuple[str, int]:
         queues = topic.writable
         if not queues:
             raise ProxyError(pb.FORBIDDEN, "no writable queue")
         if group:
             return queues[consistent_hash(records.tags_code(group), len(queues))]
-        turn, has_leader = next(topic.turns), self.proxy.brokers.has_leader
+        counter, has_leader = next(topic.round_robin_counter), self.proxy.brokers.has_leader
         if len(topic.queues) > 1 and not all(map(has_leader, topic.queues)):
             queues = tuple(queue for queue in queues if has_leader(queue[0])) or queues
-        return queues[turn % len(queues)]
+        return queues[counter % len(queues)]
 
 
 def consistent_hash(key: int, buckets: int) -> int:
@@ -188,7 +188,7 @@ def consistent_hash(key: int, buckets: int) -> int:
     return bucket
 
 
-def _broker_in(recall_handle: str) -> str:
+def _parse_broker_name(recall_handle: str) -> str:
     """Return the broker name in a recall handle, or an empty string if the handle is invalid."""
     if len(recall_handle) <= HANDLE_CHARS_MAX:
         with suppress(ValueError, IndexError):

@@ -24,7 +24,7 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import decode_records
 
-REMEMBERED_MAX: Final = 10_000  # Older locations are looked up on the brokers.
+CACHED_LOCATIONS_MAX: Final = 10_000  # Older locations are looked up on the brokers.
 CANDIDATES_MAX: Final = 32  # the maximum number of results in a lookup by message id
 
 _OUTCOMES: Final = {pb.COMMIT: COMMIT, pb.ROLLBACK: ROLLBACK}
@@ -49,7 +49,7 @@ class TransactionHandler:
     def remember(self, topic: str, transaction_id: str, half: HalfLocation) -> None:
         if len(transaction_id) <= ID_CHARS_MAX:
             self._half_locations[topic, transaction_id] = half
-        if len(self._half_locations) > REMEMBERED_MAX:
+        if len(self._half_locations) > CACHED_LOCATIONS_MAX:
             del self._half_locations[next(iter(self._half_locations))]
 
     async def end(

@@ -10,7 +10,7 @@ from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Reply, Request
 
 
-def _customized() -> dict[str, Any]:
+def _default_retry_policy() -> dict[str, Any]:
     return {"type": "CUSTOMIZED"}
 
 
@@ -29,7 +29,7 @@ class GroupConfig:
     consume_message_orderly: bool = False
     retry_queue_nums: Int32 = 1
     retry_max_times: Int32 = 16
-    group_retry_policy: Mapping[str, Any] = Factory(_customized)
+    group_retry_policy: Mapping[str, Any] = Factory(_default_retry_policy)
     broker_id: int = 0
     which_broker_when_consume_slowly: int = 1
     notify_consumer_ids_changed_enable: bool = True

@@ -181,8 +181,8 @@ def _make_reader(kind: Any) -> _Reader:
         return _array_reader(get_args(kind)[0])
     if origin in (Mapping, dict) or (isinstance(origin, type) and issubclass(origin, Mapping)):
         return _map_reader(*get_args(kind))
-    if kind in _SIMPLE:
-        return _SIMPLE[kind]
+    if kind in _SCALAR_READERS:
+        return _SCALAR_READERS[kind]
     if isinstance(kind, type) and issubclass(kind, IntEnum):
         return _enum_reader(kind)
     return _record_reader(kind)
@@ -201,19 +201,19 @@ def _record_reader(kind: type) -> _Reader:
         for field in attrs.fields(kind)
     ]
 
-    def read(value: Any, where: str) -> Any:
-        members = _object(value, where)
+    def read(value: Any, path: str) -> Any:
+        members = _object(value, path)
         arguments = {}
         for attribute, name, other_name, required, read_member in fields:
             member = members.get(name)
             if member is None and other_name:
                 member = members.get(other_name)
             if member is not None:
-                member = read_member(member, f"{where}.{name}")
+                member = read_member(member, f"{path}.{name}")
             if member is not None:
                 arguments[attribute] = member
             elif required:
-                raise MalformedBody(f"{where}.{name} is missing")
+                raise MalformedBody(f"{path}.{name} is missing")
         return kind(**arguments)
 
     return read
@@ -222,10 +222,10 @@ def _record_reader(kind: type) -> _Reader:
 def _array_reader(kind: Any) -> _Reader:
     read_item = _reader(kind)
 
-    def read(value: Any, where: str) -> tuple[Any, ...]:
+    def read(value: Any, path: str) -> tuple[Any, ...]:
         if not isinstance(value, list):
-            raise MalformedBody(f"{where} must be an array")
-        return tuple([read_item(item, where) for item in value if item is not None])
+            raise MalformedBody(f"{path} must be an array")
+        return tuple([read_item(item, path) for item in value if item is not None])
 
     return read
 
@@ -234,10 +234,10 @@ def _map_reader(key_kind: Any, value_kind: Any) -> _Reader:
     read_value = _reader(value_kind)
     read_key = _reader(key_kind)
 
-    def read(value: Any, where: str) -> dict[Any, Any]:
+    def read(value: Any, path: str) -> dict[Any, Any]:
         return {
-            read_key(key, where): read_value(item, f"{where}[{key[:60]}]")
-            for key, item in _object(value, where).items()
+            read_key(key, path): read_value(item, f"{path}[{key[:60]}]")
+            for key, item in _object(value, path).items()
             if item is not None
         }
 
@@ -247,74 +247,74 @@ def _map_reader(key_kind: Any, value_kind: Any) -> _Reader:
 def _enum_reader(kind: type[IntEnum]) -> _Reader:
     values = frozenset(map(int, kind))
 
-    def read(value: Any, where: str) -> IntEnum | None:
+    def read(value: Any, path: str) -> IntEnum | None:
         """Return the enum member, or None if it is unknown, so that the default applies."""
         try:
             if isinstance(value, str) and not value.isdecimal():
                 return kind.__members__.get(value)
             return kind(int(value)) if int(value) in values else None
         except (ValueError, TypeError, OverflowError) as error:
-            raise MalformedBody(f"{where}: {value!r:.40} is not a valid {kind.__name__}") from error
+            raise MalformedBody(f"{path}: {value!r:.40} is not a valid {kind.__name__}") from error
 
     return read
 
 
-def _object(value: Any, where: str) -> dict[str, Any]:
+def _object(value: Any, path: str) -> dict[str, Any]:
     if isinstance(value, str) and value.startswith("{"):
         value = parse(value.encode())  # a quoted message queue that is used as a map key
     if not isinstance(value, dict):
-        raise MalformedBody(f"{where} must be an object")
+        raise MalformedBody(f"{path} must be an object")
     return value
 
 
-def _read_int32(value: Any, where: str) -> int:
-    number = _read_int(value, where)
+def _read_int32(value: Any, path: str) -> int:
+    number = _read_int(value, path)
     if not -(2**31) <= number < 2**31:
-        raise MalformedBody(f"{where}: {number} does not fit in 32 bits")
+        raise MalformedBody(f"{path}: {number} does not fit in 32 bits")
     return number
 
 
-def _read_int(value: Any, where: str) -> int:
+def _read_int(value: Any, path: str) -> int:
     if isinstance(value, int):
         number = int(value)
     else:
         try:
             number = int(value) if isinstance(value, str) and len(value) <= 20 else int("")
         except ValueError as error:
-            raise MalformedBody(f"{where}: {value!r:.40} is not an integer") from error
+            raise MalformedBody(f"{path}: {value!r:.40} is not an integer") from error
     if not -(2**63) <= number < 2**63:
-        raise MalformedBody(f"{where}: {number} does not fit in 64 bits")
+        raise MalformedBody(f"{path}: {number} does not fit in 64 bits")
     return number
 
 
-def _read_float(value: Any, where: str) -> float:
+def _read_float(value: Any, path: str) -> float:
     try:
         number = float(value)
     except (TypeError, ValueError, OverflowError):
         number = math.nan
     if not math.isfinite(number):
-        raise MalformedBody(f"{where}: {value!r:.40} is not a number")
+        raise MalformedBody(f"{path}: {value!r:.40} is not a number")
     return number
 
 
-def _read_text(value: Any, where: str) -> str:
+def _read_text(value: Any, path: str) -> str:
     return java_text(value)
 
 
-def _read_bool(value: Any, where: str) -> bool:
+def _read_bool(value: Any, path: str) -> bool:
     return java_text(value).lower() == "true"
 
 
-def _read_any(value: Any, where: str, depth: int = 0) -> Any:
+def _read_any(value: Any, path: str, depth: int = 0) -> Any:
     if isinstance(value, dict | list):
         if depth >= NESTING_MAX:
-            raise MalformedBody(f"{where} is nested more than {NESTING_MAX} levels deep")
+            raise MalformedBody(f"{path} is nested more than {NESTING_MAX} levels deep")
         for item in value.values() if isinstance(value, dict) else value:
-            _read_any(item, where, depth + 1)
+            _read_any(item, path, depth + 1)
     return value
 
 
-_SIMPLE: Final[dict[Any, _Reader]] = {
+_SCALAR_READERS: Final[dict[Any, _Reader]] = {
     str: _read_text,
     int: _read_int,
     Int32: _read_int32,
@@ -342,30 +342,30 @@ def strict(body: bytes) -> bytes:
     """
     out: list[str] = []
     open_braces: list[tuple[str, int]] = []  # each open bracket and its index in `out`
-    key_next = within_key = False
+    expects_key = within_key = False
     for token in _TOKEN.findall(body.decode(errors="replace")):
         if token in ("{", "["):
             # If this object is a key, record where it starts so it can be quoted when it ends.
-            if key_next and within_key:
+            if expects_key and within_key:
                 raise MalformedBody(
                     "body is not JSON: an object used as a map key contains another such key"
                 )
-            within_key = within_key or key_next
-            open_braces.append(("key" if key_next else token, len(out)))
+            within_key = within_key or expects_key
+            open_braces.append(("key" if expects_key else token, len(out)))
             out.append(token)
-            key_next = token == "{"
+            expects_key = token == "{"
         elif token in ("}", "]"):
             out.append(token)
             kind, start = open_braces.pop() if open_braces else ("", 0)
             if kind == "key":
                 out[start:] = [json_encode("".join(out[start:])).decode()]
                 within_key = False
-            key_next = False
+            expects_key = False
         elif token == ",":
             out.append(token)
-            key_next = bool(open_braces) and open_braces[-1][0] != "["
+            expects_key = bool(open_braces) and open_braces[-1][0] != "["
         else:
-            bare_key = key_next and token != ":" and not token.startswith('"')
+            bare_key = expects_key and token != ":" and not token.startswith('"')
             out.append(f'"{token}"' if bare_key else token)
-            key_next = False
+            expects_key = False
     return "".join(out).encode()

@@ -159,7 +159,8 @@ def start_offsets(queues: Iterable[PoppedQueue]) -> str:
 def message_offsets(queues: Iterable[PoppedQueue]) -> str:
     """Format the `msg_offset_info` field of a pop response."""
     return ";".join(
-        f"{q.origin.value} {q.queue_id} {','.join(map(str, q.offsets))}" for q in queues
+        f"{queue.origin.value} {queue.queue_id} {','.join(map(str, queue.offsets))}"
+        for queue in queues
     )
 
 

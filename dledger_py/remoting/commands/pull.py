@@ -5,7 +5,7 @@ from typing import Final
 from attrs import define
 
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.schema import Int32, Reply, Request, add_spelling
+from dledger_py.remoting.wire.schema import Int32, Reply, Request, add_variant
 
 # The bits in the `sys_flag` of a pull request.
 COMMITS_OFFSET: Final = 1
@@ -54,4 +54,4 @@ class PullMessage(Request[PullReply]):
     proxy_froward_client_id: str | None = None
 
 
-add_spelling(PullMessage, RequestCode.LITE_PULL_MESSAGE)
+add_variant(PullMessage, RequestCode.LITE_PULL_MESSAGE)

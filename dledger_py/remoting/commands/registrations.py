@@ -25,7 +25,7 @@ from dledger_py.remoting.commands.topics import DataVersion, TopicConfig, TopicT
 INFLATED_SIZE_MAX: Final = 16 * 1024 * 1024
 
 _LENGTH = Layout(">i")
-_TOPIC_WORDS: Final = ("topicName", "readQueueNums", "writeQueueNums", "perm", "topicFilterType")
+_TOPIC_FIELDS: Final = ("topicName", "readQueueNums", "writeQueueNums", "perm", "topicFilterType")
 
 
 @frozen(kw_only=True)
@@ -69,8 +69,8 @@ def _decode_compressed(body: bytes) -> RegisterBody:
     reader = _SectionReader(_inflate(body))
     version = decode_body(DataVersion, reader.section())
     topics = [_topic(reader.section()) for _ in range(reader.length())]
-    listed = parse(reader.section())
-    filters = decode_parsed(tuple[str, ...], listed if isinstance(listed, list) else [])
+    raw_filters = parse(reader.section())
+    filters = decode_parsed(tuple[str, ...], raw_filters if isinstance(raw_filters, list) else [])
     # A section about static topics may follow. It is ignored, because they are not supported.
     return RegisterBody(
         topic_config_serialize_wrapper=TopicTable(
@@ -97,9 +97,9 @@ def _inflate(body: bytes) -> bytes:
 
 def _topic(text: bytes) -> TopicConfig:
     words = text.decode(errors="replace").split(" ", 5)
-    if len(words) < len(_TOPIC_WORDS):
+    if len(words) < len(_TOPIC_FIELDS):
         raise MalformedBody(f"the topic settings {text[:80]!r} have fewer than five fields")
-    members: dict[str, object] = dict(zip(_TOPIC_WORDS, words, strict=False))
+    members: dict[str, object] = dict(zip(_TOPIC_FIELDS, words, strict=False))
     attributes = parse(words[5].encode()) if len(words) > 5 and words[5] else None
     if isinstance(attributes, dict):
         members["attributes"] = attributes

@@ -13,7 +13,7 @@ from dledger_py.remoting.commands.heartbeats import SubscriptionData
 from dledger_py.remoting.commands.send import LETTERS, SendMessage
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.schema import Int32, Request, add_spelling
+from dledger_py.remoting.wire.schema import Int32, Request, add_variant
 
 
 @define(kw_only=True)
@@ -25,7 +25,7 @@ class SendReplyMessage(SendMessage):
     code = RequestCode.SEND_REPLY_MESSAGE
 
 
-add_spelling(SendReplyMessage, RequestCode.SEND_REPLY_MESSAGE_V2, **LETTERS)
+add_variant(SendReplyMessage, RequestCode.SEND_REPLY_MESSAGE_V2, **LETTERS)
 
 
 @frozen(kw_only=True)

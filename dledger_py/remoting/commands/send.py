@@ -10,7 +10,7 @@ from attrs import define, frozen
 from msgspec.json import encode as json_encode
 
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.schema import Int32, Reply, Request, add_spelling, wire
+from dledger_py.remoting.wire.schema import Int32, Reply, Request, add_variant, wire
 
 
 @frozen(kw_only=True)
@@ -75,8 +75,8 @@ LETTERS: Final = {
     "m": "batch",
     "n": "broker_name",
 }
-add_spelling(SendMessage, RequestCode.SEND_MESSAGE_V2, **LETTERS)
-add_spelling(SendMessage, RequestCode.SEND_BATCH_MESSAGE, {"batch": True}, **LETTERS)
+add_variant(SendMessage, RequestCode.SEND_MESSAGE_V2, **LETTERS)
+add_variant(SendMessage, RequestCode.SEND_BATCH_MESSAGE, {"batch": True}, **LETTERS)
 
 
 @frozen(kw_only=True)

@@ -67,31 +67,31 @@ class Framer:
     enough bytes are available.
     """
 
-    __slots__ = ("_needed", "_rest")
+    __slots__ = ("_buffered", "_needed")
 
     def __init__(self) -> None:
-        self._rest = bytearray()
+        self._buffered = bytearray()
         self._needed = 8
 
     @property
     def pending_bytes(self) -> int:
         """The number of buffered bytes that belong to an incomplete frame."""
-        return len(self._rest)
+        return len(self._buffered)
 
     def first_frame_bytes(self, data: memoryview) -> int:
         """Return how many bytes at the start of `data` belong to the next frame.
 
         The result comes from the frame's length prefix, so it can exceed the length of `data`.
         """
-        buffered = self._rest
+        buffered = self._buffered
         length = (buffered[:4] + data[:4])[:4]
         return max(1, 4 + int.from_bytes(length) - len(buffered))
 
     def take_completed(self, data: memoryview) -> memoryview | None:
         """Return the buffered frame's bytes if `data` completes it exactly, and None otherwise."""
-        if len(self._rest) < 8 or len(self._rest) + len(data) != self._needed:
+        if len(self._buffered) < 8 or len(self._buffered) + len(data) != self._needed:
             return None
-        completed, self._rest, self._needed = self._rest, bytearray(), 8
+        completed, self._buffered, self._needed = self._buffered, bytearray(), 8
         completed += data
         return memoryview(completed)
 
@@ -101,7 +101,7 @@ class Framer:
         **Raises** FrameError if the data is not a valid frame. The error's `frames` attribute
         contains the preceding valid frames. The connection is unusable afterwards.
         """
-        rest = self._rest
+        rest = self._buffered
         if rest:
             rest += data
             if len(rest) < self._needed:

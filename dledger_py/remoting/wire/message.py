@@ -65,7 +65,7 @@ _SIZE_AND_MAGIC = Layout(">II")
 _INT = Layout(">i")
 _MAGIC_AND_FLAG = Layout(">4xI28xi")
 _LONG = Layout(">q")
-_CHECKED = Layout(">i4xi24xi44xi")  # size, body CRC, sysFlag, body size (with IPv4 hosts)
+_INTEGRITY_FIELDS = Layout(">i4xi24xi44xi")  # size, body CRC, sysFlag, body size (with IPv4 hosts)
 _BATCH_ITEM = Layout(">iiiii")  # size, magic, crc, flag, body length
 
 assert _HEAD_V4.size == 88
@@ -253,7 +253,7 @@ def is_intact(buffer: memoryview, at: int, size: int) -> bool:
     """
     if size < RECORD_OVERHEAD or at + size > len(buffer):
         return False
-    stored_size, crc, sys_flag, body_size = _CHECKED.unpack_from(buffer, at)
+    stored_size, crc, sys_flag, body_size = _INTEGRITY_FIELDS.unpack_from(buffer, at)
     body_at = _HEAD_V4.size
     if sys_flag & _HOST_IPV6:
         body_at = _BODY_AT[sys_flag >> 4 & 3]

@@ -20,7 +20,7 @@ V2_SIGNATURE: Final = b"\r\n\r\n\x00\r\nQUIT\n"
 V1_BYTES_MAX: Final = 107  # from the specification
 HEADER_BYTES_MAX: Final = 4096  # A header with its extensions should fit in one TCP segment.
 
-RECOGNISED_BYTES: Final = 4
+DETECTION_BYTES: Final = 4
 """The number of bytes needed to distinguish a header from a frame, TLS or HTTP."""
 
 UNEXPECTED_HEADER: Final = (
@@ -63,9 +63,9 @@ NO_HEADER: Final = ProxyHeader(0, None)
 
 def starts_header(data: bytes) -> bool:
     """Check whether the data starts like a header and is long enough to be certain."""
-    return data[:RECOGNISED_BYTES] in (
-        V1_SIGNATURE[:RECOGNISED_BYTES],
-        V2_SIGNATURE[:RECOGNISED_BYTES],
+    return data[:DETECTION_BYTES] in (
+        V1_SIGNATURE[:DETECTION_BYTES],
+        V2_SIGNATURE[:DETECTION_BYTES],
     )
 
 

@@ -13,7 +13,7 @@ Invariants:
 - A field without a default is required. A missing or invalid field raises `MalformedHeader`, which
   names the class and the field. All values are strings on the wire, regardless of their type here.
 - Each code belongs to one class, and declaring a second class for it fails at import.
-  `add_spelling` registers another code for a class, optionally with different wire names. For
+  `add_variant` registers another code for a class, optionally with different wire names. For
   example, SEND_MESSAGE_V2 is a *variant* of `SendMessage` rather than a separate command.
 - A decoder and an encoder are generated for each class and variant, much as attrs generates
   `__init__`. They run for every message, and a loop over the fields would be three times as slow.
@@ -108,8 +108,8 @@ class RequestVariant:
     encode: Encode
 
 
-_SPELLINGS: dict[int, RequestVariant] = {}
-_PLAIN: dict[type, tuple[Decode, Encode]] = {}
+_VARIANTS: dict[int, RequestVariant] = {}
+_DEFAULT_CODECS: dict[type, tuple[Decode, Encode]] = {}
 
 
 def wire(name: str, *, also: str = "", default: Any = attrs.NOTHING) -> Any:
@@ -120,7 +120,7 @@ def wire(name: str, *, also: str = "", default: Any = attrs.NOTHING) -> Any:
     return attrs.field(default=default, metadata={_WIRE_NAME: name, _OTHER_NAME: also})
 
 
-def add_spelling(
+def add_variant(
     request: type[Request[Any]],
     code: RequestCode,
     fixed: Mapping[str, Any] | None = None,
@@ -138,12 +138,12 @@ def add_spelling(
 
 def spelling(code: int) -> RequestVariant | None:
     """Return the variant that is registered for a code, or None if the code is unknown."""
-    return _SPELLINGS.get(code)
+    return _VARIANTS.get(code)
 
 
 def spellings() -> Iterator[RequestVariant]:
     """Iterate over all registered request variants in ascending order of their codes."""
-    return iter(sorted(_SPELLINGS.values(), key=lambda spelling: spelling.code))
+    return iter(sorted(_VARIANTS.values(), key=lambda variant: variant.code))
 
 
 def decode(header: type[HeaderT], fields: Mapping[str, str]) -> HeaderT:
@@ -151,7 +151,7 @@ def decode(header: type[HeaderT], fields: Mapping[str, str]) -> HeaderT:
 
     **Raises** MalformedHeader if a field is missing or invalid.
     """
-    result: HeaderT = _plain(header)[0](fields)
+    result: HeaderT = _default_codecs(header)[0](fields)
     return result
 
 
@@ -161,7 +161,7 @@ def decode_request(code: int, fields: Mapping[str, str]) -> Request[Any]:
     **Raises** MalformedHeader if a field is missing or invalid, and KeyError if the code is
     unknown.
     """
-    result: Request[Any] = _SPELLINGS[code].decode(fields)
+    result: Request[Any] = _VARIANTS[code].decode(fields)
     return result
 
 
@@ -171,8 +171,8 @@ def encode(header: Header, code: int | None = None) -> dict[str, str]:
     If `code` is given, use the wire names of that code.
     """
     if code is not None:
-        return _SPELLINGS[code].encode(header)
-    return _plain(type(header))[1](header)
+        return _VARIANTS[code].encode(header)
+    return _default_codecs(type(header))[1](header)
 
 
 def reply_type(request: type[Request[Any]]) -> type[Header] | None:
@@ -213,28 +213,28 @@ def _register(request: type[Any]) -> None:
 def _add(
     code: int, request: type[Request[Any]], names: Mapping[str, str], fixed: Mapping[str, Any]
 ) -> None:
-    known = _SPELLINGS.get(code)
-    if known is not None:
+    existing = _VARIANTS.get(code)
+    if existing is not None:
         raise TypeError(
-            f"code {code} is already registered for {known.request.__name__}, so "
+            f"code {code} is already registered for {existing.request.__name__}, so "
             f"{request.__name__} cannot use it"
         )
     all_names = wire_names(request) | dict(names)
     decode, encode = _generate_at_first_call(request, all_names, fixed)
-    _SPELLINGS[code] = RequestVariant(code, request, all_names, decode, encode)
+    _VARIANTS[code] = RequestVariant(code, request, all_names, decode, encode)
 
 
-def _plain(header: type[Header]) -> tuple[Decode, Encode]:
-    pair = _PLAIN.get(header)
+def _default_codecs(header: type[Header]) -> tuple[Decode, Encode]:
+    pair = _DEFAULT_CODECS.get(header)
     if pair is None:
-        pair = _PLAIN[header] = _generate(header, wire_names(header), {}, {})
+        pair = _DEFAULT_CODECS[header] = _generate(header, wire_names(header), {}, {})
     return pair
 
 
 # --- reading and writing one class ---------------------------------------------------------------
 
 # Most integers in a header are small, and a lookup costs a third as much as parsing and checking.
-_SMALL: Final = {str(number): number for number in range(-1, 256)}
+_SMALL_INTEGERS: Final = {str(number): number for number in range(-1, 256)}
 
 _BITS: Final[dict[Any, int]] = {int: 64, Int32: 32, Int64: 64}
 
@@ -305,7 +305,7 @@ def _generate(
             return fields
     """
     hints = get_type_hints(header, include_extras=True)
-    scope |= {"make": header, "new": header.__new__, "small": _SMALL.get}
+    scope |= {"make": header, "new": header.__new__, "small": _SMALL_INTEGERS.get}
     checks: list[_Check] = []
     reads, writes = ["pass"], []
     for number, field in enumerate(attrs.fields(header)):
