@@ -21,9 +21,9 @@ from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.routes import QueueData
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 
-REPEATED_FIELDS_BYTES_MAX: Final = (
-    4096  # The response repeats the topic and endpoints for each queue.
-)
+REPEATED_FIELDS_BYTES_MAX: Final = 4096
+"""The response repeats the topic and endpoints for each queue."""
+
 
 _ACCEPTED_TYPES: Final = {
     "NORMAL": [pb.NORMAL],

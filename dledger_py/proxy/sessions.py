@@ -21,9 +21,9 @@ TOPICS_MAX: Final = 1_000  # per client, matching the brokers' limit
 KEPT_BYTES_MAX: Final = 256 << 20  # for all sessions, enough for about 40,000 typical ones
 REFUSED_MAX: Final = 10_000  # the maximum number of unsupported clients to remember
 _SESSION_BYTES: Final = 2048
-_SETTINGS_MEMORY_FACTOR: Final = (
-    30  # bytes of memory per byte of settings, if they consist of short tags
-)
+_SETTINGS_MEMORY_FACTOR: Final = 30
+"""The bytes of memory used per byte of encoded settings, if the settings consist of short tags."""
+
 
 _SUPPORTED_CLIENT_TYPES: Final = frozenset(
     {

@@ -29,9 +29,8 @@ from dledger_py.remoting.commands.access import GetUserTable, UserTableReply
 log = structlog.get_logger()
 
 REFRESH_INTERVAL_S: Final = 1.0
-LOAD_TIMEOUT_S: Final = (
-    2.5  # how long a call waits for the initial load, within the clients' 3 s timeout
-)
+LOAD_TIMEOUT_S: Final = 2.5
+"""How long a call waits for the initial load, within the clients' 3 s timeout."""
 
 
 @frozen
