@@ -7,7 +7,8 @@ Invariants:
 - Invalid input from a client closes only that client's connection. At a server-wide limit, the
   server closes connections from the address that has the most, or the connections that use the most
   memory.
-- The reading task yields after `READING_S`, because a broker's heartbeats may share the event loop.
+- The reading task yields after `READING_S`, because a broker's heartbeats may share the event
+  loop.
 """
 
 import socket

@@ -230,7 +230,7 @@ class InboundConnection:
         *,
         on_reply: Callable[[Frame | None], None] | None = None,
     ) -> int:
-        """Implement `Connection.request`, with at most REPLIES_AWAITED_MAX requests outstanding."""
+        """Implement `Connection.request`, with a limit on the number of outstanding requests."""
         if self.closed or (on_reply is not None and self._is_backlogged()):
             if on_reply is not None:
                 on_reply(None)

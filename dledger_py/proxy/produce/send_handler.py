@@ -120,7 +120,7 @@ class SendMessageHandler:
 
     async def _store(self, caller: Caller, topic: Topic, send: _Send) -> None:
         broker, queue_id = self._choose_queue(topic, send.properties.get(props.SHARDING_KEY))
-        fields = {  # `commands.send.LETTERS` defines these keys.
+        fields = {  # `commands.send` defines these single-letter keys.
             "a": topic.name,
             "b": topic.name,
             "c": DEFAULT_TOPIC,
