@@ -6,9 +6,9 @@ its responses. Handlers use it through the `router.Connection` protocol.
 For back-pressure, a connection is *full* while it has too many outstanding requests or too many
 bytes that the client has not read. The limit is the lower of the per-connection limit and the
 connection's share of the free memory (see `memory_budget`). The server stops reading from a full
-connection until it is below half of every limit. Frames that were already received wait in the
-connection's backlog, so a single read of small requests with large responses cannot exceed the
-limit either.
+connection until its usage falls below half of every limit. Frames that were already received wait
+in the connection's backlog. The limit therefore holds even if one read contains many small requests
+that have large responses.
 """
 
 from collections import deque
@@ -29,8 +29,8 @@ from dledger_py.runtime.host import Socket
 
 log = structlog.get_logger()
 
-# The most requests to one client, such as relayed admin calls, that may await a response. Java
-# allows 65535.
+# The maximum number of outstanding requests from the server to one client, such as relayed admin
+# calls. Java allows 65535.
 REPLIES_AWAITED_MAX: Final = 1024
 
 _OPAQUE_MAX: Final = 2**31 - 1
@@ -48,26 +48,32 @@ class ServerLimits:
     connections_max: int = 10_000
     # A consumer keeps one pull outstanding per queue. Java clients allow up to 65535 calls.
     unanswered_max: int = 16_384
-    # The bodies of sends that are being written to the log. This fits four maximum-size frames.
+    # The total size of the requests in progress, mostly sends that are being written to the log.
+    # This is enough for four maximum-size frames.
     unanswered_bytes_max: int = 64 * 1024 * 1024
-    # Responses that a slow client has not read yet. This fits 32 full pull responses.
+    # The total size of the responses that a slow client has not read yet. This is enough for 32
+    # full pull responses.
     out_bytes_max: int = 8 * 1024 * 1024
-    # Long polls that complete at the same time can exceed `out_bytes_max`. A connection that also
-    # exceeds this limit is closed.
+    # The hard limit on unread responses, above which the connection is closed. Unread responses can
+    # exceed `out_bytes_max` when many long polls complete at the same time.
     out_bytes_fatal: int = 128 * 1024 * 1024
     # A connection is closed after this long without reads or writes, as in RocketMQ.
     idle_timeout_s: float = 120.0
-    # Unfinished TLS handshakes. At a few milliseconds each, all can finish before the timeout.
+    # The maximum number of unfinished TLS handshakes. Each takes a few milliseconds, so this many
+    # can finish before the timeout.
     handshakes_max: int = 1024
-    # The same as in Netty's SslHandler. The timeout also applies to a PROXY protocol header.
+    # The handshake timeout is the same as in Netty's SslHandler. It also applies to a PROXY
+    # protocol header.
     handshake_timeout_s: float = 10.0
-    # Connections that have not sent a valid signature yet, if the server requires authentication.
-    # Every Java client keeps an idle connection to each name server that it is not using.
+    # The maximum number of connections that have not sent a valid signature yet, if the server
+    # requires authentication. It is high because every Java client keeps an idle connection to each
+    # name server that it is not using.
     unauthenticated_max: int = 4096
-    # Equal to the idle timeout, so access control does not close idle connections more often.
+    # This equals the idle timeout, so enabling access control does not shorten the life of an idle
+    # connection.
     unauthenticated_timeout_s: float = 120.0
-    # The total memory of unauthenticated connections, which fits 32 initial sends of 4 MiB. It is
-    # also capped at half of the memory budget.
+    # The total memory that unauthenticated connections may use, which is enough for 32 clients
+    # whose first request is a 4 MiB send. It is also capped at half of the memory budget.
     unauthenticated_bytes_max: int = 128 * 1024 * 1024
 
 
@@ -114,9 +120,9 @@ class InboundConnection:
     """A connection from a client. `router.Connection` documents the interface for handlers."""
 
     __slots__ = (
-        "_awaited",
         "_close_callbacks",
         "_next_opaque",
+        "_reply_callbacks",
         "_server",
         "attributes",
         "backlog",
@@ -181,7 +187,7 @@ class InboundConnection:
         self.unanswered = 0
         self.unanswered_bytes = 0
         self._server = server
-        self._awaited: dict[int, Callable[[Frame | None], None]] = {}
+        self._reply_callbacks: dict[int, Callable[[Frame | None], None]] = {}
         self._next_opaque = 1
         self._close_callbacks: list[Callable[[], None]] = []
 
@@ -203,17 +209,17 @@ class InboundConnection:
         elif self.paused and not self.dirty:
             self._server.mark_dirty(self)
 
-    def respond_all(self, requests: int, request_bytes: int, answers: bytes) -> None:
-        """Queue the concatenated responses to several requests, and mark them as complete.
+    def respond_all(self, requests: int, request_bytes: int, responses: bytes) -> None:
+        """Queue the concatenated responses to several requests, and mark the requests as complete.
 
-        The caller must arrange a flush. This avoids waking the task that normally flushes.
+        This method does not wake the background flush task, so the caller must arrange a flush.
         """
         if self.closed:
             return
         self.unanswered -= requests
         self.unanswered_bytes -= request_bytes
-        self.out.append(answers)
-        self.out_bytes += len(answers)
+        self.out.append(responses)
+        self.out_bytes += len(responses)
         if not self.dirty:
             self._server.mark_dirty(self, wake=False)
 
@@ -224,7 +230,7 @@ class InboundConnection:
         *,
         on_reply: Callable[[Frame | None], None] | None = None,
     ) -> int:
-        """Implement `Connection.request`, with at most REPLIES_AWAITED_MAX requests outstanding."""
+        """Implement `Connection.request`, with a limit on the number of outstanding requests."""
         if self.closed or (on_reply is not None and self._is_backlogged()):
             if on_reply is not None:
                 on_reply(None)
@@ -232,7 +238,7 @@ class InboundConnection:
         opaque = self._next_opaque
         self._next_opaque = opaque % _OPAQUE_MAX + 1
         if on_reply is not None:
-            self._awaited[opaque] = on_reply
+            self._reply_callbacks[opaque] = on_reply
         fields = encode(request)
         frame = encode_request(
             request.code,
@@ -246,7 +252,7 @@ class InboundConnection:
         return opaque
 
     def forget(self, number: int) -> None:
-        self._awaited.pop(number, None)
+        self._reply_callbacks.pop(number, None)
 
     def on_close(self, callback: Callable[[], None]) -> None:
         if self.closed:
@@ -277,7 +283,7 @@ class InboundConnection:
         )
 
     def can_resume(self) -> bool:
-        """Check whether the connection is below half of every limit, so reading can resume."""
+        """Check whether usage is below half of every limit, so that reading can resume."""
         allowed = self._server.allowed
         return (
             self.unanswered * 2 <= allowed.unanswered
@@ -335,7 +341,7 @@ class InboundConnection:
 
     def deliver_response(self, frame: Frame) -> None:
         """Pass a client's response to the waiting callback. Unexpected responses are ignored."""
-        callback = self._awaited.pop(frame.opaque, None)
+        callback = self._reply_callbacks.pop(frame.opaque, None)
         if callback is not None:
             callback(frame)
 
@@ -345,8 +351,8 @@ class InboundConnection:
         self.queued = False
         self.backlog.clear()
         self.backlog_bytes = 0
-        replies = [_with_none(callback) for callback in self._awaited.values()]
-        self._awaited.clear()
+        replies = [_notify_no_reply(callback) for callback in self._reply_callbacks.values()]
+        self._reply_callbacks.clear()
         callbacks, self._close_callbacks = self._close_callbacks, []
         return replies + callbacks
 
@@ -373,7 +379,7 @@ class InboundConnection:
     def _is_backlogged(self) -> bool:
         """Check whether the client has too much unread data or too many outstanding requests."""
         return (
-            len(self._awaited) >= REPLIES_AWAITED_MAX
+            len(self._reply_callbacks) >= REPLIES_AWAITED_MAX
             or self.out_bytes >= self._server.allowed.out_bytes
         )
 
@@ -387,7 +393,7 @@ class InboundConnection:
             self._server.mark_dirty(self)
 
 
-def _with_none(callback: Callable[[Frame | None], None]) -> Callable[[], None]:
+def _notify_no_reply(callback: Callable[[Frame | None], None]) -> Callable[[], None]:
     return lambda: callback(None)
 
 

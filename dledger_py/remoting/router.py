@@ -4,9 +4,9 @@
         @handles(QueryMaxOffset)
         def max_offset(
             self, request: QueryMaxOffset, context: RequestContext
-        ) -> Answer[OffsetReply]: ...
+        ) -> Response[OffsetReply]: ...
 
-A handler returns an `Response`, returns a `DeferredResponse` from `context.deferred()` to complete
+A handler returns a `Response`, returns a `DeferredResponse` from `context.deferred()` to complete
 later, or raises `Refused`. Each call of an `async` handler runs in a separate task. This suits
 requests that wait for another client or for the disk, but is too expensive for frequent requests.
 
@@ -93,7 +93,10 @@ class Response(Generic[ReplyT]):
 
 
 class Connection(Protocol):
-    """A handler's view of a client connection. Handlers may keep soft state in `attributes`."""
+    """A handler's view of a client connection.
+
+    Handlers may store per-connection data in `attributes`.
+    """
 
     id: int
     remote: tuple[str, int]
@@ -134,7 +137,7 @@ class ResponseWriter(Connection, Protocol):
     def respond(self, request_size: int, head: bytes, body: bytes) -> None:
         """Queue a response (empty for a one-way request), and mark the request as complete."""
 
-    def respond_all(self, requests: int, request_bytes: int, answers: bytes) -> None:
+    def respond_all(self, requests: int, request_bytes: int, responses: bytes) -> None:
         """Queue the concatenated responses to several requests.
 
         *request_bytes* is the total size of the requests. The responses are sent with the server's
@@ -189,15 +192,15 @@ class DeferredResponse(Generic[ReplyT]):
         """Whether the connection has closed, so that the response will not be sent."""
         return self._connection.closed
 
-    def respond(self, answer: Response[ReplyT]) -> None:
+    def respond(self, response: Response[ReplyT]) -> None:
         """Send the response. It is discarded if the request is one-way or the connection closed."""
         assert not self.completed, "the request already has a response"
         self.completed = True
         if self._flag & ONE_WAY:
             self._connection.respond(self._size, b"", b"")
             return
-        body = answer.body
-        head = render_head(answer, self._opaque, self._serialization)
+        body = response.body
+        head = render_head(response, self._opaque, self._serialization)
         self._connection.respond(self._size, head, body)
 
     def refuse(self, error: Exception) -> None:
@@ -205,27 +208,27 @@ class DeferredResponse(Generic[ReplyT]):
         self.respond(refusal(error))
 
 
-def respond(connection: ResponseWriter, frame: Frame, answer: Response[Any]) -> None:
+def respond(connection: ResponseWriter, frame: Frame, response: Response[Any]) -> None:
     """Respond to *frame* immediately, without a `DeferredResponse`."""
     if frame.flag & ONE_WAY:
         connection.respond(frame.size, b"", b"")
         return
-    head = render_head(answer, frame.opaque, frame.serialization)
-    connection.respond(frame.size, head, answer.body)
+    head = render_head(response, frame.opaque, frame.serialization)
+    connection.respond(frame.size, head, response.body)
 
 
-def render_head(answer: Response[Any], opaque: int, serialization: int) -> bytes:
+def render_head(response: Response[Any], opaque: int, serialization: int) -> bytes:
     """Encode the part of a response that precedes its body."""
-    fields = answer.rendered
-    if not fields and answer.header is not None:
-        fields = render_fields(encode(answer.header))
+    fields = response.rendered
+    if not fields and response.header is not None:
+        fields = render_fields(encode(response.header))
     return encode_head(
-        answer.code, RESPONSE, opaque, fields, answer.remark, len(answer.body), serialization
+        response.code, RESPONSE, opaque, fields, response.remark, len(response.body), serialization
     )
 
 
 def refusal(error: BaseException) -> Response[Any]:
-    """Convert an exception to a response, using the code of a `Refused` or else SYSTEM_ERROR."""
+    """Convert an exception to a response, with the code SYSTEM_ERROR unless it is `Refused`."""
     if isinstance(error, Refused):
         rendered = render_fields(dict(error.fields)) if error.fields else b""
         return Response(code=error.code, remark=error.remark, rendered=rendered)
@@ -236,7 +239,7 @@ def refusal(error: BaseException) -> Response[Any]:
 
 
 def not_supported(code: int) -> Response[Any]:
-    """Return the response to an unsupported code. The remark's leading space matches Java."""
+    """Return the response to an unsupported code. As in Java, the remark starts with a space."""
     return Response(
         code=ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
         remark=f" request type {code} not supported",
@@ -255,7 +258,8 @@ class BulkHandler(Protocol):
     """A handler that processes many requests in one call, directly from the received bytes."""
 
     bulk_codes: frozenset[int]
-    """The handler receives a connection's raw data once the connection has used one of these codes.
+    """The request codes that enable this handler. After a connection has sent one such request, the
+    server passes that connection's raw data to the handler.
     """
 
     def try_handle_bulk(
@@ -278,7 +282,7 @@ def fast_path(code: RequestCode) -> Callable[[TryHandleT], TryHandleT]:
     return mark
 
 
-class _Mark(Protocol[ReplyT]):
+class _HandlerDecorator(Protocol[ReplyT]):
     """The type of the `handles(...)` decorator, which checks the method's response type."""
 
     @overload
@@ -299,7 +303,7 @@ class _Mark(Protocol[ReplyT]):
     ) -> Callable[P, Response[ReplyT] | DeferredResponse[ReplyT]]: ...
 
 
-def handles(request: type[Request[ReplyT]]) -> _Mark[ReplyT]:
+def handles(request: type[Request[ReplyT]]) -> _HandlerDecorator[ReplyT]:
     """Mark a method as the handler for `request`.
 
     **Raises** TypeError if the method's request parameter is annotated with a different class.
@@ -320,7 +324,7 @@ def handles(request: type[Request[ReplyT]]) -> _Mark[ReplyT]:
         setattr(method, _HANDLES, request)
         return method
 
-    return cast("_Mark[ReplyT]", mark)
+    return cast("_HandlerDecorator[ReplyT]", mark)
 
 
 @frozen
@@ -370,8 +374,8 @@ class Routes:
         if type(result) is Response:
             respond(connection, frame, result)
         elif route.is_async:
-            waiting: Awaitable[Any] = result
-            return waiting
+            pending_response: Awaitable[Any] = result
+            return pending_response
         else:
             assert type(result) is DeferredResponse, (
                 f"the handler for {route.request.__name__} returned {result!r}"
@@ -380,7 +384,7 @@ class Routes:
 
 
 def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]] = ()) -> Routes:
-    """Build the routes to *handlers*, covering every code of the requests that they handle.
+    """Build the routes for *handlers*, with one route for each code of each request class.
 
     **Raises** TypeError if two methods handle the same class, or a class in *required* has no
     handler.
@@ -405,14 +409,14 @@ def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]]
     if missing:
         raise TypeError(f"no handler for {', '.join(missing)}")
     table = {
-        spelling.code: Route(
-            spelling.request,
-            spelling.decode,
-            methods[spelling.request],
-            inspect.iscoroutinefunction(methods[spelling.request]),
+        variant.code: Route(
+            variant.request,
+            variant.decode,
+            methods[variant.request],
+            inspect.iscoroutinefunction(methods[variant.request]),
         )
-        for spelling in spellings()
-        if spelling.request in methods
+        for variant in spellings()
+        if variant.request in methods
     }
     return Routes(table, fast_paths, bulk)
 

@@ -25,23 +25,27 @@ from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
-PATIENCE_S_MIN: Final = 0.2  # This is far longer than a commit, so pops rarely overlap.
+PATIENCE_S_MIN: Final = 0.2  # This is much longer than a commit, so pops rarely overlap.
 PATIENCE_S_MAX: Final = 1.0  # A broker group with slower pops is treated as unavailable.
 
-_POPPED: Final = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL)
+_POP_RESPONSE_CODES: Final = (
+    ResponseCode.SUCCESS,
+    ResponseCode.POLLING_TIMEOUT,
+    ResponseCode.POLLING_FULL,
+)
 
 
 @define
 class _Health:
     """The recent responsiveness of one broker group."""
 
-    patience_s: float = PATIENCE_S_MIN
-    """How long a receive waits for a pop before it tries the next broker group. It adapts to the
-    duration of recent pops, because a group with a slow disk would otherwise lose every race
-    against the others.
+    hedge_delay_s: float = PATIENCE_S_MIN
+    """How long a receive waits for a pop before it tries the next broker group. The delay adapts to
+    the duration of recent pops. Otherwise, the other broker groups would always respond first, and
+    messages in a group with a slow disk would never be consumed.
     """
     is_suspect: bool = False
-    """Whether a request has failed or been overdue since the group's last response."""
+    """Whether a request has failed or taken too long since the broker group last responded."""
     pops: int = 0
     """The number of pops that are in flight or being retried."""
 
@@ -55,11 +59,12 @@ class PopSender:
     _health: defaultdict[str, _Health] = field(factory=lambda: defaultdict(_Health), init=False)
 
     async def start(self, receive: Receive) -> None:
-        """Schedule a pop from each broker group of a new receive.
+        """Schedule a pop from each broker group for a new receive.
 
-        The order is random, so that all backlogs shrink evenly. A suspect broker group gets only
-        one pop at a time, which detects when it has recovered. If there is only one broker group,
-        this method blocks for the first attempt, which saves a task in the common case.
+        The order is random, so that all backlogs shrink evenly. A broker group that is suspected of
+        being unavailable gets only one pop at a time, which detects when it has recovered. If there
+        is only one broker group, this method makes the first attempt itself, which saves a task in
+        the common case.
         """
         brokers = list(receive.poll.brokers)
         if len(brokers) == 1 and await self._pop(receive, brokers[0]):
@@ -82,7 +87,7 @@ class PopSender:
         self.proxy.nursery.start_soon(self._pop_with_retries, receive, broker)
         if self._is_avoided(broker, receive.poll.brokers):
             return
-        overdue_at = trio.current_time() + health.patience_s
+        overdue_at = trio.current_time() + health.hedge_delay_s
         receive.is_busy = True
         while broker in receive.in_flight and not receive.is_closed:
             if trio.current_time() >= overdue_at:
@@ -97,7 +102,7 @@ class PopSender:
         self.renewals.release(poll.caller, receipts, suspend=True)
 
     def _is_avoided(self, broker: str, brokers: Collection[str]) -> bool:
-        """Check whether the broker group is suspect while another one in `brokers` is not."""
+        """Check whether the broker group seems unavailable while another in `brokers` does not."""
         health = self._health
         return health[broker].is_suspect and not all(health[name].is_suspect for name in brokers)
 
@@ -136,9 +141,11 @@ class PopSender:
 
         **Raises** ProxyError if the request fails.
         """
-        started = trio.current_time()
+        started_at = trio.current_time()
         try:
-            reply = await self.proxy.brokers.attempt(poll.caller, broker, request, accept=_POPPED)
+            reply = await self.proxy.brokers.attempt(
+                poll.caller, broker, request, accept=_POP_RESPONSE_CODES
+            )
             if reply.code == ResponseCode.POLLING_FULL:
                 raise ProxyError(pb.TOO_MANY_REQUESTS, "polling full")
             deliveries = list(parse_deliveries(broker, request, reply))
@@ -150,6 +157,6 @@ class PopSender:
                 raise
             return []
         if deliveries:  # An empty pop needs no commit, so its duration is not representative.
-            patience_s = max(PATIENCE_S_MIN, 2 * (trio.current_time() - started))
-            self._health[broker].patience_s = min(patience_s, PATIENCE_S_MAX)
+            hedge_delay_s = max(PATIENCE_S_MIN, 2 * (trio.current_time() - started_at))
+            self._health[broker].hedge_delay_s = min(hedge_delay_s, PATIENCE_S_MAX)
         return deliveries

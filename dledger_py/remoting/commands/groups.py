@@ -10,7 +10,7 @@ from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Reply, Request
 
 
-def _customized() -> dict[str, Any]:
+def _default_retry_policy() -> dict[str, Any]:
     return {"type": "CUSTOMIZED"}
 
 
@@ -29,7 +29,7 @@ class GroupConfig:
     consume_message_orderly: bool = False
     retry_queue_nums: Int32 = 1
     retry_max_times: Int32 = 16
-    group_retry_policy: Mapping[str, Any] = Factory(_customized)
+    group_retry_policy: Mapping[str, Any] = Factory(_default_retry_policy)
     broker_id: int = 0
     which_broker_when_consume_slowly: int = 1
     notify_consumer_ids_changed_enable: bool = True
@@ -65,11 +65,12 @@ class CreateGroups(Request[None]):
 class GroupConfigs:
     group_config_list: tuple[GroupConfig, ...] = ()
     check_only: tuple[GroupConfig, ...] | None = None
-    """Groups to validate without applying them. This extension to RocketMQ's protocol uses a
-    separate key, so that other brokers ignore these groups.
+    """The consumer groups to validate in a dry run. This is an extension to RocketMQ's protocol. It
+    uses a separate key so that RocketMQ's brokers ignore these groups instead of creating them.
     """
     created_before: Int32 | None = None
-    """The number of new groups that would be created before the groups in `check_only`."""
+    """For a dry run, the number of new groups that would be created ahead of those in `check_only`.
+    """
 
 
 @frozen(kw_only=True)

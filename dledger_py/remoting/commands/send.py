@@ -10,7 +10,7 @@ from attrs import define, frozen
 from msgspec.json import encode as json_encode
 
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.schema import Int32, Reply, Request, add_spelling, wire
+from dledger_py.remoting.wire.schema import Int32, Reply, Request, add_variant, wire
 
 
 @frozen(kw_only=True)
@@ -75,8 +75,8 @@ LETTERS: Final = {
     "m": "batch",
     "n": "broker_name",
 }
-add_spelling(SendMessage, RequestCode.SEND_MESSAGE_V2, **LETTERS)
-add_spelling(SendMessage, RequestCode.SEND_BATCH_MESSAGE, {"batch": True}, **LETTERS)
+add_variant(SendMessage, RequestCode.SEND_MESSAGE_V2, **LETTERS)
+add_variant(SendMessage, RequestCode.SEND_BATCH_MESSAGE, {"batch": True}, **LETTERS)
 
 
 @frozen(kw_only=True)
@@ -115,7 +115,7 @@ def render_send_reply(
     """Render the fields of a `SendReply` as JSON, for `Response(rendered=…)`.
 
     This takes 0.4 µs, compared with 2 µs for the generic encoder. The transaction id comes from the
-    client and is escaped. `msg_id` is not, because the broker generates it as ASCII.
+    client and is escaped. `msg_id` needs no escaping, because the broker generates it as ASCII.
     """
     return template % (msg_id, queue_id, queue_offset, json_encode(transaction_id))
 

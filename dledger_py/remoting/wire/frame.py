@@ -67,31 +67,31 @@ class Framer:
     enough bytes are available.
     """
 
-    __slots__ = ("_needed", "_rest")
+    __slots__ = ("_buffered", "_needed")
 
     def __init__(self) -> None:
-        self._rest = bytearray()
+        self._buffered = bytearray()
         self._needed = 8
 
     @property
     def pending_bytes(self) -> int:
         """The number of buffered bytes that belong to an incomplete frame."""
-        return len(self._rest)
+        return len(self._buffered)
 
     def first_frame_bytes(self, data: memoryview) -> int:
         """Return how many bytes at the start of `data` belong to the next frame.
 
         The result comes from the frame's length prefix, so it can exceed the length of `data`.
         """
-        buffered = self._rest
+        buffered = self._buffered
         length = (buffered[:4] + data[:4])[:4]
         return max(1, 4 + int.from_bytes(length) - len(buffered))
 
     def take_completed(self, data: memoryview) -> memoryview | None:
         """Return the buffered frame's bytes if `data` completes it exactly, and None otherwise."""
-        if len(self._rest) < 8 or len(self._rest) + len(data) != self._needed:
+        if len(self._buffered) < 8 or len(self._buffered) + len(data) != self._needed:
             return None
-        completed, self._rest, self._needed = self._rest, bytearray(), 8
+        completed, self._buffered, self._needed = self._buffered, bytearray(), 8
         completed += data
         return memoryview(completed)
 
@@ -101,7 +101,7 @@ class Framer:
         **Raises** FrameError if the data is not a valid frame. The error's `frames` attribute
         contains the preceding valid frames. The connection is unusable afterwards.
         """
-        rest = self._rest
+        rest = self._buffered
         if rest:
             rest += data
             if len(rest) < self._needed:
@@ -217,8 +217,8 @@ def encode_head(
 def head_renderer(fields: bytes) -> Callable[..., bytes]:
     """Return a fast equivalent of `encode_head` for successful responses without a body.
 
-    `fields` is a %-format template. The returned function takes the template's values, with text as
-    str, followed by the request's opaque.
+    `fields` is a %-format template. The returned function takes the template's values, followed by
+    the request id (`opaque`). Text values must be str.
     """
     template = _head_template(0, RESPONSE, fields).decode()
     prefix = _PREFIX.pack
@@ -232,7 +232,7 @@ def head_renderer(fields: bytes) -> Callable[..., bytes]:
 
 
 def head_parts(fields: bytes) -> tuple[bytes, ...]:
-    """Return the constant parts between the values of the header that `head_renderer` renders."""
+    """Split the header template of `head_renderer` at its placeholders, and return the parts."""
     assert b"%%" not in fields
     return tuple(re.split(rb"%\d*[dsX]", _head_template(0, RESPONSE, fields)))
 
@@ -241,7 +241,7 @@ def request_renderer(code: int, flag: int, fields: bytes) -> Callable[..., bytes
     """Return a fast equivalent of `encode_head` for requests.
 
     `fields` is a %-format template. The returned function takes the body size, the template's
-    values, with text as bytes, and the opaque.
+    values and the request id (`opaque`). Text values must be bytes.
     """
     template = _head_template(code, flag, fields)
     prefix = _PREFIX.pack
@@ -255,7 +255,7 @@ def request_renderer(code: int, flag: int, fields: bytes) -> Callable[..., bytes
 
 
 def _head_template(code: int, flag: int, fields: bytes) -> bytes:
-    """Return a %-format header template that takes the values of `fields` and then the opaque."""
+    """Return a %-format header template whose arguments are the field values and `opaque`."""
     before, _, after = (_HEAD_FIELDS % (code, b"\0", flag, 0)).partition(b"\0")
     after = after.replace(b"%", b"%%").replace(b'"opaque":0', b'"opaque":%d')
     return before.replace(b"%", b"%%") + fields + after
@@ -272,7 +272,8 @@ def encode_request(
 ) -> bytes:
     """Encode a complete request frame.
 
-    Callers number their requests from 1, because ali-ons treats an opaque of 0 as missing.
+    Callers number their requests from 1, because the ali-ons client treats an `opaque` of 0 as
+    missing.
     """
     flag = ONE_WAY if one_way else 0
     rendered = render_fields(fields) if fields else b""
