@@ -45,12 +45,12 @@ def check(data: bytes) -> None:
     try:
         while header is None and sock.unread:
             header = reader.read_nowait()
-            assert len(reader.taken) < HEADER_BYTES_MAX
+            assert len(reader.consumed_bytes) < HEADER_BYTES_MAX
     except ProxyHeaderError:
         header = REFUSED
     assert expected == header
     if header not in (None, REFUSED):
-        assert stream[header.size_bytes :] == reader.taken + sock.unread
+        assert stream[header.size_bytes :] == reader.consumed_bytes + sock.unread
         for endpoint in header.endpoints or ():
             assert endpoint == unpack_host(pack_host(*endpoint))
 

@@ -81,7 +81,7 @@ async def test_failed_proxy_is_restarted_and_shutdown_lets_calls_finish(monkeypa
         yield Echo()
 
     monkeypatch.setattr(service, "open_service", open_service)
-    monkeypatch.setattr(app, "RESTART_MIN_S", 0)
+    monkeypatch.setattr(app, "RESTART_DELAY_MIN_S", 0)
     config = ProxyConfig(listen="127.0.0.1:0")
     listener = app.open_port(config, "listen")
     with ExitStack() as sockets, capture_logs() as lines:

@@ -53,7 +53,7 @@ async def test_only_errors_caused_by_a_leader_change_are_retried(nursery):
 
 
 async def test_long_poll_moves_away_from_a_silent_deposed_leader(nursery, monkeypatch):
-    for name in ("REFRESH_S", "PROBE_S"):
+    for name in ("REFRESH_INTERVAL_S", "PROBE_TIMEOUT_S"):
         monkeypatch.setattr(f"dledger_py.proxy.brokers.{name}", 0.01)
     asked = trio.Event()
     groups = {"a": await start_member(nursery, [], asked)}
