@@ -1,9 +1,8 @@
 """Decides which peer connections to accept, and stops a member that conflicts with its group.
 
 A member's settings or data directory may conflict with those of its group. Such a member stops
-until an operator resolves the conflict. A restart would fail in the same way, so the process exits
-with the code for invalid settings. If a restart could succeed and cause damage, a marker file in
-the data directory prevents it.
+until an operator resolves the conflict. Restarting does not help, so the process exits with the status for invalid settings. Where restarting would be unsafe, a marker file in the data
+directory blocks startup.
 
 See also: `duplicates`, `configured_peers` and `members`, which detect the conflicts.
 """
@@ -32,8 +31,8 @@ log = structlog.get_logger()
 NEW_GROUP_S: Final = 60.0
 """How long a single-member group with a new data directory is considered new.
 
-If another member claims this member during that time, the group is assumed to have been started by
-mistake and not to be in use yet.
+During that time, a peer may connect whose settings list this member as part of a larger group. The
+single-member group is then assumed to be unused and to have been started by mistake.
 """
 
 _UNKNOWN_CHANNEL: Final = "asks for channel"  # Every release sends this exact text.
@@ -114,7 +113,7 @@ def already_running_error(node: str, directory: str, detail: str) -> MemberRejec
 
 
 def settings_differ(node: str, directory: str, detail: str, *, alone: bool) -> MemberRejected:
-    """Create the error for a member whose initial members differ from those of a peer.
+    """Create the error for a member whose list of initial members differs from a peer's list.
 
     `alone` means that this member has already started a single-member group.
     """

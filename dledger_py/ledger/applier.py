@@ -1,13 +1,13 @@
 """Applies committed entries to the state machine in log order, and passes on the replies.
 
 Normally an entry is read from the in-memory tail and applied in the event-loop iteration that
-commits it. A backlog, which occurs at startup or during a burst, is applied in time slices with
-checkpoints between them. Entries that have been dropped from the tail are read from disk in a
-worker thread.
+commits it. A backlog, which occurs at startup or during a burst, is applied in time slices, and
+other tasks run between the slices. Entries that have been dropped from the tail are read from disk
+in a worker thread.
 
 Invariants:
-- Each run of a ledger applies each command exactly once, in log order. All effects of a command are
-  performed before its reply is delivered.
+- While a ledger is running, it applies each command exactly once, in log order. All effects of a
+  command are performed before its reply is delivered.
 - Entries are applied either by `advance` or by the background task, never by both. While
   `_catching_up` is true, `advance` only updates the target.
 - An exception in the state machine or in `perform` stops the process, because the state may have
@@ -35,7 +35,7 @@ This is half a tick. A single command takes only microseconds.
 """
 
 READ_BYTES = 1 << 20
-"""The size of each disk read while catching up. Applying that much takes a few milliseconds."""
+"""The size of each disk read during catch-up. Its entries take a few milliseconds to apply."""
 
 
 class Applier(SupervisedTask):
@@ -61,8 +61,8 @@ class Applier(SupervisedTask):
 
         `on_applied(index, term, kind, applied)` is called after every entry, with None for
         `applied` if the entry is not a command. `on_slice()` is called after each time slice of the
-        background task. `target` is the last index that is known to be committed. `start`
-        identifies the last entry in the snapshot that the state machine was restored from.
+        background task. `target` is the last index that is known to be committed. If the state
+        machine was restored from a snapshot, `start` identifies the snapshot's last entry.
         """
         self._machine = machine
         self._log = log

@@ -9,12 +9,12 @@ The supervisor starts the tasks in this order:
 - The ticker provides the core's clock.
 - The listener accepts connections from the other members.
 - The links maintain the connections to the other members.
-- The member keeper records the members' details in the log while this member is the leader.
+- The membership updater records member metadata in the log while this member is the leader.
 - The snapshotter takes snapshots, if the state machine supports them.
 - The scrubber checks old entries for corruption.
 
-The driver is created before the components that report to it. It receives the components that it
-uses later, through `Driver.connect`.
+The driver and several other components refer to each other. The driver is therefore created first,
+and `Driver.connect` later gives it references to those components.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ from dledger_py.runtime.host import Host, Socket
 from dledger_py.storage import Log, RecoveryResult, Snapshots
 
 TAIL_SURPLUS = 5 / 4
-"""The size of the ledger's log tail relative to the core's.
+"""The size of the ledger's log tail relative to the size of the core's tail.
 
-The ledger's tail must contain every entry that the core may send from memory. It needs a margin
+The ledger's tail must contain every entry that the core may send from memory. A margin is needed
 because the core counts bytes slightly differently and lets its tail exceed the limit by an eighth.
 """
 
@@ -63,7 +63,7 @@ LATE_TICK = 10
 """A tick is logged as late if its delay exceeds the election timeout divided by this number."""
 
 RESTARTS_MAX = 10
-"""The number of restarts per minute that is allowed for the listener and the link supervisor.
+"""The maximum number of restarts per minute for the listener and the link supervisor.
 
 More frequent crashes indicate a bug.
 """
@@ -134,7 +134,7 @@ def assemble(
     )
     acceptor, links = _connections(config, listener, peer_acceptor, driver, admission, host)
     links.set_members(members.others())
-    keeper = MembershipUpdater(members, driver)
+    membership_updater = MembershipUpdater(members, driver)
     reader = Child(
         "entry reader",
         lambda: Essential("entry reader", EntryReader(log, driver.post, host)),
@@ -147,7 +147,7 @@ def assemble(
         links=links,
         acceptor=acceptor,
         entry_reader=reader.ref,
-        on_members=keeper.wake,
+        on_members=membership_updater.wake,
         ticker=ticker,
     )
     snapshotter = None
@@ -163,7 +163,7 @@ def assemble(
         Child("listener", lambda: acceptor),
         links.supervisor,
         essential("links to start", links),
-        essential("member keeper", keeper),
+        essential("member keeper", membership_updater),
         *((essential("snapshotter", snapshotter),) if snapshotter is not None else ()),
         *((essential("scrubber", scrubber),) if config.scrub_max_bytes_per_s else ()),
     )
@@ -266,7 +266,7 @@ def _ticker(config: LedgerConfig, driver: Driver, watch: CatchUpWatch) -> RaftTi
 
 
 class Essential:
-    """Runs an actor that the ledger cannot work without, and turns its crash into a FailStop."""
+    """Runs an actor that the ledger depends on, and raises FailStop if the actor crashes."""
 
     def __init__(self, name: str, actor: Actor[Any]) -> None:
         self._name = name

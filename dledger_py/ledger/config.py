@@ -12,7 +12,8 @@ from dledger_py.storage.formats import PAYLOAD_MAX_BYTES
 FETCH_MIN_BYTES_PER_S = 64 << 10
 """The lowest allowed value of `fetch_max_bytes_per_s`.
 
-At this rate, sending two chunks takes 8 seconds, and a fetching member times out after 30.
+At this rate, sending two chunks takes 8 seconds, which is well within the fetch timeout of 30
+seconds.
 """
 
 
@@ -43,7 +44,7 @@ class LedgerConfig:
     """
 
     contact: str = ""
-    """A string that this member publishes to the others, such as its address for clients.
+    """A string that this member publishes to the other members, such as its client address.
 
     Other members read it with `Members.contact_of`.
     """
@@ -70,7 +71,7 @@ class LedgerConfig:
     """
 
     async_flush_ms: int = 500
-    """With `flush="async"`, the longest time for which an entry is only in the page cache.
+    """With `flush="async"`, the maximum delay before an entry is flushed to disk.
 
     RocketMQ also uses 500 ms.
     """
@@ -98,10 +99,10 @@ class LedgerConfig:
     A lease lasts for up to half an election timeout after a majority has confirmed the leader. This
     setting must be the same on all members.
 
-    Leases depend on the members' monotonic clocks, none of which may run twice as fast as another.
-    Do not enable leases on machines that may be suspended or live-migrated, because their clocks do
-    not count that time. With leases, members always wait for an election timeout before they elect
-    a leader, even after a restart or a broken connection.
+    Leases are safe only if no member's monotonic clock runs twice as fast as another's. Do not
+    enable leases on machines that may be suspended or live-migrated, because their clocks stop
+    during the pause. With leases, members always wait for an election timeout before they elect a
+    leader, even after a restart or a broken connection.
     """
 
     segment_size_bytes: int = 64 << 20
@@ -120,12 +121,12 @@ class LedgerConfig:
     payload_max_bytes: int = 8 << 20
     """The maximum size of a proposal.
 
-    The default is twice RocketMQ's maximum message size (4 MiB), because the last message of a
-    batch may have that size.
+    The default is twice RocketMQ's maximum message size (4 MiB), so that a nearly full batch still
+    has room for one message of the maximum size.
     """
 
     uncommitted_max_bytes: int = 64 << 20
-    """The total size of the pending proposals above which new proposals fail with `Busy`.
+    """The maximum total size of pending proposals. Further proposals fail with `Busy`.
 
     etcd has a similar limit.
     """
@@ -147,7 +148,8 @@ class LedgerConfig:
     """The maximum number of bytes that are buffered for one peer's socket.
 
     When the buffer is full, appends are dropped and counted, and the leader recovers by probing the
-    follower. The default is twice `window_max_bytes`, so a healthy connection does not reach it.
+    follower. The default is twice `window_max_bytes`, so a healthy connection never fills the
+    buffer.
     """
 
     fetch_max_bytes_per_s: int = 32 << 20

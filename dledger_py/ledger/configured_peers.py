@@ -2,12 +2,15 @@
 
 This module does no I/O.
 
-**Initial members.** Until the log contains a configuration, the settings define the members. Two
-members with different settings could elect two leaders, each with a majority of its own list. A
-member without a configuration therefore lists its initial members in its hello, and both sides
-compare their lists. Once the log contains a configuration, the settings may be out of date and are
-not compared. However, a member without a configuration must list at least one other member of any
-existing group that contacts it, or it would start a second group.
+**Initial members.** Until the log contains a configuration, the settings define the members. If
+members had different lists, they could elect two leaders, each supported by a majority of a
+different list. A member without a configuration therefore lists its initial members in its hello
+(the first frame of a connection), and both sides compare their lists. Once the log contains a
+configuration, the settings may be out of date and are not compared.
+
+An existing group may also connect to a member that has no configuration yet. That member's list
+must then include at least one other member of the group. Otherwise the member would bootstrap a
+second group.
 
 **Addresses.** The settings contain addresses for the members that they list, and the log contains
 an address for every member. The address from the settings is tried first. The address from the log
@@ -19,8 +22,8 @@ Invariants:
 - A group that has moved does not connect to the addresses in its log. If the settings and the log
   disagree on every address, including this member's own, all data directories must have been copied
   or moved together. The original members may still be running at the old addresses under the same
-  names. Only the settings are therefore used until the first leader has written the new addresses
-  to the log.
+  names. Members therefore use only the addresses in their settings until the first leader has
+  written the new addresses to the log.
 """
 
 from __future__ import annotations
@@ -44,7 +47,8 @@ A longer list is sent without the addresses.
 _DIFFERENCE_PREFIX: Final = "the settings differ: "
 """The prefix of the rejection reason that is sent to a member with conflicting settings.
 
-It is part of the protocol, because a member of a new group stops when it receives it.
+The prefix is part of the protocol, because a member of a new group stops when it receives a reason
+with this prefix.
 """
 
 
@@ -54,21 +58,21 @@ class MembershipView:
 
     node: str
     initial_members: Mapping[str, str]
-    """The members and addresses in its settings, or empty if its log has a configuration."""
+    """The initial members and their addresses, or empty if the log has a configuration."""
     members: tuple[str, ...]
-    """The members in the configuration in its log, or empty if the log has no configuration."""
+    """The members according to the log, or empty if the log has no configuration."""
 
 
 def encode_initial_members(initial_members: Mapping[str, str]) -> bytes:
-    """Encode the initial members for a hello. Return no bytes if they do not fit."""
+    """Encode the initial members for a hello. Return empty bytes if the list is too long."""
     names = tuple(NodeId(name) for name in sorted(initial_members))
     if not names:
         return b""
     addresses = tuple(
         (name, details.encode(Details(address=initial_members[name]))) for name in names
     )
-    for included in (addresses, ()):
-        encoded = encode(Configuration(voters=names, details=included))
+    for member_details in (addresses, ()):
+        encoded = encode(Configuration(voters=names, details=member_details))
         if len(encoded) <= INITIAL_MEMBERS_MAX_BYTES:
             return encoded
     return b""
@@ -116,9 +120,10 @@ def contradiction(first: MembershipView, second: MembershipView) -> str | None:
 
 
 def other_addresses(ours: MembershipView, theirs: MembershipView) -> dict[str, tuple[str, str]]:
-    """Return the members for which the two sides have different addresses in their settings.
+    """Return the members whose configured addresses differ between the two views.
 
-    The two members themselves are excluded, because a peer may reach them at a different address.
+    The two members that are comparing their views are excluded, because a member's own address may
+    differ from the address that its peers use.
     """
     return {
         name: (address, theirs.initial_members[name])
@@ -138,21 +143,23 @@ def _describe_settings(side: MembershipView) -> str:
     return f"{side.node} is configured with the members {', '.join(sorted(side.initial_members))}"
 
 
-def has_moved(node: str, settings: Mapping[str, str], written: Mapping[str, str]) -> bool:
+def has_moved(node: str, settings: Mapping[str, str], logged_addresses: Mapping[str, str]) -> bool:
     """Check whether the settings and the log disagree on every address that both contain.
 
-    These addresses must include those of `node` and at least one other member. For `node`,
-    `settings` must contain the address at which it listens.
+    The addresses that are compared must include those of `node` and at least one other member. For
+    `node`, `settings` must contain the listening address.
     """
-    known = [name for name in settings if written.get(name)]
+    common_names = [name for name in settings if logged_addresses.get(name)]
     return (
-        node in known and len(known) > 1 and all(settings[name] != written[name] for name in known)
+        node in common_names
+        and len(common_names) > 1
+        and all(settings[name] != logged_addresses[name] for name in common_names)
     )
 
 
 def addresses_of(
-    name: str, settings: Mapping[str, str], written: Mapping[str, str], *, moved: bool
+    name: str, settings: Mapping[str, str], logged_addresses: Mapping[str, str], *, moved: bool
 ) -> tuple[str, ...]:
     """Return the known addresses of a member in order of preference. There may be none."""
-    sources = (settings,) if moved else (settings, written)
-    return tuple(dict.fromkeys(found for source in sources if (found := source.get(name))))
+    sources = (settings,) if moved else (settings, logged_addresses)
+    return tuple(dict.fromkeys(address for source in sources if (address := source.get(name))))

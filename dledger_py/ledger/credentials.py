@@ -1,9 +1,10 @@
 """Mutual TLS authentication between members.
 
 The CA determines who belongs to the cluster, and each certificate contains the name of its member.
-The connecting side checks for the name of the member that it wants to reach. The listening side
-checks for the name in the hello, so an intercepted hello cannot be reused. Each member validates
-its own certificate at startup, so a later failure points to the other side.
+The connecting side checks that the peer's certificate names the member that it is trying to reach.
+The listening side checks that the peer's certificate names the sender of the hello, so an
+intercepted hello cannot be reused. Each member validates its own certificate at startup, so a later
+handshake failure indicates a problem on the other side.
 
 Invariants:
 - Renewed certificate files are used for new connections, and existing connections stay open.

@@ -1,4 +1,4 @@
-"""The encoding of the details that the log stores about each member, such as its address.
+"""The encoding of the metadata that the log stores about each member, such as its address.
 
 This module does no I/O. Integers are unsigned and big-endian.
 
@@ -7,11 +7,11 @@ This module does no I/O. Integers are unsigned and big-endian.
     1       1     flags: 1 = the member is a permanent learner
     2       8     data directory id, or 0 if it is not known yet
     10      2     length of the peer address, followed by host:port in UTF-8
-    …       2     length of the contact, followed by the contact in UTF-8
+    …       2     length of `contact` (a broker's client address), followed by it in UTF-8
 
 These bytes are stored as the `details` of a configuration entry (see `dledger_py.raft.membership`).
 
-See also: `members`, which explains how the details are collected and used.
+See also: `members`, which explains how the metadata is collected and used.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from attrs import frozen
 
 VERSION: Final = 1
 TEXT_BYTES_MAX: Final = 300
-"""The maximum size of an address or a contact. A host name has at most 253 characters."""
+"""The maximum size of a peer address or a `contact` string. A host name has at most 253 bytes."""
 
 _FLAG_LEARNER: Final = 1
 _HEAD: Final = Struct(">BBQ")
@@ -33,29 +33,29 @@ _LENGTH: Final = Struct(">H")
 
 @frozen(kw_only=True)
 class Details:
-    """The details of one member, as reported by the member or as given when it was added."""
+    """The metadata of one member, as reported by the member or as given when it was added."""
 
     address: str
     """The address at which the member listens for its peers."""
     directory_id: int = 0
     """The id of its data directory (see `dledger_py.storage.directory_id`), or 0 if unknown."""
     contact: str = ""
-    """A string that the application publishes. A broker publishes its address for clients."""
+    """A string that the application publishes. A broker publishes its client address."""
     stays_learner: bool = False
     """Whether the member is a permanent learner, which receives entries but is never promoted."""
 
 
 def encode(details: Details) -> bytes:
-    """Encode the details of a member.
+    """Encode the metadata of a member.
 
-    **Raises** ValueError if the address or the contact is longer than `TEXT_BYTES_MAX`.
+    **Raises** ValueError if `address` or `contact` is longer than `TEXT_BYTES_MAX`.
     """
     head = _HEAD.pack(VERSION, details.stays_learner * _FLAG_LEARNER, details.directory_id)
     return head + _encode_text(details.address) + _encode_text(details.contact)
 
 
 def decode(data: bytes) -> Details:
-    """Decode the details of a member.
+    """Decode the metadata of a member.
 
     **Raises** ValueError if the data is malformed or has an unsupported version.
     """

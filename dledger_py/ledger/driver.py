@@ -65,7 +65,7 @@ _ROLE_NAMES: dict[raft.RoleName, RoleName] = {
 
 
 STEP_DOWN_S = 2.0
-"""How long to wait for another member to take over. An up-to-date member needs milliseconds."""
+"""How long to wait for another member to take over. A takeover usually takes milliseconds."""
 
 _TICK = raft.Tick()
 
@@ -132,8 +132,8 @@ class Driver:
         self._first_append: tuple[int, int] | None = None
         self._joining = True
         self.joined = trio.Event()
-        """An event that is set when `current` first becomes true."""
-        # The argument type is Any because each handler accepts only the effect type of its key.
+        """An event that is set when this member has caught up after startup (see `current`)."""
+        # The argument type is Any because each handler accepts a different type of effect.
         self._performers: dict[type[raft.Effect], Callable[[Any], None]] = {
             raft.Persist: self._persist,
             raft.Send: self._send,
@@ -185,11 +185,11 @@ class Driver:
 
     @property
     def current(self) -> bool:
-        """Whether this member has applied everything that was committed at its first leader
-        contact.
+        """Whether this member has caught up after startup.
 
-        A new leader knows the true commit index only after it has committed an entry from its own
-        term. This member must therefore also have applied an entry from that term.
+        The member must have applied every entry that was committed when it first heard from a
+        leader. A new leader knows the true commit index only after it has committed an entry from
+        its own term. This member must therefore also have applied an entry from that term.
         """
         if self.view.role == "leader":
             return self.view.ready
@@ -341,7 +341,7 @@ class Driver:
                 self._check_joined()
 
     def found(self, hello: Hello) -> None:
-        """Handle a new connection from a peer: record its details and connect back to it."""
+        """Record the metadata of a peer that has just connected, and connect back to that peer."""
         self._members.record_hello(hello)
         self._links.set_members(self._members.others())
         if hello.address:
@@ -357,7 +357,7 @@ class Driver:
 
         The local configuration may be out of date. If no leader is known, close the connections
         from the other members, so that they reconnect and send the latest configuration in their
-        hellos. This is done once for each unknown id.
+        hellos. The connections are closed only once for each unknown id.
         """
         unknown_peer = (hello.sender, hello.directory_id)
         if self._core.leader is None and unknown_peer != self._unknown_directory:
@@ -449,8 +449,8 @@ class Driver:
         """Update the members and their connections after the configuration has changed."""
         self._configuration = self._core.configuration
         index = self._core.log.configuration_index
-        for announced in self._members.use(self._configuration, index):
-            self._acceptor.close_connection(self._config.group, announced)
+        for added_member in self._members.use(self._configuration, index):
+            self._acceptor.close_connection(self._config.group, added_member)
         self._links.set_members(self._members.others())
         self._update_electability()
         self._on_members()
@@ -474,11 +474,11 @@ class Driver:
                 self._tail.truncate(effect.first)
             batch = self._encode(effect.entries)
             self._tail.extend(effect.entries, batch)
-        hard = None
+        hard_state = None
         if (effect.term, effect.vote) != self._saved:
             self._saved = (effect.term, effect.vote)
-            hard = (effect.term, effect.vote, self._applier.target)
-        self._writes.append(Write(effect.write, hard, truncation, batch))
+            hard_state = (effect.term, effect.vote, self._applier.target)
+        self._writes.append(Write(effect.write, hard_state, truncation, batch))
 
     def _encode(self, entries: tuple[raft.Entry, ...]) -> Batch:
         """Return the entries as a batch for the log writer.
@@ -572,7 +572,7 @@ class Driver:
         try:
             self._entry_reader.tell_nowait(request)
         except (trio.WouldBlock, ActorDown):
-            return False  # The reader is overloaded after peer changes, or is stopping.
+            return False  # The reader is stopping, or its mailbox is full.
         return True
 
     def _fell_behind(self, effect: raft.FellBehind) -> None:
@@ -612,11 +612,11 @@ class Driver:
             self._update_view(RoleView(role="leader", term=term, leader=self._node, ready=True))
 
     def _update_view(self, view: RoleView) -> None:
-        before = self.view
-        if view == before:
+        previous_view = self.view
+        if view == previous_view:
             return
         self.view = view
-        if before.role == "leader" != view.role:
+        if previous_view.role == "leader" != view.role:
             self._stepped_down.set()
         if view.ready:
             self.joined.set()

@@ -4,11 +4,12 @@ Both processes have the name, the log and the votes that the member had when the
 both were accepted, they could vote for two different leaders in one term, and could acknowledge
 entries that only one of them has.
 
-A restarted member initially looks the same. It connects from a new process while its old connection
-may still appear to be open, for example after a power failure. To distinguish the two cases, the
-listener closes the older connection. If the older process is alive, it reconnects immediately with
-the same incarnation and remains the member, and the newer process is rejected. If it does not
-reconnect within `RECONNECT_TIMEOUT_S`, it is dead or unreachable, and the newer process takes over.
+At first, a restarted member looks like a duplicate. It connects from a new process while its old
+connection may still appear to be open, for example after a power failure. To distinguish the two
+cases, the listener closes the older connection. If the older process is alive, it reconnects
+immediately with the same incarnation (a random id chosen at startup), and the newer process is
+rejected. If the older process does not reconnect within `RECONNECT_TIMEOUT_S`, it is dead or
+unreachable, and the newer process takes over.
 
 Invariants:
 - A process is rejected only if the older process has reconnected *after* the check started and has
@@ -36,13 +37,13 @@ after a long-lived connection has closed.
 """
 
 QUICK_RECONNECT_TIMEOUT_S: Final = 0.05
-"""How long to wait for a process to reconnect if its connection has just closed by itself.
+"""How long to wait for a process to reconnect if the listener did not close its connection.
 
 A live process reconnects within a few milliseconds.
 """
 
 CLOSE_WAIT_S: Final = 0.1
-"""How long to wait for the older connection to close by itself before the listener closes it.
+"""How long the listener waits for the older connection to end before closing it.
 
 When a killed process is restarted, the listener may not have read the end of the old stream yet.
 """
@@ -53,7 +54,8 @@ STAYS_OPEN_S: Final = 0.2
 _DUPLICATE_PREFIX: Final = "another process is "
 """The prefix of the rejection reason that is sent to a duplicate process.
 
-It is part of the protocol, because a member stops when it receives it.
+The prefix is part of the protocol, because a member stops when it receives a reason with this
+prefix.
 """
 
 PeerKey = tuple[str, str]
@@ -101,7 +103,7 @@ class PeerConnections:
 
     _current: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
     _former: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
-    """For each member, the last connection that closed by itself."""
+    """For each member, the last connection that ended without being replaced."""
     _checks: dict[PeerKey, _LivenessCheck] = field(factory=dict, init=False)
     _refused: dict[PeerKey, tuple[Process, Process]] = field(factory=dict, init=False)
     """For each member, the process that was kept and the last duplicate that was rejected."""
@@ -159,10 +161,10 @@ class PeerConnections:
 
     def _just_ended(self, key: PeerKey) -> PeerConnection | None:
         former = self._former.get(key)
-        recent = (
+        is_recent = (
             former is not None and trio.current_time() < former.ended_at + QUICK_RECONNECT_TIMEOUT_S
         )
-        return former if recent else None
+        return former if is_recent else None
 
     async def _check_liveness(
         self, key: PeerKey, older: PeerConnection, newer: Process

@@ -1,4 +1,4 @@
-"""Reads entries from disk for followers that need entries which have been dropped from memory."""
+"""Reads entries from disk when a follower needs entries that are not cached in memory."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt, Log
 
 READ_NOW_BYTES = 64 << 10
-"""The size of a read on the event loop. From the page cache, it blocks for about 20 µs."""
+"""The size of a read on the event loop. Reading this much from the page cache takes about 20 µs."""
 
 
 class EntryReader:
     """Responds to each `ReadEntries` effect with `EntriesRead` and the encoded entries.
 
-    All followers share one thread, so that catching up does not compete too much with new writes
-    for the disk and the CPU.
+    All followers share one reader thread, which limits the disk and CPU time that catch-up takes
+    away from new writes.
     """
 
     def __init__(self, log: Log, on_read: Callable[[EntriesRead, bytes], None], host: Host) -> None:
@@ -46,22 +46,22 @@ class EntryReader:
 
     def _read(self, first: Index, max_bytes: int) -> tuple[tuple[Entry, ...], bytes]:
         try:
-            stored = self._log.read(first, max_bytes)
+            stored_entries = self._log.read(first, max_bytes)
         except LookupError:
             return (), b""  # The entries were removed, so the core does not need them.
         entries = tuple(
             Entry(index=entry.index, term=entry.term, kind=entry.kind, payload=entry.payload)
-            for entry in stored
+            for entry in stored_entries
         )
-        return entries, b"".join([entry.raw for entry in stored])
+        return entries, b"".join([entry.raw for entry in stored_entries])
 
 
 def read_range(log: Log, tail: LogTail, first: int, last: int) -> Sequence[bytes | memoryview]:
     """Return the encoded entries from `first` to `last`, reading from disk if necessary.
 
-    This function runs on the event loop. It is needed when the tail has already dropped entries
-    that the core still has in memory, because the core learns later than the tail that they are
-    durable. That is rare, and such recently written entries are still in the page cache.
+    This function runs on the event loop. The tail may drop an entry as soon as it is durable, but
+    the core is notified slightly later and may still try to send the entry from memory. This is
+    rare, and such a recently written entry is still in the page cache.
     """
     parts: list[bytes | memoryview] = []
     index = first
@@ -69,9 +69,9 @@ def read_range(log: Log, tail: LogTail, first: int, last: int) -> Sequence[bytes
         if tail.get(index) is not None:
             parts += tail.raw(index, last - index + 1) or ()
             break
-        stored = log.read(index, READ_NOW_BYTES)
-        assert stored, f"entry {index} is neither in memory nor on disk"
-        stored = stored[: last - index + 1]
-        parts += [entry.raw for entry in stored]
-        index += len(stored)
+        stored_entries = log.read(index, READ_NOW_BYTES)
+        assert stored_entries, f"entry {index} is neither in memory nor on disk"
+        stored_entries = stored_entries[: last - index + 1]
+        parts += [entry.raw for entry in stored_entries]
+        index += len(stored_entries)
     return parts

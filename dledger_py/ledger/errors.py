@@ -15,7 +15,7 @@ from dledger_py.storage import Corrupt
 
 
 class LedgerError(Exception):
-    """The base class of the errors with which a proposal, a read barrier or another request fails.
+    """The base class for errors from proposals, read barriers and other ledger requests.
 
     Every such error is either `Refused` or `Indefinite`.
     """
@@ -77,16 +77,16 @@ class Indefinite(LedgerError):
 
 
 class Reopen(FailStop):
-    """A fatal error that can be repaired by reopening the data directory.
+    """A fatal error that can be resolved by reopening the data directory.
 
     Opening the directory repairs it with data from the other members. A state machine cannot undo
     the commands that it has applied, so the application must either run a new ledger with a new
-    state machine, or exit and let the next startup do so.
+    state machine, or exit and be restarted.
     """
 
 
 class FellBehind(Reopen):
-    """The leader has trimmed entries that this member needs, so it must copy a peer's log."""
+    """The leader has trimmed entries that this member needs, so the log must be copied."""
 
 
 class MemberRejected(FailStop):
@@ -106,13 +106,14 @@ class MemberRejected(FailStop):
 def as_fail_stop(error: BaseException, message: str) -> FailStop:
     """Return the FailStop to raise for `error`, which may be an exception group.
 
-    If `error` is or contains a FailStop, return that. If it reports corrupt files, return `Reopen`,
-    because reopening may repair them. Otherwise return a plain FailStop with `message`.
+    If `error` is or contains a FailStop, return that FailStop. If `error` reports corrupt files,
+    return `Reopen`, because reopening may repair them. Otherwise return a plain FailStop with
+    `message`.
     """
     fail_stop = fail_stop_in(error)
     if fail_stop is not None:
         return fail_stop
-    damaged = isinstance(error, Corrupt) or (
+    is_corruption = isinstance(error, Corrupt) or (
         isinstance(error, BaseExceptionGroup) and error.subgroup(Corrupt) is not None
     )
-    return Reopen(message) if damaged else FailStop(message)
+    return Reopen(message) if is_corruption else FailStop(message)

@@ -183,8 +183,8 @@ async def _dial(
 class FetchSources:
     """The members to fetch from before the ledger is running, and their addresses.
 
-    A running ledger gets this information from `members`. Before that, the only sources are the
-    readable part of the log and the settings, which may be out of date.
+    A running ledger gets this information from `members`. Until then, the information must come
+    from the settings or the readable part of the log, and may be out of date.
     """
 
     config: LedgerConfig
@@ -206,18 +206,20 @@ class FetchSources:
         `directory_id` is the id of this member's data directory.
         """
         names: tuple[str, ...] = tuple(config.peers)
-        written: dict[str, str] = {}
+        logged_addresses: dict[str, str] = {}
         if configuration is not None:
             members = membership.decode(configuration)
             names = members.members
-            written = {node: details.decode(raw).address for node, raw in members.details}
-        moved = has_moved(config.node, config.peers, written)
+            logged_addresses = {node: details.decode(raw).address for node, raw in members.details}
+        moved = has_moved(config.node, config.peers, logged_addresses)
         candidates = {
-            name: addresses_of(name, config.peers, written, moved=moved)
+            name: addresses_of(name, config.peers, logged_addresses, moved=moved)
             for name in names
             if name != config.node
         }
-        addresses = {name: known for name, known in candidates.items() if known}
+        addresses = {
+            name: known_addresses for name, known_addresses in candidates.items() if known_addresses
+        }
         return cls(config=config, directory_id=directory_id, addresses=addresses)
 
     @property

@@ -38,13 +38,13 @@ from dledger_py.ledger.peer_frames import (
 from dledger_py.storage.formats import End
 
 PIECE_MAX_BYTES = 256 << 10
-"""The maximum size of a log or snapshot chunk. Each side processes one in about a millisecond."""
+"""The maximum size of a log or snapshot chunk. Processing a chunk takes about a millisecond."""
 
 REASON_MAX_BYTES = 512
-"""The maximum size of a reason, which is a single line of text."""
+"""The maximum size of the reason in an `Unavailable` response, which is a single line of text."""
 
 REFUSAL_MAX_BYTES = REASON_MAX_BYTES + 64
-"""The maximum size of a rejection frame, including its lengths and its tag."""
+"""The maximum size of a rejection frame, including its length fields and its tag."""
 
 
 @frozen(kw_only=True)
@@ -107,7 +107,7 @@ class LogDescribed:
 
 @frozen(kw_only=True)
 class LogRead:
-    """At least one byte of the log, starting at `position`."""
+    """The response to `ReadLog`. It contains at least one byte, starting at `position`."""
 
     position: int
     raw: bytes
@@ -115,7 +115,7 @@ class LogRead:
 
 @frozen(kw_only=True)
 class SnapshotRead:
-    """At least one byte of a snapshot's body, starting at `offset`."""
+    """The response to `ReadSnapshot`. It contains at least one byte, starting at `offset`."""
 
     index: int
     offset: int
@@ -172,7 +172,7 @@ def decode_request(header: bytes, body: bytes) -> Request:
 
 
 def encode_fetch_response(response: FetchResponse) -> tuple[bytes, bytes]:
-    """Encode a response as a head and a body, which are separate to avoid copying the body."""
+    """Encode a response as two parts, head and body, so that the body is not copied."""
     if isinstance(response, Unavailable):
         reason = response.reason.encode()[:REASON_MAX_BYTES]
         return encode_array([_UNAVAILABLE_TAG], len(reason)), reason
@@ -195,9 +195,9 @@ def decode_fetch_response(header: bytes, body: bytes) -> FetchResponse:
     if kind is None or len(values) != 1 + len(_NUMBERS[kind]):
         raise PeerFrameError(f"invalid fetch response: header {values!r:.80}")
     # The value type is Any because the fields include both integers and bytes.
-    named: dict[str, Any] = dict(zip(_NUMBERS[kind], values[1:], strict=True))
-    named[_BODIES[kind]] = body
-    response = kind(**named)
+    arguments: dict[str, Any] = dict(zip(_NUMBERS[kind], values[1:], strict=True))
+    arguments[_BODIES[kind]] = body
+    response = kind(**arguments)
     if isinstance(response, LogRead | SnapshotRead) and not 0 < len(body) <= PIECE_MAX_BYTES:
         raise PeerFrameError(
             f"a fetch response must contain 1 to {PIECE_MAX_BYTES} bytes, not {len(body)}"

@@ -45,7 +45,10 @@ from dledger_py.storage.snapshots import NO_SNAPSHOT
 log = structlog.get_logger()
 
 FETCHERS_MAX = 2
-"""The maximum number of concurrent fetches. More would only share the same rate and use memory."""
+"""The maximum number of concurrent fetches.
+
+All fetches share one rate limit, so allowing more would use more memory without adding throughput.
+"""
 
 IDLE_S = 30.0
 """The timeout after which a connection is closed if the peer sends no request or reads no data."""
@@ -126,8 +129,8 @@ class FetchServer:
         except LookupError as error:
             return Unavailable(reason=str(error))
         except (Corrupt, OSError) as error:
-            # Other readers of this entry will stop or repair this member. The fetching member tries
-            # another peer.
+            # The fetching member will try another peer. This member is stopped or repaired when
+            # another component reads the damaged entry.
             log.warning("fetch.read_failed", reason=str(error))
             return Unavailable(reason=f"the requested data could not be read: {error}")
 

@@ -34,7 +34,7 @@ class FrameStream:
         self._received = deque(received)
 
     def close(self) -> None:
-        """Close the socket. Only the connecting side calls this; a listener closes its own."""
+        """Close the socket. Call this only on the side that opened the connection."""
         self._host.notify_closing(self._socket)
         self._socket.close()
 
@@ -44,10 +44,10 @@ class FrameStream:
         **Raises** OSError if the connection fails.
         """
         for part in parts:
-            rest = memoryview(part)
-            while rest:
+            unsent = memoryview(part)
+            while unsent:
                 try:
-                    rest = rest[self._socket.send(rest) :]
+                    unsent = unsent[self._socket.send(unsent) :]
                 except BlockingIOError:
                     await self._host.wait_writable(self._socket)
 

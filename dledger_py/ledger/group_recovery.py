@@ -1,21 +1,22 @@
 """Creates a new group from an old group's log, by restoring a backup or rescuing one member.
 
-Both operations append a configuration entry in a new term and treat the entire log as committed.
-For a restore, this is correct because all members of the new group start with identical logs. For a
-rescue, the operator accepts the risk. Entries that only the lost members had are lost, and all
+A rescue turns one surviving member into a single-member group. Both operations append a
+configuration entry in a new term and treat the entire log as committed. For a restore, this is
+correct because all members of the new group start with identical logs. For a rescue, the operator
+accepts the risk of data loss. Entries that were stored only on the failed members are lost, and all
 entries of the surviving member are kept, whether or not they were acknowledged.
 
 Invariants:
 - *The old and the new group reject each other's connections.* The data directories get new ids,
   which do not match the ids that members of the old group send in their hellos (see `members`). The
-  only exception is an old group that has not yet recorded its members, which it does within seconds
-  of its creation.
+  only exception is an old group that has not yet recorded its directory ids, which normally happens
+  within seconds of bootstrapping.
 - *Only one member may be rescued.* Two members with different logs would append conflicting
   entries. The other members are added afterwards with empty data directories, and they receive the
   log from the rescued member.
-- *A rescue can be interrupted at any point and repeated.* Between the steps, the member is either
-  unchanged or has a directory id that differs from the one in the log. In the second case, it can
-  neither vote nor become the leader.
+- *A rescue can be interrupted at any point and repeated.* After an interruption, the member is
+  either unchanged or has a directory id that differs from the id in the log. In the second case, it
+  can neither vote nor become the leader.
 
 The functions in this module block, and they require that no process has the data directory open.
 """
@@ -55,7 +56,7 @@ class RecoveredMember:
     identity: Identity
     voters: tuple[str, ...]
     end: End
-    """The last entry of its log, which is the new configuration."""
+    """The last entry of the member's log, which contains the new configuration."""
 
 
 @frozen(kw_only=True)
@@ -108,10 +109,12 @@ def restore_member(
     the same errors as `storage.restore.restore`.
     """
     manifest = read_manifest(files, backup)
-    original = manifest.identity
+    original_identity = manifest.identity
     try:
         identity = Identity(
-            cluster=cluster or original.cluster, group=group or original.group, member=member
+            cluster=cluster or original_identity.cluster,
+            group=group or original_identity.group,
+            member=member,
         )
         configuration = Configuration(voters=tuple(NodeId(name) for name in sorted(members)))
         payload = encode(configuration)
@@ -188,9 +191,9 @@ def rescue_member(
 
 
 def _single_member_configuration(
-    node: NodeId, before: Configuration | None, directory_id: DirectoryId
+    node: NodeId, previous: Configuration | None, directory_id: DirectoryId
 ) -> Configuration:
-    encoded = dict(before.details).get(node) if before is not None else None
+    encoded = dict(previous.details).get(node) if previous is not None else None
     details = decode_details(encoded) if encoded is not None else Details(address="")
     details = evolve(details, directory_id=directory_id.number, stays_learner=False)
     return Configuration(voters=(node,), details=((node, encode_details(details)),))

@@ -67,15 +67,15 @@ from dledger_py.storage import (
 log = structlog.get_logger()
 
 CHANGE_WAIT_S = 5.0
-"""How long a membership change waits for the previous one. This allows for a few elections."""
+"""How long a membership change waits for the previous change. A few elections fit in this time."""
 
 CHANGE_PAUSE_S = 0.05
 """The delay between two attempts at a membership change."""
 
 SILENT_HEARTBEATS = 3
-"""The number of heartbeat intervals without a response after which a member counts as silent.
+"""The number of heartbeat intervals without a response before a member counts as unresponsive.
 
-A shorter silence could be caused by a stall of this process or its machine.
+A shorter gap could be caused by a stall of this process or its machine.
 """
 
 
@@ -208,9 +208,9 @@ class Ledger:
             on_complete = settle
         elif on_complete is None or settle is not None:
             raise _callback_error("propose", on_complete)
-        size, largest = len(payload), self.config.payload_max_bytes
-        if size > largest:
-            self._pending_proposals.refuse(on_complete, TooLarge(size, largest))
+        size, size_max = len(payload), self.config.payload_max_bytes
+        if size > size_max:
+            self._pending_proposals.refuse(on_complete, TooLarge(size, size_max))
         elif self._parts is None:
             self._pending_proposals.refuse(on_complete, NotLeader(None))
         else:
@@ -288,12 +288,12 @@ class Ledger:
         responsive = [
             name for name in self._recently_active_members() if among is None or name in among
         ]
-        alive = [
+        candidates = [
             peer
             for peer in statistics.raft.peers
             if peer.peer in responsive and peer.peer in self.members.voters
         ]
-        return max(alive, key=lambda peer: peer.match).peer if alive else None
+        return max(candidates, key=lambda peer: peer.match).peer if candidates else None
 
     async def add_member(self, name: str, address: str, *, stays_learner: bool = False) -> None:
         """Add a new member to the group, and wait until the change is committed.
@@ -328,7 +328,8 @@ class Ledger:
         """
         if self._parts is None:
             raise NotLeader(None)
-        # Measure time in ticks, so that a stall of this process does not count as silence.
+        # Measure time in ticks, so that a stall of this process does not make a peer look
+        # unresponsive.
         config, ticker, writer = self.config, self._parts.ticker, self._parts.writer
         silent_ticks = SILENT_HEARTBEATS * config.heartbeat_ms // config.tick_ms
         refused_at = ticker.ticks
@@ -340,7 +341,7 @@ class Ledger:
                 self._still_active_reason(name) if only_silent else None
             ):
                 refused_at = ticker.ticks
-                if refused_at >= deadline:  # A dead member would be silent by now.
+                if refused_at >= deadline:  # A dead member would have timed out by now.
                     raise ChangeRefused(reason)
             elif not only_silent or ticker.ticks - refused_at >= silent_ticks:
                 break
@@ -381,7 +382,7 @@ class Ledger:
         )
 
     def _still_active_reason(self, name: str) -> str | None:
-        """Return a message if `name` is active and so still has its data directory, or None."""
+        """Return the reason not to remove `name` if it is still active, and None otherwise."""
         is_leader = name == self.config.node
         if not is_leader and name not in self._recently_active_members():
             return None
@@ -394,8 +395,8 @@ class Ledger:
     def _recently_active_members(self) -> tuple[str, ...]:
         """Return the members that have recently acknowledged an append from this leader.
 
-        The time of the last contact is not sufficient on its own. A new leader initialises it for
-        all members, so that it stays the leader for at least one election timeout.
+        The time of the last contact is not sufficient on its own, because a new leader initialises
+        that time for all members to avoid stepping down during its first election timeout.
         """
         statistics = self.statistics()
         if statistics is None:
@@ -413,8 +414,8 @@ class Ledger:
 
         The state machine must support snapshots and must not need these entries any more. Call this
         method on every member while a command is being applied, so that all members trim the same
-        entries. Each member deletes only complete log files, and only after it has saved a snapshot
-        that includes the command that is being applied.
+        entries. Each member first saves a snapshot that includes that command. It then deletes only
+        whole log files.
         """
         snapshotter = self.parts.snapshotter
         assert snapshotter is not None, "a machine without snapshots needs all entries"
@@ -493,13 +494,13 @@ class Ledger:
     def alone(self) -> bool:
         """Whether no other member has been heard from for an election timeout.
 
-        If so, this member is cut off or the others are down, and a leader is unlikely to be elected
-        soon.
+        If so, this member is isolated or the other members are down, and a leader is unlikely to be
+        elected soon.
         """
         return self._parts is not None and self._parts.driver.alone
 
     def set_electable(self, electable: bool) -> None:
-        """Allow or forbid this member to be the leader.
+        """Set whether this member may be the leader.
 
         An unelectable member steps down and does not stand for election, but it continues to vote
         and to replicate entries. Use this for conditions that only the application knows about,
@@ -521,10 +522,10 @@ class Ledger:
         self._role_callbacks.append(callback)
 
     def after_turn(self, callback: Callable[[], None]) -> None:
-        """Register `callback` to run at the end of each event-loop iteration that produced results.
+        """Register `callback` to run at the end of an event-loop iteration.
 
-        The results are completed requests and performed effects. A server can use the callback to
-        flush all of its responses together.
+        The callback runs only if the iteration has completed a request or performed an effect. A
+        server can use it to flush all of its responses together.
         """
         self._pending_proposals.on_iteration_end(callback)
 
@@ -543,9 +544,7 @@ class Ledger:
 
     @property
     def first_position(self) -> int:
-        """The log position of the first byte that has not been trimmed, or 0 before the ledger
-        opens.
-        """
+        """The log position of the first retained byte, or 0 before the ledger opens."""
         return self._parts.log.first_position if self._parts is not None else 0
 
     @property

@@ -31,11 +31,11 @@ log = structlog.get_logger()
 NON_MEMBERS_MAX: Final = 16
 """The maximum number of links to non-members. Further non-members receive no responses.
 
-The limit can be small, because a group changes one member at a time.
+The limit can be small, because a group adds or removes only one member at a time.
 """
 
 RESTARTS_MAX: Final = 10
-"""The number of link restarts that is allowed per minute. More frequent crashes indicate a bug."""
+"""The maximum number of link restarts per minute. More frequent crashes indicate a bug."""
 
 
 @define(eq=False)
@@ -96,10 +96,10 @@ class Links(SupervisedTask):
             self._update_links()
 
     def _update_links(self) -> None:
-        wanted = self._non_members | self._members
-        for peer in [name for name in self._links if not self._can_keep_link(name, wanted)]:
+        peer_addresses = self._non_members | self._members
+        for peer in [name for name in self._links if not self._can_keep_link(name, peer_addresses)]:
             del self._links[peer], self._addresses[peer]
-        for peer, addresses in wanted.items():
+        for peer, addresses in peer_addresses.items():
             if self._addresses.get(peer) == addresses:
                 continue
             try:
@@ -114,13 +114,13 @@ class Links(SupervisedTask):
             self._addresses[peer] = addresses
         self._changed.set()
 
-    def _can_keep_link(self, peer: str, wanted: Mapping[str, tuple[str, ...]]) -> bool:
+    def _can_keep_link(self, peer: str, peer_addresses: Mapping[str, tuple[str, ...]]) -> bool:
         """Check whether the link to `peer` can be kept.
 
-        It can be kept if its current addresses are a prefix of the new addresses.
+        A link can be kept if its current list of addresses is a prefix of the new list.
         """
-        before = self._addresses[peer]
-        return before == wanted.get(peer, ())[: len(before)]
+        current_addresses = self._addresses[peer]
+        return current_addresses == peer_addresses.get(peer, ())[: len(current_addresses)]
 
     def _link_to(self, peer: str, addresses: tuple[tuple[str, int], ...]) -> PeerLink:
         config = self.config
@@ -138,16 +138,18 @@ class Links(SupervisedTask):
         )
 
     async def work(self) -> None:
-        running: dict[str, PeerLink] = {}
+        running_links: dict[str, PeerLink] = {}
         while True:
             self._changed = trio.Event()
-            wanted = dict(self._links)
-            for peer in [name for name, link in running.items() if wanted.get(name) is not link]:
-                del running[peer]
+            required_links = dict(self._links)
+            for peer in [
+                name for name, link in running_links.items() if required_links.get(name) is not link
+            ]:
+                del running_links[peer]
                 await self.supervisor.ref.ask(StopChild(_child_name(peer)))
-            for peer, link in wanted.items():
-                if peer not in running:
-                    running[peer] = link
+            for peer, link in required_links.items():
+                if peer not in running_links:
+                    running_links[peer] = link
                     await self.supervisor.ref.ask(StartChild(_child(peer, link)))
             await self._changed.wait()
 

@@ -1,21 +1,21 @@
-"""Replaces this member's log with a copy of another member's when replication cannot catch it up.
+"""Replaces this member's log with a copy from another member when replication is not sufficient.
 
 Members trim their logs, so a member that is new or has been down for too long may need entries that
-the leader cannot send. Such a member copies another member's log, from its first entry to its last
-committed entry, together with a matching snapshot.
+the leader cannot send. Such a member copies another member's log, from the first retained entry to
+the last committed entry, together with a matching snapshot.
 
-Raft does not run during the copy, so the member never leads, votes or acknowledges entries with
-incomplete data. It keeps its term and its vote. `dledger_py.raft.far_behind` explains when the log
-may safely be replaced. That condition is checked when the copy starts, and the log does not change
-until the copy replaces it.
+Raft does not run during the copy, so the member never becomes the leader, votes or acknowledges
+entries while its data is incomplete. It keeps its term and its vote. `dledger_py.raft.far_behind`
+explains when the log may safely be replaced. That condition is checked when the copy starts, and
+the log does not change until the copy replaces it.
 
-The condition cannot be checked for a corrupt log. A corrupt log may be replaced by a copy that
-extends past every position that the log has ever contained. The copy then has a committed entry at
-each of those positions. That entry is either identical to the old one, or proves that the old one
-was not committed and never will be.
+The condition cannot be checked for a corrupt log. Instead, the copy must extend past every position
+that the corrupt log has ever contained. The copy then has a committed entry at each of those
+positions. That entry is either identical to the old entry, or proves that the old entry was not
+committed and never will be.
 
-A partial copy survives crashes. It resumes at the byte that it has reached, from any member that
-still has the following data. It starts over only if no member has that data.
+A partial copy survives crashes. Copying resumes where it stopped, using any member that still has
+the remaining data, and starts over only if no member has that data.
 
 See also: `storage.incoming` and `storage.log_replacement` for the files, `fetch_client` for the
 connection, and `dledger_py.raft` for how a member detects that it has fallen behind.
@@ -74,8 +74,8 @@ class Outcome(Enum):
 class LogInstaller:
     """Copies another member's log into this member's data directory.
 
-    `of` is the log to replace. If that log is corrupt, `of` is instead an upper bound on its end
-    position.
+    `local_log` is the log to replace. If that log is corrupt, `local_log` is instead an upper bound
+    on its end position.
     """
 
     config: LedgerConfig
@@ -83,7 +83,7 @@ class LogInstaller:
     files: FileSystem
     host: Host
     others: FetchSources
-    of: LogView | int
+    local_log: LogView | int
     _incoming: IncomingLog | None = field(init=False, default=None)
     _reasons: list[str] = field(init=False, factory=list)
     _snapshot_id: tuple[int, int] | None = field(init=False, default=None)
@@ -149,107 +149,108 @@ class LogInstaller:
             return Outcome.FAILED
 
     async def _copy_from(self, fetch: Fetch) -> Outcome:
-        described = await fetch.describe()
+        remote_log = await fetch.describe()
         if self._incoming is None:
-            if not self._may_replace(described):
+            if not self._may_replace(remote_log):
                 return Outcome.NOT_BEHIND
-            if described.snapshot_index < described.start_index:
+            if remote_log.snapshot_index < remote_log.start_index:
                 raise FetchFailed(
-                    f"its latest snapshot (index {described.snapshot_index}) is older than the "
+                    f"its latest snapshot (index {remote_log.snapshot_index}) is older than the "
                     "start of its log"
                 )
-            self._incoming = await self._begin(fetch.peer, described)
+            self._incoming = await self._begin(fetch.peer, remote_log)
         incoming = self._incoming
-        if incoming.wanted < described.start_position:
+        if incoming.wanted < remote_log.start_position:
             return Outcome.TOO_LATE
-        if described.snapshot_index < incoming.start.index:
+        if remote_log.snapshot_index < incoming.start.index:
             raise FetchFailed(
-                f"its latest snapshot (index {described.snapshot_index}) is older than the start "
+                f"its latest snapshot (index {remote_log.snapshot_index}) is older than the start "
                 "of the partial copy"
             )
         # The snapshot may have been taken after the commit index was read.
-        target = max(described.commit_index, described.snapshot_index)
+        target = max(remote_log.commit_index, remote_log.snapshot_index)
         first_byte, progress = incoming.start.position, LoggedProgress(peer=fetch.peer)
-        total = described.commit_position - first_byte
+        total = remote_log.commit_position - first_byte
         progress.begin("copying the log", total, done=incoming.wanted - first_byte)
         while incoming.last_index < target:
             raw = await fetch.read_log(incoming.wanted)
             await self.host.run_in_thread(incoming.take, raw)
             progress.update(incoming.wanted - first_byte)
         progress.finish()
-        if described.snapshot_index:
-            await self._copy_snapshot(fetch, incoming, described)
+        if remote_log.snapshot_index:
+            await self._copy_snapshot(fetch, incoming, remote_log)
         first, last = incoming.start.index + 1, incoming.last_index
-        await self.host.run_in_thread(incoming.finish, described.snapshot_index)
+        await self.host.run_in_thread(incoming.finish, remote_log.snapshot_index)
         log.warning(
             "log.installed",
             node=self.config.node,
             first_index=first,
             last_index=last,
-            snapshot_index=described.snapshot_index,
+            snapshot_index=remote_log.snapshot_index,
             peer=fetch.peer,
         )
         return Outcome.INSTALLED
 
-    def _may_replace(self, described: LogDescribed) -> bool:
-        """Check whether the described log may replace the local log.
+    def _may_replace(self, remote_log: LogDescribed) -> bool:
+        """Check whether a copy of the remote log may replace the local log.
 
-        **Raises** FetchFailed if it may not replace the log yet, but may later.
+        **Raises** FetchFailed if the remote log does not qualify yet but may qualify later.
         """
-        if isinstance(self.of, LogView):
-            first, last = described.start_index + 1, described.commit_index
-            return may_replace(self.of, first, described.start_term, last)
-        if described.commit_position < self.of:
+        if isinstance(self.local_log, LogView):
+            first, last = remote_log.start_index + 1, remote_log.commit_index
+            return may_replace(self.local_log, first, remote_log.start_term, last)
+        if remote_log.commit_position < self.local_log:
             raise FetchFailed(
-                f"its log is committed only up to position {described.commit_position}, but the "
-                f"local log reached position {self.of}"
+                f"its log is committed only up to position {remote_log.commit_position}, but the "
+                f"local log reached position {self.local_log}"
             )
         return True
 
-    async def _begin(self, peer: str, described: LogDescribed) -> IncomingLog:
+    async def _begin(self, peer: str, remote_log: LogDescribed) -> IncomingLog:
         log.warning(
             "log.install_began",
             node=self.config.node,
             peer=peer,
-            first_index=described.start_index + 1,
-            last_index=described.commit_index,
-            size_bytes=described.commit_position - described.start_position,
+            first_index=remote_log.start_index + 1,
+            last_index=remote_log.commit_index,
+            size_bytes=remote_log.commit_position - remote_log.start_position,
         )
         return await self.host.run_in_thread(
             begin_incoming,
             self.files,
             self.config.data_dir,
             self.identity,
-            described.start,
-            (described.configuration_index, described.configuration),
+            remote_log.start,
+            (remote_log.configuration_index, remote_log.configuration),
             self.config.segment_size_bytes,
         )
 
     async def _copy_snapshot(
-        self, fetch: Fetch, incoming: IncomingLog, described: LogDescribed
+        self, fetch: Fetch, incoming: IncomingLog, remote_log: LogDescribed
     ) -> None:
-        snapshot_id = (described.snapshot_index, described.snapshot_crc)
-        # After a crash, the partial body's snapshot is unknown, so try to resume it.
+        snapshot_id = (remote_log.snapshot_index, remote_log.snapshot_crc)
+        # After a crash, it is not known which snapshot the partial body belongs to, so assume that
+        # it belongs to this snapshot.
         if self._snapshot_id not in (None, snapshot_id):
             await self.host.run_in_thread(incoming.drop_body)
         self._snapshot_id = snapshot_id
         progress = LoggedProgress(peer=fetch.peer)
-        progress.begin("copying the snapshot", described.snapshot_bytes)
+        progress.begin("copying the snapshot", remote_log.snapshot_bytes)
         while (
             offset := await self.host.run_in_thread(incoming.body_bytes)
-        ) < described.snapshot_bytes:
-            piece = await fetch.read_snapshot(described.snapshot_index, offset)
+        ) < remote_log.snapshot_bytes:
+            piece = await fetch.read_snapshot(remote_log.snapshot_index, offset)
             await self.host.run_in_thread(incoming.take_body, offset, piece)
             progress.update(offset + len(piece))
         progress.finish()
         expected = SnapshotSummary(
             place=SnapshotPoint(
-                index=described.snapshot_index,
-                term=described.snapshot_term,
-                position=described.snapshot_position,
-                crc=described.snapshot_entry_crc,
+                index=remote_log.snapshot_index,
+                term=remote_log.snapshot_term,
+                position=remote_log.snapshot_position,
+                crc=remote_log.snapshot_entry_crc,
             ),
-            body_bytes=described.snapshot_bytes,
-            body_crc=described.snapshot_crc,
+            body_bytes=remote_log.snapshot_bytes,
+            body_crc=remote_log.snapshot_crc,
         )
         await self.host.run_in_thread(incoming.finish_body, expected)

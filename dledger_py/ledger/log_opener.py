@@ -44,7 +44,7 @@ class LogOpener:
     files: FileSystem
     host: Host
     on_delay: Callable[[], None]
-    """Called before data is fetched from other members, which may take a long time."""
+    """A callback that runs before data is fetched from other members, which can be slow."""
 
     async def open(self) -> RecoveryResult:
         """Lock the data directory, and return its recovered and intact contents.
@@ -121,14 +121,14 @@ class LogOpener:
             terms=local_log.terms,
             previous_term=local_log.start.term,
         )
-        newest = recovered.configurations[-1][1] if recovered.configurations else None
-        others = FetchSources.of(self.config, recovered.directory_id.number, newest)
+        latest_configuration = recovered.configurations[-1][1] if recovered.configurations else None
+        others = FetchSources.of(self.config, recovered.directory_id.number, latest_configuration)
         await self.host.run_in_thread(recovered.close)
         self.on_delay()
         await self._new_installer(identity, others, view).run()
 
     def _new_installer(
-        self, identity: Identity, others: FetchSources, replaced: LogView | int
+        self, identity: Identity, others: FetchSources, local_log: LogView | int
     ) -> LogInstaller:
         return LogInstaller(
             config=self.config,
@@ -136,5 +136,5 @@ class LogOpener:
             files=self.files,
             host=self.host,
             others=others,
-            of=replaced,
+            local_log=local_log,
         )

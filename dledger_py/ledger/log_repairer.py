@@ -44,8 +44,8 @@ log = structlog.get_logger()
 class NeedsCopy(Exception):
     """No other member can repair this log, so it must be replaced with a copy.
 
-    The other members have either trimmed the missing entries or committed different ones. This
-    error is of the refused kind, so nothing was changed.
+    The other members have either trimmed the missing entries or committed different ones. The
+    repair is refused, and nothing was changed.
     """
 
     def __init__(self, others: FetchSources, end_position: int) -> None:
@@ -61,7 +61,9 @@ class _AlreadyTrimmed(FetchFailed):
 
 
 RETRY_S = 1.0
-"""The delay after all other members have been tried without success, about one election long."""
+"""The delay after all other members have been tried without success. An election takes about as
+long.
+"""
 
 LOG_DELAY_S = 5.0
 """The interval between warnings while the repair cannot make progress."""
@@ -133,7 +135,8 @@ class LogRepairer:
                 if isinstance(failure, ConflictingEntries):
                     raise NeedsCopy(self._others, end_position)
                 reasons.append(f"{peer}: {failure}")
-                # Data that does not fit this log may be corrupt on one peer, but not on all.
+                # Mismatched data from one peer may be corrupt, so give up only if every peer fails
+                # permanently.
                 permanent_failures += isinstance(failure, _AlreadyTrimmed | BadBatch)
             if permanent_failures == len(reasons):
                 raise NeedsCopy(self._others, end_position)
@@ -164,10 +167,10 @@ class LogRepairer:
         self, peer: str, segment_repair: SegmentRepair, sources: dict[str, None]
     ) -> None:
         async with self._others.fetch_from(peer, self.host) as fetch:
-            described = await fetch.describe()
-            if segment_repair.wanted < described.start_position:
+            remote_log = await fetch.describe()
+            if segment_repair.wanted < remote_log.start_position:
                 raise _AlreadyTrimmed(
-                    f"it has trimmed its log before position {described.start_position}"
+                    f"it has trimmed its log before position {remote_log.start_position}"
                 )
             while not segment_repair.complete:
                 raw = await fetch.read_log(segment_repair.wanted)

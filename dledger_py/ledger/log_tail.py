@@ -106,7 +106,7 @@ class LogTail:
         entries = self._entries
         if not entries or not entries[0].index <= index <= entries[-1].index:
             return None
-        # Index from the end, where a deque is fast and where most lookups are.
+        # Use a negative index, because most lookups are near the end, where a deque is fast.
         return entries[index - entries[-1].index - 1]
 
     def raw(self, first_index: int, count: int) -> list[memoryview] | None:

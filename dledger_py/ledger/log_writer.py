@@ -50,9 +50,9 @@ from dledger_py.runtime.host import Host, Work, Worker
 from dledger_py.storage import Batch, HardStateFile, Log, Truncation
 
 GROUP_LIMIT_BYTES = 8 << 20
-"""The maximum size of a group.
+"""The maximum size of a write group.
 
-Beyond a few MiB, the time of a sync grows with its size and delays the acknowledgements.
+Beyond a few MiB, a larger group takes longer to sync, which delays the acknowledgements.
 """
 
 COMMIT_HINT_S = 1.0
@@ -67,13 +67,14 @@ LAST_WRITE_S = 2.0
 """How long shutdown waits for the current write. The process must exit even if the disk hangs."""
 
 AWAITED_BYTES_MAX = 96 << 10
-"""The maximum size of a group that the event loop waits for, enough for 64 messages of 1 KiB.
+"""The maximum size of a write group that the event loop waits for.
 
-For a larger group, it is better to prepare the next group while the thread syncs.
+This is enough for 64 messages of 1 KiB. For a larger group, it is better to prepare the next group
+while the thread syncs.
 """
 
 WAIT_MAX_S = 0.005
-"""The longest time that the event loop waits for the thread, which otherwise reports later."""
+"""How long the event loop waits for the thread. A slower write is reported asynchronously."""
 
 INLINE_BYTES_MAX = 1 << 20
 """The maximum size of an inline write."""
@@ -87,15 +88,15 @@ A larger backlog means that the disk cannot keep up, and the kernel may soon blo
 UNSYNCED_BYTES = 4 << 20
 """With `flush = "async"`, the amount of unsynced data that triggers a background sync.
 
-All writes must wait while a full segment is synced. If little data is left to flush, that takes
-only milliseconds.
+When a segment becomes full, all writes must wait while it is synced. Syncing in advance leaves
+little data to flush at that point, so the wait takes only milliseconds.
 """
 
 FAST_DISK_S = 0.002
-"""The average write time per group below which a disk counts as fast.
+"""The average time per write group below which a disk counts as fast.
 
-The event loop must not be blocked for longer than this regularly. Individual groups may take longer
-when other threads compete for the CPU.
+The fast path must not routinely block the event loop for longer than this. Individual groups may
+take longer when other threads compete for the CPU.
 """
 
 STALL_S = 0.02
@@ -108,7 +109,10 @@ A disk that stalls repeatedly therefore uses less than a twentieth of the event 
 """
 
 MEASURED_GROUPS = 32
-"""The approximate number of groups in the moving average, and the minimum before it is used."""
+"""The approximate number of write groups in the moving average of the write time.
+
+The average is not used until this many groups have been written.
+"""
 
 WATERMARK_IDLE_S = 0.1
 """The idle time after which the durable watermark is written at the end of the log.
@@ -199,8 +203,8 @@ class LogWriter:
         self._mean_s = 0.0
         self._syncs_s = Histogram()
         # The lock protects the files, the number of inline groups, and `_thread_informed`. That
-        # flag shows whether the thread knows that it must sync the inline writes and write the
-        # watermark.
+        # flag is set once the thread has been notified of inline writes, which it must later sync
+        # and cover with a watermark.
         self._lock = threading.Lock()
         self._inline = inline
         self._inline_groups = 0
@@ -237,8 +241,13 @@ class LogWriter:
 
         They must be small appends to the current file, and the disk must be fast.
         """
-        measured = self._groups >= MEASURED_GROUPS
-        if self._waiting or not measured or self._mean_s >= FAST_DISK_S or not self._inline:
+        has_enough_samples = self._groups >= MEASURED_GROUPS
+        if (
+            self._waiting
+            or not has_enough_samples
+            or self._mean_s >= FAST_DISK_S
+            or not self._inline
+        ):
             return False
         first: Batch | None = None
         last: Batch | None = None
@@ -345,29 +354,29 @@ class LogWriter:
         inline_groups = 0
         dirty_since: float | None = None
         monotonic = self._monotonic
-        hinted_at = monotonic()
+        hint_saved_at = monotonic()
         while True:
-            if monotonic() - hinted_at >= COMMIT_HINT_S:
+            if monotonic() - hint_saved_at >= COMMIT_HINT_S:
                 self._save_hint()
-                hinted_at = monotonic()
+                hint_saved_at = monotonic()
             if dirty_since is not None and monotonic() - dirty_since >= self._async_flush_s:
                 self._sync_log()
                 dirty_since = monotonic()  # The event loop may have written more data.
-            first = yield self._wait_for_work_s() if idle else WATERMARK_IDLE_S
-            if first is _END:
+            first_job = yield self._wait_for_work_s() if idle else WATERMARK_IDLE_S
+            if first_job is _END:
                 self._close()
                 return
-            if first is None and self._persist_watermark(inline_groups):
+            if first_job is None and self._persist_watermark(inline_groups):
                 idle, dirty_since = True, None
                 continue
-            if first is _SYNC_DUE:
+            if first_job is _SYNC_DUE:
                 self._sync_log()
                 self._sync_requested = False
             idle = False
             inline_groups = self._inline_groups
             if not self._sync and dirty_since is None:
                 dirty_since = monotonic()
-            if first and not self._write_group(first):
+            if first_job and not self._write_group(first_job):
                 self._close()
                 return
 
@@ -377,7 +386,7 @@ class LogWriter:
         self._syncs_s.add(self._monotonic() - started)
 
     def _persist_watermark(self, inline_groups: int) -> bool:
-        """Write the durable watermark, or return False if there has been another inline write."""
+        """Write the watermark and return True, unless there has been another inline write."""
         with self._lock:
             if self._inline_groups != inline_groups:
                 return False
@@ -386,23 +395,24 @@ class LogWriter:
             return True
 
     def _write_group(self, jobs: Job) -> bool:
-        """Write `jobs` and the other queued jobs as one group. Return False if the thread must
-        exit.
+        """Write `jobs` and the other queued jobs as one group.
+
+        Return False if the thread must exit.
         """
         started = self._monotonic()
         keep_running = True
         writes, trims = _split_jobs(jobs)
         size = _size(writes)
         while size < GROUP_LIMIT_BYTES:
-            following = self._thread.take_nowait()
-            if following is None:
+            next_job = self._thread.take_nowait()
+            if next_job is None:
                 break
-            if following is _END:
+            if next_job is _END:
                 keep_running = False
                 break
-            if following is _SYNC_DUE:  # The event loop will request another sync.
+            if next_job is _SYNC_DUE:  # The event loop will request another sync.
                 self._sync_requested = False
-            more_writes, more_trims = _split_jobs(following)
+            more_writes, more_trims = _split_jobs(next_job)
             writes += more_writes
             trims += more_trims
             size += _size(more_writes)
@@ -431,13 +441,14 @@ class LogWriter:
     def _perform(self, writes: list[Write]) -> float:
         """Perform the writes, and return their duration in seconds."""
         started = self._monotonic()
-        hard = None
+        hard_state = None
         for write in writes:
-            hard = write.hard or hard
-        if hard is not None:
+            hard_state = write.hard or hard_state
+        if hard_state is not None:
             # The latest term and vote may become durable before the entries of earlier writes. This
-            # is safe, because neither has been acknowledged yet and a newer term is harmless.
-            term, vote, commit = hard
+            # is safe, because none of these writes has been acknowledged yet and a newer term is
+            # harmless.
+            term, vote, commit = hard_state
             self._hard_state.save(term, vote, min(commit, self._log.durable_index))
         batches: list[Batch] = []
         truncation: Truncation | None = None
@@ -465,8 +476,8 @@ class LogWriter:
 
         If the saved commit index is out of date, the thread must wake up to save it.
         """
-        behind = self._hard_state.load().commit < self._log.durable_index
-        return COMMIT_HINT_S if behind else None
+        hint_is_stale = self._hard_state.load().commit < self._log.durable_index
+        return COMMIT_HINT_S if hint_is_stale else None
 
     def _close(self) -> None:
         with self._lock:
@@ -489,7 +500,7 @@ _END: Job = []
 _INLINE_STARTED: Job = []
 """A sentinel that notifies the thread that inline writes have started.
 
-The thread then takes care of the watermark, the commit hint and the delayed sync.
+The thread then writes the watermark, saves the commit index and performs the delayed sync.
 """
 
 _SYNC_DUE: Job = []

@@ -27,7 +27,7 @@ class LoggedProgress(TimedProgress):
 
 
 class CatchUpWatch:
-    """Logs the progress of followers that this leader is catching up from disk."""
+    """Logs the progress of followers that are catching up with entries from the leader's disk."""
 
     def __init__(self, core: Raft) -> None:
         self._core = core
@@ -39,16 +39,16 @@ class CatchUpWatch:
         if self._ticks % POLL_TICKS:
             return
         statistics = self._core.statistics()
-        before, self._behind = self._behind, {}
+        previously_behind, self._behind = self._behind, {}
         for peer in statistics.peers:
             caught_up = peer.state == "streaming" or peer.match == statistics.last_index
-            if caught_up and peer.peer in before:
-                before[peer.peer][1].finish()
+            if caught_up and peer.peer in previously_behind:
+                previously_behind[peer.peer][1].finish()
             if caught_up or peer.state != "catching-up":
                 continue
-            if peer.peer not in before:
+            if peer.peer not in previously_behind:
                 progress = LoggedProgress(peer=peer.peer)
                 progress.begin("catching up", statistics.last_index - peer.match, "entries")
-                before[peer.peer] = peer.match, progress
-            first, progress = self._behind[peer.peer] = before[peer.peer]
+                previously_behind[peer.peer] = peer.match, progress
+            first, progress = self._behind[peer.peer] = previously_behind[peer.peer]
             progress.update(peer.match - first, statistics.last_index - first)

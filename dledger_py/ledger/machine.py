@@ -26,7 +26,7 @@ class Committed(Struct, frozen=True):
     """A committed command, as passed to `Machine.apply`. A quorum of the members has stored it."""
 
     index: int
-    """The index of the command's log entry. Indices have gaps, as not every entry is a command."""
+    """The index of the command's log entry. Indices have gaps, as some entries are not commands."""
     term: int
     """The Raft term in which the entry was appended."""
     position: int
@@ -105,8 +105,9 @@ class Snapshot(Protocol):
         ...
 
     def chunks(self) -> Iterable[bytes]:
-        """Return the serialised state, which `restore` later receives. This runs in a worker
-        thread.
+        """Return the serialised state, which is later passed to `restore`.
+
+        This method runs in a worker thread.
         """
         ...
 
@@ -127,9 +128,9 @@ class SnapshottingMachine(Machine, Protocol):
     """A state machine that supports snapshots, so that startup need not replay the entire log."""
 
     def capture(self, place: StatePlace) -> Snapshot:
-        """Capture the current state, whose last applied entry is `place`.
+        """Capture the current state. `place` identifies the last entry that has been applied.
 
-        This method runs on the event loop, between two entries.
+        This method runs on the event loop, and never while an entry is being applied.
         """
         ...
 

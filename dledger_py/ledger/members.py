@@ -1,33 +1,34 @@
-"""Tracks the members of the group, combining the log with what the members report in their hellos.
+"""Tracks the members of the group, using the log and the hellos that other members send.
 
 The current configuration (see `dledger_py.raft.membership`) lists the members. Until the first
-configuration is written, the settings do. Each member reports its address and the *id of its data
-directory* in its hello, and the leader records them in the configuration.
+configuration is written, the list comes from the settings. Each member reports its address and the
+*id of its data directory* in its hello, which is the first frame of a connection. The leader
+records both values in the configuration.
 
 Invariants:
 - *A member whose data directory has been wiped is rejected.* Its directory id differs from the id
-  in the log, and it has lost its votes and the entries that it acknowledged. To return, it must be
+  in the log, and it has lost its votes and the entries that it acknowledged. To rejoin, it must be
   removed and then added again as a learner.
 - *Once the log contains directory ids, a member whose id is not recorded cannot vote,* because its
   directory may have been wiped. Such a member ignores vote requests and does not stand for
   election. It still accepts entries, so that its id is soon recorded. The initial members are
   recorded together, so that a majority of them can always vote.
 - *Every hello contains the latest committed configuration.* A member that has been down may not
-  know the current leader's directory id. It would reject that leader, and could then never receive
-  the entry that contains the id. Trusting the newer configuration is safe, because the removal of
-  the old directory is committed. A member without that entry cannot win an election with the vote
-  of the new directory.
-- *A member that is added again must send a new hello.* Earlier details under the same name may come
-  from a data directory that has been deleted. They are discarded, and the connection that delivered
-  them is closed.
+  know the current leader's directory id. Without the newer configuration, it would reject that
+  leader and could never receive the entry that contains the id. Trusting the newer configuration is
+  safe, because the removal of the old directory is committed. A member without that entry cannot
+  win an election with a vote from the member that uses the new directory.
+- *A member that is added again must send a new hello.* Earlier metadata under the same name may
+  come from a data directory that has been deleted. That metadata is discarded, and the connection
+  that delivered it is closed.
 - *A group that has been copied or moved as a whole ignores the addresses in its log* (see
   `configured_peers`). Its first leader records the new addresses of all members in one entry,
-  because a remaining old address could lead a member to the original group.
-- *Non-members may connect and receive responses.* A member that is behind may not know its new
-  leader yet. A removed member may still request votes, which the core denies.
+  because a member could otherwise use a remaining old address and connect to the original group.
+- *Non-members may connect and receive responses.* A lagging member may not yet know that its new
+  leader is a member. A removed member may still request votes, which the core denies.
 
 See also: `dledger_py.raft` for the rules of membership changes, `membership_updater` for recording
-details and promoting learners, and `links` for the connections.
+metadata and promoting learners, and `links` for the connections.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ from dledger_py.storage import DirectoryId
 log = structlog.get_logger()
 
 LOCATION_HASH_BIT = 1 << 63
-"""The bit that distinguishes a location hash from a directory id, which is always smaller."""
+"""The bit that is set in every location hash and in no directory id."""
 
 
 @frozen(kw_only=True)
@@ -79,14 +80,14 @@ class Members:
 
     config: LedgerConfig
     own: Details
-    """The details that this member reports about itself."""
+    """The metadata that this member reports about itself."""
     directory: DirectoryId
     _configuration: Configuration
     _index: int
     """The log index of the current configuration."""
     _details: dict[str, Details] = field(factory=dict, init=False)
     _heard: dict[str, Details] = field(factory=dict, init=False)
-    """The details that each member reported in its latest hello."""
+    """The metadata that each member reported in its latest hello."""
     _newer_index: int = field(init=False, default=0)
     _newer_directory_ids: dict[str, int] = field(factory=dict, init=False)
     """The directory ids from a newer committed configuration that is not yet in the local log."""
@@ -105,13 +106,13 @@ class Members:
     def use(self, configuration: Configuration, index: int) -> tuple[str, ...]:
         """Switch to `configuration`, which is at `index` in the log.
 
-        Return the other members that it adds or re-adds. These are the members that have no
-        directory id in the new configuration, and that previously either had one or were not
-        members.
+        Return the other members that the configuration adds or re-adds. A member counts as added if
+        it has no directory id in the new configuration, and previously either had an id or was not
+        a member.
 
-        **Raises** ValueError if the member details were written by a newer release.
+        **Raises** ValueError if the member metadata was written by a newer release.
         """
-        before = {name for name in self.names if not self.directory_id_of(name)}
+        previously_unrecorded = {name for name in self.names if not self.directory_id_of(name)}
         self._configuration = configuration
         self._index = index
         self._details = {node: decode(raw) for node, raw in configuration.details}
@@ -130,10 +131,10 @@ class Members:
         self._moved = moved
         if self.directory_id_of(own_name) == self.own.directory_id:
             self._admitted = True
-        unknown = [
+        unrecorded = [
             name for name in self.names if name != own_name and not self.directory_id_of(name)
         ]
-        added = tuple(name for name in unknown if name not in before)
+        added = tuple(name for name in unrecorded if name not in previously_unrecorded)
         for name in added:
             self._heard.pop(name, None)
         return added
@@ -170,7 +171,7 @@ class Members:
     def others(self) -> dict[str, tuple[str, ...]]:
         """Return the addresses of each other member for which an address is known."""
         others = (name for name in self.names if name != self.config.node)
-        return {name: found for name in others if (found := self.addresses_of(name))}
+        return {name: addresses for name in others if (addresses := self.addresses_of(name))}
 
     def addresses_of(self, name: str) -> tuple[str, ...]:
         """Return the addresses of the member `name`, in order of preference.
@@ -179,10 +180,14 @@ class Members:
         the peer. The address from the peer's latest hello comes last, in case the peer has moved
         and both the settings and the log are out of date.
         """
-        known = addresses_of(name, self.config.peers, self._written_addresses, moved=self._moved)
+        addresses = addresses_of(
+            name, self.config.peers, self._written_addresses, moved=self._moved
+        )
         reported = self._heard.get(name)
         return (
-            known if reported is None or reported.address in known else (*known, reported.address)
+            addresses
+            if reported is None or reported.address in addresses
+            else (*addresses, reported.address)
         )
 
     @property
@@ -199,7 +204,7 @@ class Members:
         return details.address if details is not None else None
 
     def contact_of(self, name: str) -> str | None:
-        """Return the contact string of the member `name`, or None if it is unknown."""
+        """Return the `contact` setting (usually a client address) of `name`, or None if unknown."""
         details = self._details.get(name)
         return (details.contact or None) if details is not None else None
 
@@ -215,29 +220,31 @@ class Members:
         return self.directory_id_of(name)
 
     def folders(self) -> tuple[int, ...]:
-        """Return numbers that distinguish this group from other groups with the same names.
+        """Return a fingerprint that distinguishes this group from others with the same names.
 
-        The first numbers are the directory ids in the log, or this member's own id in a
-        single-member group. They are followed by location hashes, which have the
-        `LOCATION_HASH_BIT` bit set. Each hash covers a member's directory id and its address for
-        clients. The result is empty if no id has been recorded yet.
+        The fingerprint is a tuple of numbers. It starts with the directory ids in the log, or with
+        this member's own id in a single-member group. The ids are followed by location hashes, in
+        which `LOCATION_HASH_BIT` is set. Each hash covers a member's directory id and its client
+        address. The result is empty if no id has been recorded yet.
 
-        Directories are replaced and members are moved one at a time, so two members of the same
-        group always have a number in common. A copy of the group has the same directory ids, but
-        none of the same location hashes.
+        Directories are replaced and members are moved one at a time, so the fingerprints from two
+        members of the same group always have a number in common. A copy of the group has the same
+        directory ids, but none of the same location hashes.
         """
         if self.names == (self.config.node,):
-            known = {self.config.node: self.own}
+            known_details = {self.config.node: self.own}
         else:
-            known = {
+            known_details = {
                 name: details for name, details in self._details.items() if details.directory_id
             }
-        directory_ids = {details.directory_id for details in known.values()}
+        directory_ids = {details.directory_id for details in known_details.values()}
         if self._moved:
-            known = {name: details for name, details in self._heard.items() if name in known}
+            known_details = {
+                name: details for name, details in self._heard.items() if name in known_details
+            }
         locations = {
             _location_hash(details.directory_id, details.contact)
-            for details in known.values()
+            for details in known_details.values()
             if details.contact
         }
         return (*sorted(directory_ids), *sorted(locations))
@@ -260,8 +267,8 @@ class Members:
         configuration = self._configuration
         role = "learner"
         if name in configuration.voters:
-            before = configuration.voters_old or configuration.voters
-            role = "voter" if name in before else "joining"
+            previous_voters = configuration.voters_old or configuration.voters
+            role = "voter" if name in previous_voters else "joining"
         elif name in configuration.voters_old:
             role = "leaving"
         return MemberView(
@@ -354,9 +361,9 @@ class Members:
             )
         except ValueError as error:
             raise _decode_error(hello, error) from error
-        written = () if self.is_new_group or not self._index else self.names
+        logged_members = () if self.is_new_group or not self._index else self.names
         ours = MembershipView(
-            node=self.config.node, initial_members=self._initial_members, members=written
+            node=self.config.node, initial_members=self._initial_members, members=logged_members
         )
         reason = contradiction(ours, theirs)
         if reason is None:
@@ -384,7 +391,7 @@ class Members:
         )
 
     def record_hello(self, hello: Hello) -> None:
-        """Record the details that a peer reports about itself and the group.
+        """Record the metadata that a peer reports about itself and the group.
 
         **Raises** PeerFrameError if the configuration in the hello is malformed.
         """
@@ -408,7 +415,7 @@ class Members:
         return all(name in self._heard for name in self.voters)
 
     def outdated_details(self) -> tuple[tuple[NodeId, Details], ...]:
-        """Return the members whose recorded details are out of date, each with its new details.
+        """Return the members whose metadata in the log is out of date, with their new metadata.
 
         The result is empty for a single-member group. After the whole group has moved, it includes
         every member whose address has changed.
@@ -417,22 +424,22 @@ class Members:
             return ()
         outdated = []
         for name in self._configuration.members:
-            written = self._details.get(name)
+            logged_details = self._details.get(name)
             reported = self._heard.get(name)
-            if reported is None and self._moved and written is not None:
+            if reported is None and self._moved and logged_details is not None:
                 address = self.config.peers.get(name, "")
-                reported = Details(address=address, directory_id=written.directory_id)
+                reported = Details(address=address, directory_id=logged_details.directory_id)
             if reported is None:
                 continue
-            stays_learner = written is not None and written.stays_learner
-            new = evolve(reported, stays_learner=stays_learner)
-            if new != written:
-                outdated.append((name, new))
+            stays_learner = logged_details is not None and logged_details.stays_learner
+            new_details = evolve(reported, stays_learner=stays_learner)
+            if new_details != logged_details:
+                outdated.append((name, new_details))
         return tuple(outdated)
 
 
 def own_details(config: LedgerConfig, directory_id: DirectoryId, listener: Socket) -> Details:
-    """Return the details that this member reports about itself."""
+    """Return the metadata that this member reports about itself."""
     host, port = split_address(config.peers[config.node], of=config.node)
     if not port:  # The operating system chose the port.
         port = listener.getsockname()[1]

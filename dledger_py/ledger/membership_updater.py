@@ -1,9 +1,9 @@
-"""Records the members' details in the log and promotes learners, while this member is the leader.
+"""Records member metadata in the log and promotes learners, while this member is the leader.
 
-Changes are made one at a time, and rejected changes are retried. A learner is promoted once its
-data directory id is in the log (see `members`) and it has caught up, unless it is a permanent
-learner. In a new group, the details of all initial members are recorded in one entry. Members that
-do not connect within `INITIAL_MEMBERS_S` are recorded later.
+Changes are made one at a time, and rejected changes are retried. Unless a learner is permanent, it
+is promoted once it has caught up and its data directory id is in the log (see `members`). In a new
+group, the metadata of all initial members is recorded in one entry. Members that do not connect
+within `INITIAL_MEMBERS_S` are recorded later.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class MembershipUpdater(SupervisedTask):
     _leader_since: float = field(default=_NEVER, init=False)
 
     def wake(self) -> None:
-        """Wake the task, because the role, the configuration or a member's details have changed."""
+        """Wake the task after a change to the role, the configuration or a member's metadata."""
         self._changed.set()
 
     async def work(self) -> None:
@@ -68,7 +68,7 @@ class MembershipUpdater(SupervisedTask):
                 log.info("members.changed", **_log_fields(change))
 
     def _must_poll(self) -> bool:
-        """Check whether the task must poll, because a change may become due without an event."""
+        """Check whether the task must poll, because no event signals that a change is ready."""
         members = self.members
         return bool(members.learners) or bool(members.outdated_details())
 
@@ -84,8 +84,10 @@ class MembershipUpdater(SupervisedTask):
         if outdated and self._may_describe():
             return Describe(details=tuple((node, encode(details)) for node, details in outdated))
         for name in self.members.learners:
-            known = self.members.directory_id_of(name) and not self.members.stays_learner(name)
-            if known and self.driver.is_caught_up(name):
+            may_promote = self.members.directory_id_of(name) and not self.members.stays_learner(
+                name
+            )
+            if may_promote and self.driver.is_caught_up(name):
                 return Promote(node=NodeId(name))
         return None
 

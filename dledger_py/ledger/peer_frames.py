@@ -63,7 +63,7 @@ Increase it whenever an older release could misread a newer one's frames.
 """
 
 HELLO_LIMIT_BYTES = 1024
-"""The maximum size of the first frame, which keeps connections from unknown peers cheap.
+"""The maximum size of the first frame, which limits the memory that an unknown peer can use.
 
 A group's identity, two node names of 64 characters and two addresses need less than 600 bytes.
 """
@@ -138,14 +138,16 @@ class Hello:
     completed: bool = False
     """Whether the sender's log contains the directory id of any member."""
     address: str = ""
-    """The sender's peer address as host:port, so that a receiver that does not know it can respond.
-    """
+    """The sender's peer address as host:port, which lets the receiver respond to a new sender."""
     contact: str = ""
-    """A string that the application publishes. A broker publishes its address for clients."""
+    """A string that the application publishes. A broker publishes its client address."""
     configuration_index: int = 0
     """The index of the latest configuration that the sender knows to be committed, or 0 if none."""
     configuration: bytes = b""
-    """The encoded configuration. If its index is 0, this is the initial members or is empty."""
+    """The encoded configuration.
+
+    If `configuration_index` is 0, this field lists the initial members or is empty.
+    """
 
 
 _HELLO_NAMES = tuple(field.name for field in fields(Hello))
@@ -264,8 +266,8 @@ def split_entries(
 ) -> tuple[Entry, ...]:
     """Split `body` into exactly `count` entries, the first of which follows `before_index`.
 
-    The checksums and the chain between the entries are verified here, because the core cannot
-    reject an entry after it has appended it.
+    The checksums and the checksum chain are verified here, because the core cannot reject an entry
+    after appending it.
 
     **Raises** PeerFrameError if an entry is invalid or the number of entries is wrong.
     """
@@ -274,17 +276,18 @@ def split_entries(
     if len(body) < ENTRY_HEADER_BYTES:
         raise PeerFrameError(f"a body of {len(body)} bytes is too short for {count} entries")
     _, position, crc = peek_entry_header(body)
-    walked = walk(body, End(before_index, before_term, position, crc))
-    if walked.bad is not None:
+    walk_result = walk(body, End(before_index, before_term, position, crc))
+    if walk_result.bad is not None:
         raise PeerFrameError(
-            f"invalid entry at byte {walked.bad.at} of the body: {walked.bad.reason}"
+            f"invalid entry at byte {walk_result.bad.at} of the body: {walk_result.bad.reason}"
         )
-    if len(walked.entries) != count:
+    if len(walk_result.entries) != count:
         raise PeerFrameError(
-            f"the header specifies {count} entries, but the body contains {len(walked.entries)}"
+            f"the header specifies {count} entries, but the body contains "
+            f"{len(walk_result.entries)}"
         )
     view, entries = memoryview(body), []
-    for index, term, kind, start, stop in walked.entries:
+    for index, term, kind, start, stop in walk_result.entries:
         payload = view[start + ENTRY_HEADER_BYTES : stop]
         entries.append(Entry(index=index, term=term, kind=kind, payload=payload))
     return tuple(entries)

@@ -43,7 +43,7 @@ from dledger_py.runtime.tls import READ_MIN_BYTES, TlsError
 log = structlog.get_logger()
 
 PARTS_LIMIT = 16
-"""The number of buffers above which they are concatenated before they are sent.
+"""The maximum number of separate buffers in one send. More buffers are concatenated first.
 
 Copying is cheaper than having the kernel process many small buffers, and it keeps their number
 below the kernel's limit of 1024.
@@ -59,8 +59,8 @@ partition has healed.
 STABLE_S = 1.0
 """How long a connection must last before the reconnect backoff is reset.
 
-A connection that closes immediately was rejected, and reconnecting at full speed would only flood
-the logs on both sides.
+A connection that closes immediately has been rejected, and reconnecting without a backoff would
+flood the logs on both sides.
 """
 
 UNREACHED_S = 10.0
@@ -152,13 +152,13 @@ class PeerLink(SupervisedTask):
             self._buffer_unsent(parts, 0)
             return
         try:
-            sent = sock.sendmsg(parts)
+            sent_bytes = sock.sendmsg(parts)
         except BlockingIOError:
-            sent = 0
+            sent_bytes = 0
         except OSError:
             return  # The task that monitors the connection reports the error.
-        if sent < sum(map(len, parts)):
-            self._buffer_unsent(parts, sent)
+        if sent_bytes < sum(map(len, parts)):
+            self._buffer_unsent(parts, sent_bytes)
 
     def use(self, addresses: Sequence[tuple[str, int]]) -> None:
         """Replace the peer's addresses. The previous addresses must be a prefix of the new ones."""
@@ -273,15 +273,15 @@ class PeerLink(SupervisedTask):
             reason=reason or str(error),
         )
 
-    def _buffer_unsent(self, parts: Sequence[bytes | memoryview], sent: int) -> None:
+    def _buffer_unsent(self, parts: Sequence[bytes | memoryview], sent_bytes: int) -> None:
         for part in parts:
-            if sent >= len(part):
-                sent -= len(part)
+            if sent_bytes >= len(part):
+                sent_bytes -= len(part)
                 continue
-            rest = memoryview(part)[sent:]
-            sent = 0
-            self._backlog.append(rest)
-            self._backlog_bytes += len(rest)
+            unsent = memoryview(part)[sent_bytes:]
+            sent_bytes = 0
+            self._backlog.append(unsent)
+            self._backlog_bytes += len(unsent)
         self._has_backlog.set()
 
     async def _write_backlog(self, sock: Socket, scope: trio.CancelScope) -> None:
@@ -293,15 +293,15 @@ class PeerLink(SupervisedTask):
             await self._host.wait_writable(sock)
             while backlog:
                 try:
-                    sent = sock.send(backlog[0])
+                    sent_bytes = sock.send(backlog[0])
                 except BlockingIOError:
                     break
                 except OSError:
                     scope.cancel()
                     return
-                self._backlog_bytes -= sent
-                if sent < len(backlog[0]):
-                    backlog[0] = backlog[0][sent:]
+                self._backlog_bytes -= sent_bytes
+                if sent_bytes < len(backlog[0]):
+                    backlog[0] = backlog[0][sent_bytes:]
                     break
                 backlog.popleft()
 

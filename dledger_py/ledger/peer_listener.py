@@ -58,10 +58,10 @@ Identified connections need no limit, because there is only one for each member 
 """
 
 REPEATED_S = 60.0
-"""The period in which repeated rejections of a machine for one reason are logged at DEBUG level."""
+"""How long repeats of a rejection (same machine and reason) are logged only at DEBUG level."""
 
 REFUSALS_KEPT = 64
-"""The number of logged rejections to remember. When it is reached, all of them are forgotten."""
+"""The number of logged rejections to remember. The history is cleared when it reaches this size."""
 
 
 class Receiver(Protocol):
@@ -153,7 +153,7 @@ class PeerListener:
             self._connections.clear()
 
     def close_group(self, group: str) -> None:
-        """Close all connections of `group`. Its receiver gets no further calls, not even `lost`."""
+        """Close all connections of `group`, without calling any further `Receiver` method."""
         self._connections.close_group(group)
         for scope, scope_group in self._request_scopes.items():
             if scope_group == group:
@@ -181,16 +181,16 @@ class PeerListener:
                 self._log_refusal(str(address), "too many connections")
                 sock.close()
                 continue
-            accepted = _Unidentified(str(address), trio.current_time(), trio.CancelScope())
-            self._unidentified.append(accepted)
-            nursery.start_soon(self._serve, sock, accepted)
+            connection = _Unidentified(str(address), trio.current_time(), trio.CancelScope())
+            self._unidentified.append(connection)
+            nursery.start_soon(self._serve, sock, connection)
 
     def _make_room(self, remote: str) -> bool:
-        """Close one unidentified connection to make room for a new one, and return whether it did.
+        """Close one unidentified connection to make room for a new connection, if possible.
 
-        The oldest connection from the machine with the most connections is closed. It is kept if
-        the new connection comes from the same machine and the old one may be about to send its
-        hello.
+        The connection to close is the oldest one from the machine with the most connections. If it
+        was accepted only recently, its hello may be about to arrive. In that case, if the new
+        connection comes from the same machine, close nothing and return False.
         """
         counts = Counter(_machine(waiting.remote) for waiting in self._unidentified)
         ((machine, _),) = counts.most_common(1)
@@ -203,17 +203,17 @@ class PeerListener:
         oldest.scope.cancel()
         return True
 
-    async def _serve(self, sock: Socket, accepted: _Unidentified) -> None:
+    async def _serve(self, sock: Socket, connection: _Unidentified) -> None:
         identified: _Identified | None = None
-        remote = accepted.remote
+        remote = connection.remote
         try:
             try:
                 prepare(sock)
-                with accepted.scope:
+                with connection.scope:
                     identified = await self._wait_hello(sock)
             finally:
-                if not accepted.scope.cancel_called:
-                    self._unidentified.remove(accepted)
+                if not connection.scope.cancel_called:
+                    self._unidentified.remove(connection)
             if identified is not None:
                 await self._read(identified, remote)
         except PeerFrameError as error:
@@ -283,7 +283,7 @@ class PeerListener:
             return
         peer = hello.sender
         key = (hello.group, peer)
-        # This task serves only one group.
+        # This task serves only one group, so all of its log events can carry the group name.
         structlog.contextvars.bind_contextvars(group=hello.group)
         connection = PeerConnection(Process(hello.incarnation, _machine(remote)), hello)
         if (reason := await self._connections.refusal(key, connection)) is not None:

@@ -146,16 +146,16 @@ class PendingProposals:
         barriers fail with `NotLeader`.
         """
         error = Indefinite("the ledger stopped before the entry was known to be committed")
-        waiting = [proposal.complete for proposal in self._proposals.values()]
-        refused = [*self._barriers.values(), *(barrier[2] for barrier in self._unapplied)]
+        proposal_callbacks = [proposal.complete for proposal in self._proposals.values()]
+        barrier_callbacks = [*self._barriers.values(), *(barrier[2] for barrier in self._unapplied)]
         self._proposals.clear()
         self._by_index.clear()
         self._barriers.clear()
         self._unapplied.clear()
         self.waiting_bytes = 0
-        for complete in waiting:
+        for complete in proposal_callbacks:
             self._defer(complete, error)
-        for complete in refused:
+        for complete in barrier_callbacks:
             self._defer(complete, NotLeader(None))
         self._deliver_deferred()
 
@@ -179,7 +179,7 @@ class PendingProposals:
         self.guard(self._deliver_deferred)
 
     def _deliver_deferred(self) -> None:
-        # Results that these callbacks defer are delivered in the next event-loop iteration.
+        # If these callbacks defer further results, those results wait for the next iteration.
         for _ in range(len(self._deferred)):
             complete, result = self._deferred.popleft()
             self.changed = True

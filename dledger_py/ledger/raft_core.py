@@ -41,8 +41,9 @@ def start_core(
 def hard_state(recovered: RecoveryResult, restored: StatePlace | None) -> raft.HardState:
     """Return the saved term, vote and commit index.
 
-    `restored` identifies the last entry in the snapshot that the state machine was restored from. A
-    snapshot includes only committed entries, so the commit index is raised to at least that entry.
+    If the state machine was restored from a snapshot, `restored` identifies the snapshot's last
+    entry. A snapshot includes only committed entries, so the commit index is raised to at least the
+    index of that entry.
     """
     stored = recovered.hard_state
     vote = None if stored.vote is None else raft.NodeId(stored.vote)

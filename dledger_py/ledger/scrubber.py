@@ -3,9 +3,9 @@
 An old entry may otherwise go unread for weeks, and by then a second copy may also be corrupt.
 
 If the scrubber finds corruption, the member steps down if it is the leader, and the ledger stops
-with `Reopen`. Reopening the ledger fetches the damaged data from other members. The only member of
-a group keeps running instead, because no other member could repair its log and the rest of the log
-is still usable.
+with `Reopen`. Reopening the ledger fetches intact copies of the damaged entries from other members.
+In a single-member group, the member keeps running instead, because no peer could repair the log and
+the rest of the log is still usable.
 
 See also: `Log.scrub` for the verification, and `log_repairer` for the repair.
 """
@@ -28,14 +28,16 @@ from dledger_py.storage.log import ScrubResult
 log = structlog.get_logger()
 
 SLICE_BYTES = 256 << 10
-"""The amount of data that is verified per step, which takes a thread less than a millisecond."""
+"""The number of bytes that are verified per step. A step takes less than a millisecond."""
 
 PASS_S = 3600.0
-"""The minimum interval between the starts of two passes, so that a small log is not read all day.
+"""The minimum interval between the starts of two passes.
+
+Without this limit, a small log would be reread constantly.
 """
 
 LOG_EVERY_S = 600.0
-"""The interval between progress reports. A pass can take hours, and no operator waits for it."""
+"""The interval between progress reports. It is long because a background pass can take hours."""
 
 
 @define(eq=False)

@@ -61,17 +61,17 @@ SLICE_S = 0.002
 PAUSE_FACTOR = 30
 """The maximum pause after a time slice, as a multiple of the slice's duration.
 
-A snapshot of thousands of queues then uses 3% of the event loop's time.
+With this factor, a snapshot of thousands of queues uses 3% of the event loop's time.
 """
 
 PAUSE_S_MAX = 0.1
 """The longest pause, so that a stall during one slice does not hold up the snapshot or shutdown."""
 
 PACED_INTERVALS = 4
-"""The log growth during a snapshot, in multiples of `snapshot_every_bytes`, at which pauses stop.
+"""How much the log may grow during a snapshot before the preparation runs without pauses.
 
-The pauses get shorter as the log grows, because all of that growth would have to be replayed after
-a crash.
+The value is a multiple of `snapshot_every_bytes`. The pauses get shorter as the log grows, because
+all new entries would have to be replayed after a crash.
 """
 
 
@@ -189,7 +189,7 @@ def load_latest_snapshot(
 
 @frozen
 class _Trim:
-    """A request to trim the log up to `index`, made by the command at `requested_at`."""
+    """A request to trim the log up to `index`. `requested_at` is the requesting entry's index."""
 
     index: int
     requested_at: int
@@ -246,11 +246,15 @@ class Snapshotter:
             await trio.sleep(CHECK_INTERVAL_S)
             grown_bytes = self._applier.applied_position - self._last_position
             trim = self._trim
-            due = trim is not None and self._applier.applied_index >= trim.requested_at
-            if due or grown_bytes >= self._every_bytes:
+            trim_is_due = trim is not None and self._applier.applied_index >= trim.requested_at
+            if trim_is_due or grown_bytes >= self._every_bytes:
                 with trio.CancelScope(shield=True):  # Shutdown waits for the snapshot.
                     await self._take()
-            if due and trim is not None and self._snapshots.newest_index >= trim.requested_at:
+            if (
+                trim_is_due
+                and trim is not None
+                and self._snapshots.newest_index >= trim.requested_at
+            ):
                 self._driver.trim_before(trim.index + 1)
                 if self._trim is trim:
                     self._trim = None
@@ -281,7 +285,8 @@ class Snapshotter:
         log.info("snapshot.taken", index=place.index, term=place.term, size_bytes=size)
 
     async def _prepare(self, place: StatePlace, snapshot: Snapshot) -> None:
-        await trio.lowlevel.checkpoint()  # Capturing the state also used a time slice.
+        # Yield, because capturing the state counts as a time slice.
+        await trio.lowlevel.checkpoint()
         started_s = trio.current_time()
         while step := snapshot.prepare():
             if callable(step):

@@ -1,10 +1,10 @@
 """The clock of the Raft core, which delivers ticks one at a time.
 
-Ticks that are missed while the event loop is stalled, for example by a long garbage collection or a
-suspended machine, are not delivered later. A burst of ticks would make the leader appear silent,
-even though its messages are waiting in the socket. Instead, the core is notified of the stall. A
-leader also checks for a stall before it uses its lease, because a stall delays that notification
-too.
+The event loop can stall, for example during a long garbage collection or while the machine is
+suspended. Ticks that are missed during a stall are not delivered later. A burst of ticks would make
+a follower time out even though the leader's messages are waiting in the socket. Instead, the core
+is notified of the stall. That notification is also delayed by the stall, so a leader checks for a
+stall before it uses its lease.
 """
 
 from __future__ import annotations

@@ -105,18 +105,18 @@ def own_term_is_committed(raft: "Raft", leader: Leader) -> bool:
 def is_caught_up(raft: "Raft", leader: Leader, learner: NodeId) -> bool:
     """Check whether `learner` can become a voter without delaying commits (thesis §4.2.1).
 
-    The learner must be in the streaming state, must have responded within an election timeout, and
-    must not be behind by more entries than fit in one append. A learner whose entries are read from
-    disk qualifies once it has all entries.
+    The learner must be in the streaming state and must have responded within an election timeout.
+    Its missing entries must fit in one append. A learner that is being sent entries from disk
+    qualifies once it has all entries.
     """
     lag = raft.log.last_index - leader.match[learner]
-    silence = raft.now - leader.heard[learner]
+    ticks_since_contact = raft.now - leader.heard[learner]
     state = leader.followers[learner].state
     return (
         (state is ProgressState.STREAMING or (state is ProgressState.CATCHING_UP and not lag))
         and leader.match[learner] > 0
         and lag <= raft.config.append_entries_max
-        and silence <= raft.config.election_timeout_ticks
+        and ticks_since_contact <= raft.config.election_timeout_ticks
     )
 
 

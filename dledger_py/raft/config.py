@@ -8,9 +8,9 @@ from attrs import frozen
 from dledger_py.raft.types import NodeId
 
 SLACK_TICKS = 2
-"""The safety margin that is subtracted from half an election timeout to get the longest lease.
+"""The safety margin for leases. The longest lease is half an election timeout minus this value.
 
-A tick may be one tick late, and it may take another tick to detect the delay.
+A tick may be delivered one interval late, and it may take another interval to detect the delay.
 """
 
 
@@ -36,8 +36,7 @@ class RaftConfig:
     """
 
     election_timeout_ticks: int = 50
-    """How long a follower waits without hearing from the leader before it assumes that the leader
-    has failed.
+    """How long a follower waits for a message before it assumes that the leader has failed.
 
     An election starts after one to two of these timeouts. With ticks of 20 ms, the default is 1 s
     (etcd and HashiCorp's Raft use 1 s, and DLedger uses 6 s).
@@ -57,7 +56,7 @@ class RaftConfig:
     """
 
     append_entries_max: int = 512
-    """The maximum number of entries in one append, which limits a follower's time to process it."""
+    """The maximum number of entries in one append, which limits the follower's processing time."""
 
     append_bytes_max: int = 1 << 20
     """The maximum payload size of one append, unless a single entry is larger.
@@ -79,7 +78,7 @@ class RaftConfig:
     """
 
     uncommitted_bytes_max: int = 64 << 20
-    """The total size of uncommitted proposals above which new proposals are rejected as `Busy`.
+    """The maximum total size of uncommitted proposals. Further proposals are rejected as `Busy`.
 
     The limit keeps a leader that has lost contact with its quorum from running out of memory. etcd
     has the same kind of limit, and DLedger allows 10,000 entries.

@@ -46,21 +46,21 @@ def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) 
         raft.append_entries(entries)
     # The commit index is limited by the last index that this message has verified, not by the end
     # of the local log. Entries after that index may differ from the leader's.
-    verified = message.prev_index + len(message.entries)
-    raft.commit_up_to(min(message.commit, verified))
-    # The leader has every entry that is committed here (§5.4.3), so it does not need to send those
-    # entries again.
-    match = max(verified, raft.commit)
+    verified_index = message.prev_index + len(message.entries)
+    raft.commit_up_to(min(message.commit, verified_index))
+    # The leader has every entry that this member knows to be committed (§5.4.3), so it does not
+    # need to send those entries again.
+    match = max(verified_index, raft.commit)
     raft.send_once_durable(sender, AppendAccepted(term=raft.term, match=match, round=message.round))
 
 
 def truncate_conflicting_entries(raft: "Raft", conflicting: Entry) -> None:
-    """Remove the local entries that conflict with the leader's, from the index of `conflicting` on.
+    """Remove the local entry at the index of `conflicting`, and all later entries (§5.3).
 
     While a member is running, this is the only function that removes entries from the end of its
-    log (§5.3). At startup, storage/recovery.py may also remove a torn write. The log on disk is
-    truncated by the same write that appends the leader's entries (see `Persist`, and `Log.truncate`
-    in storage/log.py).
+    log. At startup, storage/recovery.py may also remove a torn write. The log on disk is truncated
+    by the same write that appends the leader's entries (see `Persist`, and `Log.truncate` in
+    storage/log.py).
 
     Retention trims the beginning of the log (broker/retention/retention.py), and a member that is
     too far behind replaces its entire log (ledger/log_installer.py).
@@ -129,8 +129,8 @@ def refuse_stale_append(
     """Reject an append from an older term (§5.1).
 
     The sender may be the leader of the current term by the time it receives the response. The
-    response therefore repeats no field of the old append. Its round number belongs to the old term
-    and could wrongly confirm read barriers in the current term.
+    response therefore does not echo any field of the old append. In particular, the old round
+    number could wrongly confirm read barriers in the current term.
     """
     raft.send_once_durable(
         sender, AppendRefused(term=raft.term, prev_index=0, hint_index=0, hint_term=0, round=0)

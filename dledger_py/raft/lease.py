@@ -47,11 +47,11 @@ def _never() -> dict[NodeId, int]:
 
 @define(eq=False)
 class Lease:
-    """Tracks when the leader sent the rounds that its followers have responded to."""
+    """Tracks when the leader sent the messages that its followers have responded to."""
 
     ticks: int
     since: dict[NodeId, int] = field(factory=_never)
-    """For each member, the tick at which the leader sent the latest round that it responded to."""
+    """For each member, the tick at which the leader sent the latest round that was acknowledged."""
 
     rounds: deque[tuple[Round, int]] = field(factory=deque)
     """A (first round, tick) pair for each of the most recent ticks."""
@@ -98,7 +98,7 @@ def holds(raft: "Raft", leader: "Leader") -> bool:
 
 @define(eq=False)
 class LeaderStickiness:
-    """Tracks the period during which this member supports no candidate except its leader."""
+    """Tracks the period during which this member votes for no candidate except its leader."""
 
     ticks: int
     until: int
@@ -117,10 +117,10 @@ class LeaderStickiness:
 
 
 def initial_stickiness(config: RaftConfig) -> LeaderStickiness | None:
-    """Return the leader stickiness of a member that is starting, or None if leases are disabled.
+    """Return the initial leader stickiness at startup, or None if leases are disabled.
 
-    The member may have heard from any leader just before it stopped, so at first it supports no
-    candidate.
+    The member may have heard from any leader just before it stopped, so at first it does not vote
+    for any candidate.
     """
     timeout = config.election_timeout_ticks
     return LeaderStickiness(ticks=timeout, until=timeout) if config.lease_ticks else None

@@ -95,11 +95,10 @@ class LogView:
         self._use_latest()
 
     def set_initial_configuration(self, configuration: Configuration) -> None:
-        """Set the configuration that applies before the start of the log, unless it is already
-        known.
+        """Set the configuration that applies before the first entry, if none is known yet.
 
-        **Raises** ValueError if it is not known and the log has been trimmed, because a trimmed
-        entry may have changed the configuration.
+        **Raises** ValueError if none is known and the log has been trimmed, because a trimmed entry
+        may have changed the configuration.
         """
         if not self._configurations or self._configurations[0][0] >= self.first_index:
             if self.first_index > 1:
@@ -125,13 +124,12 @@ class LogView:
         return self._configurations[0]
 
     def may_campaign(self, node: NodeId, commit: Index) -> bool:
-        """Check whether `node` is a voter, or was removed by an entry that may still be
-        uncommitted.
+        """Check whether `node` is a voter, or its removal may still be uncommitted.
 
-        A leader may lose its leadership after it appends the entry that removes it, but before it
-        replicates that entry (thesis §4.2.2). It then has the most up-to-date log, so it denies its
-        vote to the other members, who may need that vote. Unless it stands for election itself, no
-        member can win.
+        A leader may append the entry that removes it from the group, and then lose its leadership
+        before that entry is replicated (thesis §4.2.2). The former leader then has the most
+        up-to-date log, so it denies its vote to the other members, who may need that vote. No
+        member can win unless the former leader stands for election itself.
         """
         self.forget_old_configurations(commit)
         return any(node in configuration.electors for _, configuration in self._configurations)
@@ -169,8 +167,8 @@ class LogView:
     def last_index_up_to_term(self, index: Index, term: Term) -> Index:
         """Return the highest index, up to `index`, whose entry has a term of at most `term`.
 
-        Return `index` itself if it precedes the log, and `first_index - 1` if all entries have
-        higher terms.
+        Return `index` itself if it is before the start of the log, and `first_index - 1` if all
+        entries have higher terms.
         """
         index = min(index, self.last_index)
         run = bisect_right(self._run_starts, index) - 1
@@ -214,9 +212,9 @@ class LogView:
             f"cannot truncate at {first}: the log contains entries "
             f"{self.first_index}..{self.last_index}"
         )
-        keep = max(first - self.tail_first, 0)
-        self.tail_bytes -= sum(size_of(entry) for entry in self._tail[keep:])
-        del self._tail[keep:]
+        retained_count = max(first - self.tail_first, 0)
+        self.tail_bytes -= sum(size_of(entry) for entry in self._tail[retained_count:])
+        del self._tail[retained_count:]
         while self._run_starts[-1] >= first:
             self._run_starts.pop()
             self._run_terms.pop()
@@ -243,10 +241,10 @@ class LogView:
         del self._run_starts[:run], self._run_terms[:run]
         self._run_starts[0] = first_index - 1
         self.first_index = first_index
-        trimmed = first_index - self.tail_first
-        if trimmed > 0:
-            self.tail_bytes -= sum(size_of(entry) for entry in self._tail[:trimmed])
-            del self._tail[:trimmed]
+        trimmed_count = first_index - self.tail_first
+        if trimmed_count > 0:
+            self.tail_bytes -= sum(size_of(entry) for entry in self._tail[:trimmed_count])
+            del self._tail[:trimmed_count]
             self.tail_first = first_index
 
     def entries(self, first: Index, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
@@ -258,34 +256,34 @@ class LogView:
         assert start >= 0, f"entry {first} is before the start of the tail ({self.tail_first})"
         if first == self.last_index:
             return (self._tail[-1],)
-        chosen = self._tail[start : start + entries_max]
+        batch = self._tail[start : start + entries_max]
         budget_bytes = bytes_max
-        for position, entry in enumerate(chosen):
+        for position, entry in enumerate(batch):
             budget_bytes -= len(entry.payload)
             if budget_bytes < 0 and position > 0:
-                del chosen[position:]
+                del batch[position:]
                 break
-        return tuple(chosen)
+        return tuple(batch)
 
     def shrink_tail(self, durable_index: Index, bytes_max: int) -> None:
-        """Drop the oldest durable entries from the tail once it exceeds `bytes_max` by an eighth.
+        """Drop the oldest durable entries once the tail exceeds `bytes_max` by more than an eighth.
 
         The margin keeps the cost low, because entries are then dropped infrequently and in bulk.
         """
         if self.tail_bytes <= bytes_max + (bytes_max >> 3):
             return
-        droppable = min(durable_index - self.tail_first + 1, len(self._tail))
-        excess = self.tail_bytes - bytes_max
-        dropped = 0
-        while dropped < droppable and excess > 0:
-            excess -= size_of(self._tail[dropped])
-            dropped += 1
-        if dropped > 0:
-            del self._tail[:dropped]
-            self.tail_first += dropped
-            self.tail_bytes = bytes_max + excess
+        droppable_count = min(durable_index - self.tail_first + 1, len(self._tail))
+        excess_bytes = self.tail_bytes - bytes_max
+        dropped_count = 0
+        while dropped_count < droppable_count and excess_bytes > 0:
+            excess_bytes -= size_of(self._tail[dropped_count])
+            dropped_count += 1
+        if dropped_count > 0:
+            del self._tail[:dropped_count]
+            self.tail_first += dropped_count
+            self.tail_bytes = bytes_max + excess_bytes
 
 
 def size_of(entry: Entry) -> int:
-    """Return the size of an entry as the core's memory limits count it."""
+    """Return the size of an entry including its overhead, as used for the memory limits."""
     return len(entry.payload) + ENTRY_OVERHEAD_BYTES

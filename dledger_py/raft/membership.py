@@ -1,6 +1,6 @@
 """Cluster configurations, the changes between them, and their encoding (§6; thesis chapter 4).
 
-Adding a learner or updating member details (`AddLearner`, `Describe`) does not affect majorities
+Adding a learner or updating member metadata (`AddLearner`, `Describe`) does not affect majorities
 and requires one log entry. Changing the voters (`Promote`, `Remove`, `Replace`) requires two
 entries: a joint configuration of the old and the new voters, followed by the new configuration. The
 leader appends the second entry once the first is committed.
@@ -53,17 +53,14 @@ Increase it whenever an older release could misread the new format.
 """
 
 DETAILS_BYTES_MAX = 1024
-"""The maximum size of one member's details."""
+"""The maximum size of one member's encoded metadata."""
 
 _COUNTS = Struct(">BBBBB")
 _LENGTH = Struct(">H")
 
 
 class Forbidden(ValueError):
-    """The change is not allowed in the current configuration.
-
-    This error is of the refused kind, so nothing was changed.
-    """
+    """The change is not allowed in the current configuration. Nothing was changed."""
 
 
 @frozen(kw_only=True)
@@ -71,8 +68,8 @@ class Configuration:
     """The members of a cluster.
 
     In a joint configuration, `voters_old` contains the voters before the change and `voters`
-    contains the voters after it. Otherwise `voters_old` is empty. `details` contains opaque data
-    that the driver stores about the members, with at most one item per member.
+    contains the voters after it. Otherwise `voters_old` is empty. `details` contains opaque
+    metadata that the driver stores about the members, with at most one item per member.
 
     **Raises** ValueError if a name appears twice, if there is no voter, or if `details` refers to a
     node that is not a member.
@@ -125,7 +122,9 @@ class Configuration:
         return number
 
     def changed(self, change: Change) -> "Configuration":
-        """Return the configuration to append for `change`. It is joint if the voters change.
+        """Return the configuration to append for `change`.
+
+        The result is a joint configuration if the set of voters changes.
 
         **Raises** Forbidden if the change is not allowed in this configuration.
         """
@@ -149,8 +148,8 @@ class Configuration:
                     f"the details of {node} are too long: {len(details)} bytes, but the limit is "
                     f"{DETAILS_BYTES_MAX}",
                 )
-                added = ((node, details),) if details else ()
-                return evolve(self, learners=(*learners, node), details=self.details + added)
+                new_details = ((node, details),) if details else ()
+                return evolve(self, learners=(*learners, node), details=self.details + new_details)
             case Remove(node=node) if node in learners:
                 return evolve(
                     self,
@@ -199,8 +198,8 @@ def encode(configuration: Configuration) -> bytes:
     """Encode a configuration as the payload of a CONFIG entry.
 
     The payload starts with the version and four counts. The member names follow, each prefixed with
-    a one-byte length. The details come last, each prefixed with the member's name and a two-byte
-    length.
+    a one-byte length. The metadata records come last, each prefixed with the member's name and a
+    two-byte length.
     """
     groups = (configuration.voters, configuration.learners, configuration.voters_old)
     counts = [len(group) for group in groups]
@@ -223,7 +222,9 @@ def decode(payload: bytes | memoryview) -> Configuration:
     """
     reader = _ByteReader(bytes(payload))
     try:
-        version, voters, learners, voters_old, described = _COUNTS.unpack(reader.take(_COUNTS.size))
+        version, voters, learners, voters_old, details_count = _COUNTS.unpack(
+            reader.take(_COUNTS.size)
+        )
         if version != VERSION:
             raise ValueError(
                 f"the configuration has format version {version}, but only version {VERSION} is "
@@ -233,7 +234,7 @@ def decode(payload: bytes | memoryview) -> Configuration:
             tuple(reader.name() for _ in range(count)) for count in (voters, learners, voters_old)
         ]
         details = []
-        for _ in range(described):
+        for _ in range(details_count):
             name = reader.name()
             (length,) = _LENGTH.unpack(reader.take(_LENGTH.size))
             details.append((name, reader.take(length)))
@@ -259,9 +260,9 @@ class _ByteReader:
         stop = self.offset + count
         if stop > len(self.data):
             raise IndexError
-        taken = self.data[self.offset : stop]
+        chunk = self.data[self.offset : stop]
         self.offset = stop
-        return taken
+        return chunk
 
     def name(self) -> NodeId:
         return NodeId(self.take(self.take(1)[0]).decode())

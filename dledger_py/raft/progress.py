@@ -23,7 +23,7 @@ from dledger_py.raft.types import Index, NodeId, Round
 
 
 class ProgressState(StrEnum):
-    """The way in which the leader currently replicates entries to a follower."""
+    """The replication state of a follower, as tracked by the leader."""
 
     STREAMING = "streaming"
     PROBING = "probing"

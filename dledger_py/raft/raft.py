@@ -80,7 +80,7 @@ from dledger_py.raft.types import (
 from dledger_py.raft.writes import HeldMessages, Writes
 
 ALWAYS: Round = 1 << 62
-"""A number higher than any real round. The leader uses it to confirm all of its own rounds."""
+"""A number higher than any real round. It makes the leader count towards every round's quorum."""
 
 
 class Raft:
@@ -160,7 +160,7 @@ class Raft:
         self._role_changed = False
         self._last_role_change = RoleChanged(role=RoleName.FOLLOWER, term=hard.term, leader=None)
         self._effects: list[Effect] = []
-        # The argument type is Any because each handler accepts only the event type of its key.
+        # The argument type is Any because each handler accepts a different type of event.
         self._handlers: dict[type[Event], Callable[[Any], None]] = {
             Tick: self._on_tick,
             Received: self._on_received,
@@ -393,16 +393,16 @@ class Raft:
 
     # ------------------------------------------------------------------------------------ elections
 
-    def hears_leader(self, asker: NodeId) -> bool:
+    def hears_leader(self, candidate: NodeId) -> bool:
         """Check whether this member is the leader or has recently heard from the leader.
 
-        "Recently" means within the minimum election timeout (§6, thesis §4.2.3). If `asker`, the
-        member that requests a vote, is the known leader, it must have stepped down and does not
-        count.
+        "Recently" means within the minimum election timeout (§6, thesis §4.2.3). `candidate` is the
+        member that is requesting a vote. If it is the known leader, it must have stepped down, so
+        its recent messages are disregarded.
         """
-        if self.is_bound_to_other_leader(asker):
+        if self.is_bound_to_other_leader(candidate):
             return True
-        if self.leader is None or self.leader == asker:
+        if self.leader is None or self.leader == candidate:
             return False
         return self.leader == self.node or self.timer.elapsed < self.config.election_timeout_ticks
 
@@ -524,9 +524,7 @@ class Raft:
         replication.send_new(self, leader, entry)
 
     def _tick_leader(self, leader: Leader) -> None:
-        """Step down if the leader has lost its quorum or its disk is stalled, or else send
-        heartbeats.
-        """
+        """Send heartbeats, or step down if the quorum is lost or the disk has stalled."""
         leader.heard[self.node] = self.now
         if leader.lease is not None:
             leader.lease.begin_tick(self.now, leader.round)

@@ -43,9 +43,9 @@ def complete_confirmed(raft: "Raft", leader: Leader) -> None:
     """Complete the barriers that a majority has confirmed, and start another round if needed."""
     if raft.commit < leader.start_index:
         return
-    confirmed = raft.configuration.agreed(leader.answered)
+    confirmed_round = raft.configuration.agreed(leader.answered)
     waiting = leader.reads
-    while waiting and waiting[0][1] < confirmed:
+    while waiting and waiting[0][1] < confirmed_round:
         ticket, _, index = waiting.popleft()
         raft.emit(Complete(ticket=ticket, outcome=ReadReady(index=index)))
     if waiting and waiting[0][1] > leader.read_round:

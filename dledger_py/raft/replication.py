@@ -62,7 +62,7 @@ def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
     """Send entries that were read from disk, if they are still needed and still in the log."""
     progress = leader.followers.get(event.peer)
     if progress is None or not progress.reading or event.first != progress.reading:
-        # The read started before the follower was probed, and a newer read may be in progress.
+        # The read started before the follower was probed, so its result is obsolete.
         return
     progress.reading = 0
     entries = event.entries
@@ -80,7 +80,7 @@ def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
 
 
 def send_heartbeats(raft: "Raft", leader: Leader) -> None:
-    """Send a heartbeat to each follower that is idle or has an outdated commit index."""
+    """Send a heartbeat to each follower that is due for one or has an outdated commit index."""
     for progress in leader.followers.values():
         heartbeat_due = raft.now - progress.sent_at >= raft.config.heartbeat_ticks
         if heartbeat_due:
@@ -155,9 +155,7 @@ def new_append(
 
 
 def send(raft: "Raft", progress: FollowerProgress, message: AppendEntries | TooFarBehind) -> None:
-    """Send a message immediately, so that replication runs in parallel with the leader's disk
-    write.
-    """
+    """Send a message immediately, without waiting for the leader's own disk write."""
     progress.sent_at = raft.now
     if type(message) is AppendEntries:
         progress.commit_sent = message.commit

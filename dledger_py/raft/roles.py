@@ -68,7 +68,7 @@ class Leader:
     match: dict[NodeId, Index]
     """For each member, the index up to which its log is durable and matches the leader's.
 
-    This is `matchIndex` in the Raft paper. Within a term, it decreases only if the member itself
+    This is `matchIndex` in the Raft paper. Within a term, the index decreases only if the member
     reports a mismatch.
     """
 
@@ -85,14 +85,13 @@ class Leader:
     """The waiting read barriers, as (ticket, last round before the barrier, read index)."""
 
     configuration_is_final: bool = False
-    """Whether the current configuration is known to be committed and is not a joint configuration.
-    """
+    """Whether the current configuration is known to be committed and is not joint."""
 
     lease: Lease | None = None
     """The leader's lease, or None if leases are disabled."""
 
     read_round: Round = 0
-    """The last round before the most recent heartbeats that were sent for read barriers."""
+    """The value of `round` just before heartbeats were last sent to confirm read barriers."""
 
     def peer_statistics(self, now: int) -> tuple[PeerStatistics, ...]:
         """Return the replication state of each follower, for metrics."""

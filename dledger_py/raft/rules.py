@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
 
 
-# The message type is Any because each rule accepts only the message type in its key, which the type
-# of a dict cannot express.
+# The message type is Any because each rule accepts a different type of message, which the type of a
+# dict cannot express.
 Rule: TypeAlias = Callable[["Raft", NodeId, Any], None]
 
 
@@ -172,16 +172,16 @@ def probe_lower(raft: "Raft", sender: NodeId, message: AppendRefused) -> None:
     note_contact(raft, leader, sender, message.round)
     progress = leader.followers[sender]
     match = leader.match[sender]
-    fresh = message.round > progress.probed_round and message.prev_index >= match
-    if fresh:
-        best = min(
+    is_current = message.round > progress.probed_round and message.prev_index >= match
+    if is_current:
+        possible_match = min(
             raft.log.last_index_up_to_term(message.hint_index, message.hint_term),
             message.prev_index - 1,
         )
         if message.prev_index == match:
-            leader.match[sender] = match = best
-        progress.probe_from(max(match, best) + 1, leader.round)
-        # A follower that is too far behind is notified by the next heartbeat.
+            leader.match[sender] = match = possible_match
+        progress.probe_from(max(match, possible_match) + 1, leader.round)
+        # If the follower is too far behind, the next heartbeat notifies it.
         if not far_behind.needs_trimmed_entries(raft, progress):
             replication.send_heartbeat(raft, leader, progress)
     if leader.reads:
@@ -253,9 +253,9 @@ RULES: dict[tuple[type[Role], type[Message]], Rule] = {
     (Candidate, VoteRefused): retry_election_soon,
     (Candidate, AppendEntries): handle_append_entries,  # The sender has won the election.
     (Candidate, AppendAccepted): impossible,
-    (Candidate, AppendRefused): ignore,  # It refers to an append from an older term.
+    (Candidate, AppendRefused): ignore,  # The rejected append was from an older term.
     (Candidate, TooFarBehind): handle_too_far_behind,  # The sender has won the election.
-    (Candidate, TimeoutNow): ignore,  # The leader repeats it once this node follows.
+    (Candidate, TimeoutNow): ignore,  # The leader resends it once this node is a follower.
     (Leader, PreVote): refuse_pre_vote,
     (Leader, PreVoteGranted): ignore,
     (Leader, PreVoteRefused): ignore,

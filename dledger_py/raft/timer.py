@@ -19,7 +19,7 @@ from collections.abc import Callable
 from dledger_py.raft.config import RaftConfig
 
 RANK_DELAY_TICKS = 4
-"""The delay between the vote requests of two consecutive members.
+"""The delay between the election timeouts of two consecutive members in the configuration.
 
 It allows for several round trips and a write to a busy disk.
 """

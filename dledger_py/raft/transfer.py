@@ -6,10 +6,11 @@ entry would put the target behind again.
 
 Invariants:
 - Every transfer terminates. After one election timeout, the leader aborts the transfer, reports the
-  failure and accepts proposals again, so a dead, slow or unreachable target causes no longer a
-  delay than that. If the connection to the target breaks, the leader aborts immediately.
-- Aborting does not revoke `TimeoutNow`. A delayed message may still move the leadership, but only
-  through a normal election. A transfer can therefore cause a delay, but never a loss of entries.
+  failure and accepts proposals again. A dead, slow or unreachable target therefore blocks proposals
+  for at most that long. If the connection to the target breaks, the leader aborts immediately.
+- Aborting does not revoke `TimeoutNow`. A delayed message may still cause a change of leader, but
+  only through a normal election. A transfer can therefore cause a delay, but never a loss of
+  entries.
 - A member that has lost its leadership waits up to one more election timeout to hear from the next
   leader, because a new term alone does not show who won the election.
 
@@ -48,8 +49,9 @@ class Transfer:
     """The tick at which the transfer is aborted."""
 
     sent_tick: int | None = None
-    """The tick at which `TimeoutNow` was last sent. It is repeated like a heartbeat in case it is
-    lost.
+    """The tick at which `TimeoutNow` was last sent.
+
+    The message may be lost, so it is resent once per heartbeat interval.
     """
 
 
@@ -88,9 +90,9 @@ def nominate_successor(raft: "Raft", leader: Leader) -> None:
     """Ask the most up-to-date voter to start an election, because this leader is stepping down.
 
     This saves the other members from waiting for an election timeout. The message is only a hint
-    and is sent once. A leader that receives no responses may still be able to reach its followers.
-    If the target is dead or its log is not up to date after all, the other members wait for their
-    election timeouts as usual.
+    and is sent once. It is sent even after a loss of quorum, because the network may have failed in
+    only one direction. If the target is dead or its log is not up to date, the other members wait
+    for their election timeouts as usual.
     """
     others = [member for member in raft.members if member != raft.node]
     if others:

@@ -45,7 +45,7 @@ truncation.
 Round: TypeAlias = int
 """The sequence number of an `AppendEntries` message within one leader's term.
 
-A response contains the round of the message that it responds to.
+A response echoes the round number of the request.
 """
 
 
@@ -175,9 +175,9 @@ class AppendAccepted(Struct, frozen=True, kw_only=True):
 class AppendRefused(Struct, frozen=True, kw_only=True):
     """The follower has no entry with the append's `prev_term` at `prev_index`.
 
-    `hint_index` is the highest index, up to `prev_index`, whose term (`hint_term`) is at most the
-    append's `prev_term`. The logs cannot match above that index, so the leader can skip back a
-    whole term at a time (end of §5.3).
+    `hint_index` is the follower's last entry at or before `prev_index` whose term is at most
+    `prev_term`, and `hint_term` is that entry's term. The logs cannot match above that index, so
+    the leader can skip back a whole term at a time (end of §5.3).
 
     If all fields except `term` are 0, the append was rejected because it came from an older term.
     """
@@ -193,8 +193,9 @@ class TooFarBehind(Struct, frozen=True, kw_only=True):
     """The leader has trimmed the next entry that the receiver needs.
 
     The leader's log starts at `first_index`, and the preceding entry had the term `previous_term`.
-    This message replaces the heartbeat for such a follower and checks whether it has obtained the
-    missing entries in another way. The follower responds as it would to an empty append.
+    The leader sends this message instead of a heartbeat, to find out whether the follower has
+    obtained the missing entries in another way. The follower responds as it would to an empty
+    append.
     """
 
     term: Term
@@ -296,7 +297,7 @@ class PeerUnreachable(Struct, frozen=True, kw_only=True):
 
 
 class EntriesRead(Struct, frozen=True, kw_only=True):
-    """The entries that `ReadEntries` requested, from `first` on, or none if the read failed."""
+    """The result of `ReadEntries`. `entries` starts at `first`, and is empty if the read failed."""
 
     peer: NodeId
     first: Index
@@ -342,7 +343,7 @@ class AddLearner(Struct, frozen=True, kw_only=True):
 
     node: NodeId
     details: bytes = b""
-    """The details of the new member (see `Describe`)."""
+    """The metadata of the new member (see `Describe`)."""
 
 
 class Promote(Struct, frozen=True, kw_only=True):
@@ -365,9 +366,9 @@ class Replace(Struct, frozen=True, kw_only=True):
 
 
 class Describe(Struct, frozen=True, kw_only=True):
-    """Stores details about members in the configuration, replacing their previous details.
+    """Stores member metadata in the configuration, replacing those members' previous metadata.
 
-    The driver uses the details for data such as addresses. The core does not interpret them.
+    The driver uses the metadata for information such as addresses. The core does not interpret it.
     """
 
     details: tuple[tuple[NodeId, bytes], ...]
@@ -446,7 +447,7 @@ class Commit(Struct, frozen=True, kw_only=True):
 
 
 class Proposed(Struct, frozen=True, kw_only=True):
-    """The proposal was appended at `index` in `term`. It succeeds if that same entry is applied."""
+    """The proposal was appended at `index` in `term`. It succeeds if that entry is committed."""
 
     ticket: Ticket
     index: Index
@@ -495,7 +496,7 @@ class Transferred(Struct, frozen=True, kw_only=True):
 
 
 class TransferFailed(Struct, frozen=True, kw_only=True):
-    """The leader aborted the transfer. If the leadership still moves, `RoleChanged` reports it."""
+    """The leader aborted the transfer. `RoleChanged` reports any later change of leader."""
 
     reason: str
 

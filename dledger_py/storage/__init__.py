@@ -1,10 +1,10 @@
 """Blocking file storage for the Raft log, built on a small file system protocol.
 
 This package does not use Trio. `recover` opens a directory and returns a `Log` and a
-`HardStateFile`, which the ledger calls from its event loop thread and its writer.
+`HardStateFile`. The ledger uses them from its event loop thread and its writer thread.
 
-See also: `formats` defines the bytes on disk, `appender` the order of writes, and `recovery` what
-startup may remove.
+See also: `formats` for the on-disk formats, `appender` for the order of writes, and `recovery` for
+the data that startup may remove.
 """
 
 from dledger_py.storage.batch import BadBatch, Batch, StoredEntry

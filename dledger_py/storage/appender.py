@@ -9,12 +9,12 @@ describes what a crash can leave behind in each operation.
 the group as durable, and the newest readable watermark covers at most the previous group, so
 recovery removes the torn tail.
 
-*Roll.* The full segment is synced. The next segment is then created with a header whose watermarks
-record that, and the header and the directory are synced before the first entry is written. A crash
-in between leaves a last file with no entries, and possibly no readable header, which recovery
-removes. A crash therefore never causes a gap between files. Finally, still before the first entry,
-the full segment is marked as having a successor and synced. If the last file has this mark, a file
-has been lost.
+*Roll.* The full segment is synced. The next segment is then created, with watermarks that cover the
+full segment. Its header and the directory are synced before the first entry is written. A crash in
+between leaves a last file with no entries and possibly no readable header. Recovery removes a file
+without a readable header, so a crash never causes a gap between files. Finally, still before the
+first entry is written, the full segment is marked as having a successor and is synced. If the last
+file has this mark, a later file has been lost.
 
 *Truncate* to a position P below the watermark:
 
@@ -23,8 +23,8 @@ has been lost.
    watermark that is too low, and the entries are still intact.
 2. Remove the later segments, starting with the last. For each, erase the successor mark of the
    preceding segment, sync, remove the file, and sync the directory. The remaining files therefore
-   have no gap, and the last one never claims a missing successor. A crash leaves an intact part of
-   the old suffix.
+   have no gap, and the last file never has a successor mark for a missing file. A crash leaves an
+   intact part of the old suffix.
 3. Truncate the file to P, lower the other watermark slot too, and fsync. After a crash, the old
    suffix of this file may or may not be present.
 4. Only then may new entries be written from P on. If the watermark were still above P, a torn write
@@ -112,31 +112,38 @@ class Appender:
             self.broken = True
 
     def append(self, batches: Sequence[Batch]) -> list[tuple[End, End]]:
-        """Write the batches with one write per segment, and record the previous sync's watermark.
+        """Write the batches with one write per segment, and advance the watermark to the last sync.
 
-        Return a pair for each segment that became full: the end of the log before that segment and
-        after it.
+        Return a (start, end) pair for each segment that became full.
         """
-        full: list[tuple[End, End]] = []
+        full_segments: list[tuple[End, End]] = []
         parts: list[bytes | memoryview] = []
         end = self.end
         for batch in batches:
             assert batch.before.position == end.position
             assert batch.before.crc == end.crc
             end = batch.end
-            done = 0
-            while batch.starts[-1] >= (left := self.full_position - batch.before.position):
-                split = bisect_left(batch.starts, left, done)
+            first_unwritten = 0
+            while batch.starts[-1] >= (
+                remaining_bytes := self.full_position - batch.before.position
+            ):
+                split = bisect_left(batch.starts, remaining_bytes, first_unwritten)
                 before = _end_before(batch, split)
-                parts.append(memoryview(batch.data)[batch.starts[done] : batch.starts[split]])
+                parts.append(
+                    memoryview(batch.data)[batch.starts[first_unwritten] : batch.starts[split]]
+                )
                 self._put(parts, before)
-                full.append((self._segments.last, before))
+                full_segments.append((self._segments.last, before))
                 self._roll()
-                parts, done = [], split
-            parts.append(memoryview(batch.data)[batch.starts[done] :] if done else batch.data)
+                parts, first_unwritten = [], split
+            parts.append(
+                memoryview(batch.data)[batch.starts[first_unwritten] :]
+                if first_unwritten
+                else batch.data
+            )
         self._put(parts, end)
         self._advance_watermark()
-        return full
+        return full_segments
 
     def sync(self) -> None:
         """Make everything that has been written durable."""
@@ -152,23 +159,23 @@ class Appender:
     def truncate(self, end: End) -> None:
         """Durably truncate the log to `end`. The module docstring describes the steps."""
         assert end.position <= self.end.position
-        lowered = end if end.position < self.durable.position else self.durable
+        durable_end = end if end.position < self.durable.position else self.durable
         self._enter_segment_of(end.position)
-        self._write_slot(lowered)
+        self._write_slot(durable_end)
         self._file.fdatasync()
         while self._segments.last.position > end.position:
             self._remove_last_segment()
         self._use_last_segment()
         self._file.truncate(end.position + self._file_shift)
-        self._write_slot(lowered)
+        self._write_slot(durable_end)
         self._file.fsync()
         self.end = end
-        self.durable = lowered
+        self.durable = durable_end
 
     def trim(self, before: End, configuration: tuple[int, bytes]) -> None:
         """Durably remove all segments up to `before`, which must be a segment boundary.
 
-        The caller must already have stopped directing readers to those segments. See `retention`
+        The caller must already have made those segments unavailable to new readers. See `retention`
         and `start_configuration`.
         """
         segments = self._segments
@@ -249,10 +256,10 @@ class Appender:
 def create_segment(
     files: FileSystem, directory: str, identity: Identity, before: End, watermark: Watermark
 ) -> File:
-    """Create a segment that continues `before`, and return it open for writing.
+    """Create a segment that starts after the entry `before`, and return it open for writing.
 
-    The file and its name are durable on return. The header uses the watermark numbers
-    `watermark.seq` and `watermark.seq + 1`.
+    The file and its name are durable on return. The two watermarks in the header have the sequence
+    numbers `watermark.seq` and `watermark.seq + 1`.
     """
     file = files.create(f"{directory}/{segment_name(before.position)}")
     file.pwrite(encode_header_block(SegmentHeader(identity=identity, before=before), watermark), 0)
@@ -272,7 +279,7 @@ def mark_successor(files: FileSystem, path: str, mark: bytes) -> None:
 
 
 def _end_before(batch: Batch, entry: int) -> End:
-    """Return the end of the log just before the batch's entry number `entry`."""
+    """Return the end of the log just before an entry. `entry` counts from the batch's start."""
     if not entry:
         return batch.before
     index, position, crc = peek_entry_header(batch.data, batch.starts[entry])

@@ -94,17 +94,18 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 ATTEMPTS: Final = 5
-"""The number of attempts to make when files are trimmed during the copy. A running member trims one
-old file for each new file that it creates.
+"""The maximum number of attempts to copy a log whose files are being trimmed.
+
+A running member trims one old file for each new file that it creates.
 """
 
 
 class NotBackedUp(Exception):
-    """Refused: nothing was copied, or the copy is not a valid backup."""
+    """The backup was refused. Nothing was copied, or the copy is not a valid backup."""
 
 
 class NotEmpty(Exception):
-    """Refused: the target directory is not empty. Nothing was changed."""
+    """The operation was refused because the target directory is not empty. Nothing was changed."""
 
 
 @frozen(kw_only=True)
@@ -257,10 +258,10 @@ def _difference(
         return "it is missing"
     digest, size = sha256(), 0
     try:
-        while piece := file.pread(SCAN_BYTES, size):
-            digest.update(piece)
-            size += len(piece)
-            progress.advance(len(piece))
+        while chunk := file.pread(SCAN_BYTES, size):
+            digest.update(chunk)
+            size += len(chunk)
+            progress.advance(len(chunk))
     except OSError as error:
         return f"reading from the disk failed: {error}"
     finally:
@@ -281,10 +282,10 @@ class _Target:
     _digest: _Hash = field(init=False, factory=sha256)
     _size: int = field(init=False, default=0)
 
-    def write(self, piece: bytes | memoryview) -> None:
-        self._file.pwrite(piece, self._size)
-        self._digest.update(piece)
-        self._size += len(piece)
+    def write(self, chunk: bytes | memoryview) -> None:
+        self._file.pwrite(chunk, self._size)
+        self._digest.update(chunk)
+        self._size += len(chunk)
 
     def finish(self) -> BackupFile:
         """Sync and close the file. The caller must sync the directory."""
@@ -309,17 +310,19 @@ class _BackupJob:
     _configuration: bytes | None = field(init=False, default=None)
 
     def run(self, keep_waiting: Callable[[], bool], *, whole: bool) -> BackupResult:
-        written = self._retry_if_trimmed(self._last_written)
-        while (committed := self._retry_if_trimmed(self._committed)) < written and self._running:
+        written_index = self._retry_if_trimmed(self._last_written)
+        while (
+            committed := self._retry_if_trimmed(self._committed)
+        ) < written_index and self._running:
             if not keep_waiting():
                 break
         if not (committed or whole):
             raise NotBackedUp(f"{self._directory}: no entry is known to be committed")
         self._begin()
-        limit = max(committed, written) if whole else committed
+        limit = max(committed, written_index) if whole else committed
         manifest = self._retry_if_trimmed(lambda: self._copy(limit, committed))
         self._finish(manifest)
-        return BackupResult(manifest=manifest, left_out=max(0, written - manifest.end.index))
+        return BackupResult(manifest=manifest, left_out=max(0, written_index - manifest.end.index))
 
     def _retry_if_trimmed(self, operation: Callable[[], T]) -> T:
         """Call `operation`, and retry if the running member trims a file that was just listed."""
@@ -337,9 +340,9 @@ class _BackupJob:
 
     def _last_written(self) -> int:
         """Return the index of the last intact entry that is currently on disk."""
-        found = self._segments()
-        file = self._files.open(found[-1].path)
-        end = found[-1].header.before
+        segments = self._segments()
+        file = self._files.open(segments[-1].path)
+        end = segments[-1].header.before
         try:
             buffer = memoryview(bytearray(SCAN_BYTES))
             for walked, _view, _offset, _bad in walks(file, end.position, end, buffer):
@@ -382,19 +385,19 @@ class _BackupJob:
 
     def _segments(self) -> list[ScannedSegment]:
         names = self._files.list(self._directory)
-        found = find_segments(self._files, self._directory, names)
-        if self._running and found and isinstance(found[-1], Corrupt):
-            del found[-1]  # The segment is still being created and has no entries.
-        good = []
-        for segment in found:
+        scanned_segments = find_segments(self._files, self._directory, names)
+        if self._running and scanned_segments and isinstance(scanned_segments[-1], Corrupt):
+            del scanned_segments[-1]  # The segment is still being created and has no entries.
+        segments = []
+        for segment in scanned_segments:
             if isinstance(segment, Corrupt):
                 raise segment
-            good.append(segment)
-        if not good:
+            segments.append(segment)
+        if not segments:
             raise NoLog(
                 f"{self._directory}: the directory contains no log ({segment_name(0)} is missing)"
             )
-        return good
+        return segments
 
     # -- copying
 
@@ -408,15 +411,15 @@ class _BackupJob:
         snapshot = self._newest_snapshot(limit)
         if snapshot:
             self._copy_snapshot(f"{SNAPSHOTS_NAME}/{snapshot_name(snapshot)}")
-        found = self._segments()
-        self._progress.begin("copying", log_bytes(self._files, found))
-        start = end = found[0].header.before
-        for segment in found:
-            if segment is not found[0] and segment.header.before.index >= limit:
+        segments = self._segments()
+        self._progress.begin("copying", log_bytes(self._files, segments))
+        start = end = segments[0].header.before
+        for segment in segments:
+            if segment is not segments[0] and segment.header.before.index >= limit:
                 break
             check_continues(segment, end)
-            end = self._copy_segment(segment, limit, starts_log=segment is found[0])
-            if end.index < limit and segment is found[-1]:
+            end = self._copy_segment(segment, limit, starts_log=segment is segments[0])
+            if end.index < limit and segment is segments[-1]:
                 reason = f"the log ends with entry {end.index}, but {limit} is committed"
                 raise Corrupt(segment.path, 0, reason)
         if start.index:
@@ -474,11 +477,11 @@ class _BackupJob:
             target.write(block)
             self._progress.begin("copying the snapshot", header.body_bytes)
             at = crc = 0
-            while piece := read_at(
+            while chunk := read_at(
                 file, min(SCAN_BYTES, header.body_bytes - at), HEADER_BLOCK_BYTES + at
             ):
-                target.write(piece)
-                at, crc = at + len(piece), crc32c(piece, crc)
+                target.write(chunk)
+                at, crc = at + len(chunk), crc32c(chunk, crc)
                 self._progress.update(at)
         finally:
             file.close()
@@ -537,7 +540,7 @@ class _BackupJob:
 
 
 def _header_block(header: SegmentHeader, *, starts_log: bool) -> bytes:
-    """Return the header block of an empty segment, so that the result never varies over time."""
+    """Return the header block as it would be for an empty segment, so that it is deterministic."""
     before = header.before
     watermark = Watermark(0, before.position, before.index, before.term)
     block = bytearray(encode_header_block(header, watermark))
@@ -549,7 +552,7 @@ def _header_block(header: SegmentHeader, *, starts_log: bool) -> bytes:
 
 
 def _up_to(limit: int, walked: Walk, view: memoryview, before: End) -> tuple[int, End]:
-    """Return the size of the walked entries up to index `limit`, and the log's end after them."""
+    """Return the total size of the verified entries up to index `limit`, and their end."""
     if walked.end.index <= limit:
         return walked.at, walked.end
     index, term, _kind, start, stop = walked.entries[limit - before.index - 1]

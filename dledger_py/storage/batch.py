@@ -1,7 +1,7 @@
 """Batches of encoded entries, together with their position in the log. This module does no I/O.
 
 The same `data` is written to disk and sent to the peers, so entries are encoded only once. Batches
-are created by a `Log`, because each batch continues the end of a specific log.
+are created by a `Log`, because each batch is chained to the last entry of a specific log.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from dledger_py.storage.formats import (
 
 
 class BadBatch(ValueError):
-    """Refused: raw entries are corrupt or do not continue this log. Nothing was changed.
+    """Encoded entries were refused because they are corrupt or do not continue this log.
 
-    The bytes came from a peer, so the caller should drop the message or the connection and
-    continue.
+    Nothing was changed. The bytes came from a peer, so the caller should drop the message or the
+    connection and keep running.
     """
 
     def __init__(self, bad: WalkError) -> None:
@@ -64,8 +64,7 @@ class Run:
     position: int
     """The log position of data[0]."""
     entries: Sequence[WalkedEntry]
-    """The entries, each at data[start:stop]. The buffer may have other bytes before and after them.
-    """
+    """The entries, each at data[start:stop]. The buffer may also contain other bytes."""
 
 
 class Batch(Struct, frozen=True, kw_only=True, eq=False):
@@ -112,13 +111,13 @@ class Batch(Struct, frozen=True, kw_only=True, eq=False):
 
 
 def encode(before: End, entries: Sequence[EntryLike]) -> Batch:
-    """Encode entries to follow `before`, with one CRC pass and one join."""
+    """Encode entries to follow `before`. Each payload is checksummed once and copied once."""
     end = before
     parts: list[bytes | memoryview] = []
     for entry in entries:
         assert entry.index == end.index + 1
-        checked, crc, end = encode_entry(end, entry.term, entry.kind, entry.payload)
-        parts += (checked, crc, entry.payload)
+        header, crc, end = encode_entry(end, entry.term, entry.kind, entry.payload)
+        parts += (header, crc, entry.payload)
     return batch_from_verified(before, entries, b"".join(parts))
 
 
@@ -179,7 +178,7 @@ def batch_from_verified(before: End, entries: Sequence[EntryLike], data: bytes) 
 def stored_entries(
     view: memoryview, entries: Sequence[WalkedEntry], position: int
 ) -> tuple[StoredEntry, ...]:
-    """Return views of the walked entries. `position` is the log position of view[0]."""
+    """Return views of entries that `walk` has verified. `position` is the position of view[0]."""
     return tuple(
         StoredEntry(
             index=index, term=term, kind=kind, position=position + start, raw=view[start:stop]

@@ -10,8 +10,8 @@
 The file is named `birth`, and has a second copy of the record at byte 512, in a separate sector. A
 member whose directory was emptied returns under the same name but has lost its votes and
 acknowledgements. The broker group detects this because the directory id has changed. The file is
-created before the hard state, and is replaced only when an operator separates a member from its
-group (`ledger.founding`).
+created before the hard state, and is replaced only when an operator rescues a member to form a new
+group (`ledger.group_recovery`).
 
 Data directories from old versions have no id. They are given one when they are opened, with the
 flag set, because they may already contain votes.
@@ -32,7 +32,7 @@ from dledger_py.storage.formats import ADVICE_UPGRADE, SECTOR_BYTES, Corrupt
 
 DIRECTORY_ID_NAME: Final = "birth"
 _NEW_NAME: Final = "birth.new"
-DIRECTORY_ID_BITS: Final = 62  # The chance of a collision is below one in a billion billion.
+DIRECTORY_ID_BITS: Final = 62  # The chance of a collision is less than 1e-18.
 _MAGIC: Final = b"DLEDGBTH"
 _VERSION: Final = 1
 _FLAG_OLDER: Final = 1
@@ -63,18 +63,18 @@ def replace_directory_id(files: FileSystem, directory: str, directory_id: Direct
 
     Members that knew the old id treat this member as an unknown peer from then on.
     """
-    new = f"{directory}/{_NEW_NAME}"
+    new_path = f"{directory}/{_NEW_NAME}"
     if _NEW_NAME in files.list(directory):
-        files.remove(new)
-    _write(files, new, directory_id)
-    files.rename(new, f"{directory}/{DIRECTORY_ID_NAME}")
+        files.remove(new_path)
+    _write(files, new_path, directory_id)
+    files.rename(new_path, f"{directory}/{DIRECTORY_ID_NAME}")
     files.fsync_directory(directory)
 
 
 def read_directory_id(files: FileSystem, directory: str) -> DirectoryId:
-    """Read the id.
+    """Read the directory id.
 
-    **Raises** FileNotFoundError if there is none, and Corrupt if it is unreadable.
+    **Raises** FileNotFoundError if the file is missing, and Corrupt if it is unreadable.
     """
     path = f"{directory}/{DIRECTORY_ID_NAME}"
     file = files.open(path)
@@ -106,9 +106,9 @@ def encode_directory_id(directory_id: DirectoryId) -> bytes:
 
 
 def decode_directory_id(content: bytes, file: str) -> DirectoryId:
-    """Decode the first intact copy.
+    """Decode the first intact copy of the record.
 
-    **Raises** Corrupt if there is none or its version is unknown.
+    **Raises** Corrupt if no copy is intact or the version is unknown.
     """
     for at in _COPIES:
         copy = content[at : at + _RECORD.size]

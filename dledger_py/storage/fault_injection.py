@@ -2,12 +2,13 @@
 
 Writes reach the simulated disk in 512-byte sectors, in any order, and only a sync guarantees that
 they arrive. In a power cut, each unsynced sector is either kept or lost, and at most one sector per
-file is torn, because a disk writes one place at a time. Unsynced directory changes are also kept or
-lost. As on Linux, a failed sync *drops* the data that it should have written, readers still see
+file is torn, because a disk writes one sector at a time. Unsynced directory changes are also kept
+or lost. As on Linux, a failed sync *drops* the data that it should have written, readers still see
 that data, and the next sync reports success. The seed determines every outcome.
 
-`crash()` simulates a power cut, and `kill()` the death of the process, which the page cache
-survives. `stop_after` arms a power cut in the middle of an operation, and `fail` arms an error.
+`crash()` simulates a power cut. `kill()` simulates a process crash, which leaves the page cache
+intact. `stop_after` schedules a power cut in the middle of an operation, and `fail` schedules an
+I/O error.
 
 This module is in the package rather than in the tests, because the simulation in chaos/ also uses
 it.
@@ -99,7 +100,10 @@ class FaultyFiles:
         return self._changes
 
     def fail(self, operation: str, code: int, *, after: int = 0) -> None:
-        """Make `operation` (e.g. pwrite) fail with this errno after `after` more calls succeed."""
+        """Make `operation`, such as "pwrite", fail with the errno `code`.
+
+        `after` is the number of calls that succeed before the failure.
+        """
         at = self._counts.get(operation, 0) + after + 1
         self._faults.setdefault(operation, {})[at] = code
 
@@ -150,7 +154,7 @@ class FaultyFiles:
             self.forget(path)
 
     def copy(self, seed: int | str) -> FaultyFiles:
-        """Return a copy of the disk as it would be after a clean shutdown, with another seed."""
+        """Return a copy of the disk as it would be after a clean shutdown, using a new seed."""
         other = FaultyFiles(seed=seed)
         other._directories = set(self._directories)
         for path, inode in self._names.items():
@@ -231,14 +235,14 @@ class FaultyFiles:
 
     def _names_after_crash(self) -> dict[str, _Inode]:
         names = {}
-        kept: dict[str, bool] = {}
+        change_survives: dict[str, bool] = {}
         for path in sorted({*self._names, *self._disk_names}, key=self._renamed_first):
             now, before = self._names.get(path), self._disk_names.get(path)
-            if path not in kept:
-                kept[path] = now is before or self._random.random() < 0.5
+            if path not in change_survives:
+                change_survives[path] = now is before or self._random.random() < 0.5
             if path in self._renamed:  # Either both names change or neither does.
-                kept.setdefault(self._renamed[path], kept[path])
-            inode = now if kept[path] else before
+                change_survives.setdefault(self._renamed[path], change_survives[path])
+            inode = now if change_survives[path] else before
             if inode is not None:
                 names[path] = inode
         self._renamed.clear()
@@ -248,23 +252,26 @@ class FaultyFiles:
         return path not in self._renamed, path
 
     def _crash_content(self, inode: _Inode) -> None:
-        keep = self._random.choice((0.0, 0.5, 0.9, 1.0))  # The share of sectors that survive.
+        survival_rate = self._random.choice(
+            (0.0, 0.5, 0.9, 1.0)
+        )  # The share of sectors that survive.
         torn = self._random.random() < 0.3
         for offset, content in inode.unsynced:
             if content is None:
-                if self._random.random() < keep:
+                if self._random.random() < survival_rate:
                     _resize(inode.disk, offset)
                 continue
             for start, stop in _sectors(offset, len(content)):
-                if self._random.random() >= keep:
+                if self._random.random() >= survival_rate:
                     continue
-                piece = content[start - offset : stop - offset]
+                chunk = content[start - offset : stop - offset]
                 if torn:
                     torn = False
-                    piece = piece[: self._random.randrange(len(piece) + 1)]
-                _store(inode.disk, start, piece)
-            if self._random.random() < keep and len(inode.disk) < offset + len(content):
-                _resize(inode.disk, offset + len(content))  # The size survives without the data.
+                    chunk = chunk[: self._random.randrange(len(chunk) + 1)]
+                _store(inode.disk, start, chunk)
+            if self._random.random() < survival_rate and len(inode.disk) < offset + len(content):
+                # The file grows, but the data may be lost.
+                _resize(inode.disk, offset + len(content))
         inode.unsynced.clear()
         inode.seen = bytearray(inode.disk)
 
@@ -345,13 +352,13 @@ class FaultyFile:
             self._inode.unsynced.clear()
             raise
         # Only pending writes reach the disk. Data that a failed sync dropped stays lost.
-        written = self._inode.unsynced.copy()  # Another thread may write concurrently.
-        for offset, content in written:
+        pending_writes = self._inode.unsynced.copy()  # Another thread may write concurrently.
+        for offset, content in pending_writes:
             if content is None:
                 _resize(self._inode.disk, offset)
             else:
                 _store(self._inode.disk, offset, content)
-        del self._inode.unsynced[: len(written)]
+        del self._inode.unsynced[: len(pending_writes)]
 
     def _check(self, operation: str, *, change: bool = False) -> None:
         assert not self._closed, f"{operation} on closed {self.path}"
@@ -367,17 +374,17 @@ def _sectors(offset: int, size: int) -> Iterable[tuple[int, int]]:
     """Split a write into (start, stop) ranges that each lie within one sector."""
     at, stop = offset, offset + size
     while at < stop:
-        following = min(stop, at - at % SECTOR_BYTES + SECTOR_BYTES)
-        yield at, following
-        at = following
+        sector_end = min(stop, at - at % SECTOR_BYTES + SECTOR_BYTES)
+        yield at, sector_end
+        at = sector_end
 
 
-def _store(content: bytearray, offset: int, piece: bytes) -> None:
-    if not piece:
+def _store(content: bytearray, offset: int, chunk: bytes) -> None:
+    if not chunk:
         return
     if len(content) < offset:
         _resize(content, offset)
-    content[offset : offset + len(piece)] = piece
+    content[offset : offset + len(chunk)] = chunk
 
 
 def _resize(content: bytearray, size: int) -> None:

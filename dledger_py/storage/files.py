@@ -1,13 +1,13 @@
-"""The protocol for the file operations that storage needs, and its operating system implementation.
+"""The `FileSystem` protocol, and an implementation that uses the operating system.
 
 The rest of the package uses only `FileSystem`, so the same code runs on a fault-injecting disk
 (`fault_injection.FaultyFiles`). Paths are plain strings with "/" as the separator.
 
 Every implementation follows these rules:
-- `pwrite` writes all the data or raises. A short write is an error, after which the caller must
-  stop rather than retry.
+- `pwrite` writes all the data or raises an exception. A short write is an error, after which the
+  caller must stop rather than retry.
 - Data is durable only after `fdatasync` or `fsync` on the file.
-- A name is durable only after `fsync_directory` on its directory.
+- A file name is durable only after `fsync_directory` on its directory.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dledger_py.runtime import system
 
 
 class DirectoryInUse(Exception):
-    """Refused: the directory is already open, in another process or in this one."""
+    """The directory cannot be locked because it is already open in this or another process."""
 
 
 class File(Protocol):
@@ -32,7 +32,7 @@ class File(Protocol):
     def path(self) -> str: ...
 
     def pread(self, size: int, offset: int) -> bytes:
-        """Read `size` bytes, or fewer if the file ends first."""
+        """Read `size` bytes, or fewer if the end of the file is reached."""
         ...
 
     def pread_into(self, buffer: memoryview, offset: int, *, nowait: bool = False) -> int:
@@ -110,16 +110,16 @@ def replace_file(files: FileSystem, directory: str, name: str, content: bytes) -
 
     **Durability**: the file is on disk on return. **Raises** OSError if I/O fails.
     """
-    new = f"{name}.new"
-    if new in files.list(directory):
-        files.remove(f"{directory}/{new}")
-    file = files.create(f"{directory}/{new}")
+    temporary_name = f"{name}.new"
+    if temporary_name in files.list(directory):
+        files.remove(f"{directory}/{temporary_name}")
+    file = files.create(f"{directory}/{temporary_name}")
     try:
         file.pwrite(content, 0)
         file.fsync()
     finally:
         file.close()
-    files.rename(f"{directory}/{new}", f"{directory}/{name}")
+    files.rename(f"{directory}/{temporary_name}", f"{directory}/{name}")
     files.fsync_directory(directory)
 
 
@@ -162,8 +162,8 @@ class RealFiles:
     def lock(self, path: str) -> RealLock:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
-            # Unlike lockf, flock belongs to the open file, so a second attempt in the same process
-            # also fails. The kernel releases the lock when the process dies.
+            # Unlike a lockf lock, a flock lock belongs to the open file, so a second attempt in the
+            # same process also fails. The kernel releases the lock when the process dies.
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(fd)
@@ -199,17 +199,17 @@ class RealFile:
     def pread_into(self, buffer: memoryview, offset: int, *, nowait: bool = False) -> int:
         if nowait:
             if system.read_cached(self._fd, buffer, offset) < len(buffer):
-                # Either the data is partly cached or the file ends here. A blocking read will show
-                # which.
+                # Either the data is only partly cached or the end of the file was reached. Only a
+                # blocking read can distinguish the two cases.
                 raise BlockingIOError(errno.EAGAIN, "only partly cached")
             return len(buffer)
-        done = 0
-        while done < len(buffer):
-            count = os.preadv(self._fd, [buffer[done:]], offset + done)
+        filled_bytes = 0
+        while filled_bytes < len(buffer):
+            count = os.preadv(self._fd, [buffer[filled_bytes:]], offset + filled_bytes)
             if not count:
                 break
-            done += count
-        return done
+            filled_bytes += count
+        return filled_bytes
 
     def pwrite(self, content: bytes | memoryview, offset: int) -> None:
         count = os.pwrite(self._fd, content, offset)
@@ -241,7 +241,7 @@ class RealFile:
 
 
 class RealLock:
-    """A held flock."""
+    """An exclusive lock that was acquired with flock."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd

@@ -41,11 +41,11 @@ HEADER_BLOCK_BYTES = 4096
 
 
 class Corrupt(Exception):
-    """Fatal: the bytes on disk differ from those that were made durable.
+    """A fatal error: the bytes on disk differ from the bytes that were made durable.
 
     The process must exit. It must not "repair" the member by removing entries, because the damaged
-    entries may include some that this member has acknowledged. `advice` says what an operator can
-    do.
+    entries may include some that this member has acknowledged. `advice` describes what an operator
+    can do.
     """
 
     def __init__(self, file: str, offset: int, reason: str, advice: str | None = None) -> None:
@@ -65,16 +65,16 @@ ADVICE_UPGRADE = "Nothing was changed. Start the version that wrote this directo
 
 
 class LogFailed(Exception):
-    """Fatal: an earlier write or sync failed, so no further writes are allowed."""
+    """A fatal error: an earlier write or sync failed, so no further writes are allowed."""
 
 
 class WrongIdentity(Exception):
-    """Refused: the directory belongs to another cluster, group or member. Nothing was changed."""
+    """The directory belongs to another cluster, group or member. Nothing was changed."""
 
 
 # --------------------------------------------------------------------------- identity
 
-ID_MAX_BYTES = 64  # The fixed on-disk width of the cluster, group, member and vote, in UTF-8.
+ID_MAX_BYTES = 64  # The on-disk size of a cluster, group or member id in UTF-8.
 
 
 def _check_id(_instance: object, attribute: object, value: str) -> None:
@@ -124,7 +124,7 @@ ENTRY_MAGIC = 0xD1ED
 ENTRY_VERSION = 0
 KIND_NOOP = 0
 KIND_COMMAND = 1
-KIND_CONFIG = 2  # Defines the members from this entry on.
+KIND_CONFIG = 2  # A CONFIG entry defines the members from that entry on.
 KIND_MAX = KIND_CONFIG
 
 # A RocketMQ frame is at most 16 MiB, and batches are much smaller. A limit of twice that size
@@ -160,21 +160,21 @@ def encode_entry(
     assert 0 <= kind <= KIND_MAX
     assert term >= end.term
     index = end.index + 1
-    checked = _ENTRY_CHECKED.pack(
+    header = _ENTRY_CHECKED.pack(
         ENTRY_MAGIC, kind, ENTRY_VERSION, size, index, term, end.position, end.crc
     )
-    crc = crc32c(payload, crc32c(checked))
+    crc = crc32c(payload, crc32c(header))
     after = End(index, term, end.position + ENTRY_HEADER_BYTES + size, crc)
-    return checked, _U32.pack(crc), after
+    return header, _U32.pack(crc), after
 
 
 @frozen(kw_only=True)
 class WalkError:
-    """The reason why a walk stopped before the end of its buffer.
+    """The reason why `walk` stopped before the end of its buffer.
 
-    If `needed` is positive, the buffer ends inside an entry that looks valid so far and needs that
-    many bytes, counted from its start. `foreign` means that the entry is intact but has a version
-    or kind that this program does not support.
+    If `needed` is positive, the buffer contains only the beginning of an entry that is valid so
+    far, and `needed` is the number of bytes required from the start of that entry. `foreign` means
+    that the entry is intact but has a version or kind that this release does not support.
     """
 
     at: int
@@ -188,7 +188,7 @@ WalkedEntry = tuple[int, int, int, int, int]
 
 
 class Walk(Struct, frozen=True):
-    """The result of a walk: the intact entries, the log's end after them, and why it stopped."""
+    """The result of `walk`: the intact entries, their end, and the error that stopped the walk."""
 
     entries: list[WalkedEntry]
     end: End
@@ -197,10 +197,10 @@ class Walk(Struct, frozen=True):
 
 
 def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
-    """Verify the magic, CRC, index, position, chain and term order of consecutive entries.
+    """Verify the magic, CRC, index, position, chaining and term order of consecutive entries.
 
-    Everything that reads entries uses this function: recovery, reads, and the handling of bytes
-    from a peer.
+    All code that parses entries uses this function, including recovery, log reads and the handling
+    of data from peers.
     """
     view = memoryview(buffer)
     size = len(view)
@@ -286,8 +286,8 @@ assert SEGMENT_HEADER_BYTES <= SECTOR_BYTES
 class SegmentHeader:
     """The part of the header block that is written only once.
 
-    `before` is the end of the log that this file continues, so `before.position` is the file's
-    start position.
+    `before` is the end of the log just before this file's first entry, so `before.position` is the
+    file's start position.
     """
 
     identity: Identity
@@ -377,7 +377,7 @@ assert START_OFFSETS[1] + SECTOR_BYTES <= HEADER_BLOCK_BYTES
 
 @frozen
 class Watermark:
-    """A record stating that everything below `position` was synced before it was written.
+    """A record stating that the log was durable up to `position` when the record was written.
 
     `index` and `term` identify the last entry below that position. The watermark with the highest
     `seq` in the whole directory is the current one.
@@ -403,20 +403,20 @@ def watermark_offset(seq: int) -> int:
 
 def decode_watermarks(block: bytes) -> list[Watermark]:
     """Return the readable watermarks of a header block, skipping torn or corrupt slots."""
-    found = []
+    watermarks = []
     for offset in WATERMARK_OFFSETS:
         if len(block) < offset + WATERMARK_BYTES:
             continue
         magic, seq, position, index, term, crc = WATERMARK.unpack_from(block, offset)
         if magic == WATERMARK_MAGIC and crc32c(block[offset : offset + WATERMARK_BYTES - 4]) == crc:
-            found.append(Watermark(seq, position, index, term))
-    return found
+            watermarks.append(Watermark(seq, position, index, term))
+    return watermarks
 
 
 def encode_successor(end: End) -> bytes:
-    """Encode the mark which says that a segment ends at `end` and another segment follows.
+    """Encode a successor mark, which records that a segment ends at `end` and is not the last.
 
-    It has the layout of a watermark with sequence number 0. Without this mark, a log that lost its
+    The mark has the layout of a watermark with sequence number 0. Without it, a log that lost its
     last file would also lose the watermarks in that file, and would look like a shorter but intact
     log.
     """
@@ -437,10 +437,10 @@ def decode_successor(block: bytes) -> bool:
 
 
 def encode_start(before: End) -> bytes:
-    """Encode the mark which says that the log starts after `before`, because it was trimmed.
+    """Encode a start mark, which records that the log has been trimmed up to `before`.
 
-    It has the layout of a watermark with sequence number 0, and is stored at both START_OFFSETS.
-    See `retention`.
+    The mark has the layout of a watermark with sequence number 0, and is stored at both
+    START_OFFSETS. See `retention`.
     """
     packed = WATERMARK.pack(START_MAGIC, 0, before.position, before.index, before.term, 0)
     return packed[:-4] + _U32.pack(crc32c(packed[:-4]))
@@ -539,8 +539,9 @@ def decode_hard_state(content: bytes, file: str) -> HardRecord:
     """Return the newest record in a hard state file.
 
     A power cut during a save leaves at least one of the slot's two copies readable, either old or
-    new (invariant 3). A slot with no readable copy is therefore corrupt, and it may have held the
-    newest record. Falling back to the other slot could then revoke a vote.
+    new (invariant 3). A slot with no readable copy is therefore corrupt. Falling back to the other
+    slot would be unsafe, because the lost record may have been the newest and may have contained a
+    vote.
 
     **Raises** Corrupt if a slot has no readable copy, or if the version is unknown.
     """

@@ -1,8 +1,8 @@
-"""Stores the term, vote and commit hint in two slots that are overwritten alternately.
+"""Stores the term, vote and commit index in two slots that are overwritten alternately.
 
-A save writes one whole slot, with two copies of the record in different sectors, and syncs it. The
-other slot keeps the previous record. Whichever sectors a power cut tears, each slot keeps a
-readable copy of either the old or the new record. The file is overwritten in place because that
+Each save writes and syncs one whole slot, which contains two copies of the record in different
+sectors. The other slot keeps the previous record. After a power cut, each slot therefore still has
+a readable copy of either the old or the new record. The file is overwritten in place because that
 takes 0.12 ms, whereas writing, syncing, renaming and syncing a new file takes 0.5 ms.
 
 See also: `formats` defines the layout and explains why a slot with no readable copy is rejected.
@@ -46,17 +46,19 @@ class HardStateFile:
         """Save the term, vote and commit index.
 
         The term must not decrease, and a vote must not change within its term. Both conditions are
-        asserted. `commit` is a hint that makes recovery stricter, and must not exceed
-        `Log.durable_index`. It does not have to be saved promptly, so pass it with a save that is
-        needed anyway, or save it periodically.
+        asserted. `commit` is a hint that helps recovery to detect missing entries, and must not
+        exceed `Log.durable_index`. The hint does not have to be current, so it is enough to save it
+        periodically or together with a new term or vote.
 
         **Blocks** for one 4 KiB pwrite and one fdatasync. **Durability**: the state is on disk on
         return. **Raises** OSError if I/O fails, and LogFailed on every later call. The process must
         then exit.
         """
-        before = self._state
-        assert term >= before.term
-        assert term > before.term or before.vote is None or vote == before.vote
+        previous_state = self._state
+        assert term >= previous_state.term
+        assert (
+            term > previous_state.term or previous_state.vote is None or vote == previous_state.vote
+        )
         assert commit >= 0
         self._write(HardState(term, vote, commit))
 
@@ -84,7 +86,7 @@ def create_hard_state(
 ) -> None:
     """Create the file with `state` in both slots. The file and its name are durable on return.
 
-    The state is term 0 with no vote, unless the directory already has a log.
+    The default state is term 0 with no vote. Pass another state if the directory already has a log.
     """
     path = f"{directory}/{HARD_STATE_NAME}"
     file = files.create(path)

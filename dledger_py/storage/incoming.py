@@ -1,8 +1,8 @@
 """Builds a copy of another member's log in a subdirectory of the data directory.
 
     incoming = open_incoming(...) or begin_incoming(..., start, configurations)
-    while …: incoming.take(committed bytes from incoming.wanted on)
-    while …: incoming.take_body(pieces of the snapshot from incoming.body_bytes() on)
+    while …: incoming.append_bytes(committed bytes from incoming.next_position on)
+    while …: incoming.append_body(chunks of the snapshot from incoming.body_bytes() on)
     incoming.finish_body(...); incoming.finish()
 
 The copy is a complete data directory, with a hard state that is never used. Recovery can therefore
@@ -53,13 +53,13 @@ from dledger_py.storage.start_configuration import (
     write_start_configuration,
 )
 
-BODY_NAME: Final = "body"  # The part of the snapshot body that has been received.
-SYNC_BYTES: Final = 8 << 20  # The bytes copied between two syncs, which a crash may lose.
+BODY_NAME: Final = "body"  # The file with the part of the snapshot body received so far.
+SYNC_BYTES: Final = 8 << 20  # The sync interval in bytes. A crash can lose this much.
 READ_BYTES: Final = 1 << 20
 
 
 class BadSnapshot(Exception):
-    """Refused: a snapshot differs from its announcement or does not match the log."""
+    """A fetched snapshot was refused because it does not match its metadata or the log."""
 
 
 @define(eq=False)
@@ -76,7 +76,7 @@ class IncomingLog:
 
     @property
     def start(self) -> End:
-        """The end of the log that the copy's first entry continues."""
+        """The end of the log just before the copy's first entry."""
         return self._recovered.log.start
 
     @property
@@ -91,9 +91,9 @@ class IncomingLog:
     def take(self, raw: bytes) -> None:
         """Append log bytes that start at `wanted`.
 
-        **Durability**: the bytes are synced within `SYNC_BYTES`, or by `finish`. **Raises**
-        BadBatch if they do not continue the copy, in which case `wanted` moves back to the end of
-        the last complete entry. **Raises** OSError if I/O fails.
+        **Durability**: the copy is synced after every `SYNC_BYTES` and by `finish`. **Raises**
+        BadBatch if the bytes do not continue the copy, in which case `wanted` moves back to the end
+        of the last complete entry. **Raises** OSError if I/O fails.
         """
         log = self._recovered.log
         content = self._partial + raw
@@ -121,13 +121,13 @@ class IncomingLog:
         finally:
             file.close()
 
-    def take_body(self, offset: int, piece: bytes) -> None:
-        """Store a piece of the snapshot body, without syncing, since the whole body is verified."""
+    def take_body(self, offset: int, chunk: bytes) -> None:
+        """Store a chunk of the snapshot body. No sync is needed, as the body is verified later."""
         path = f"{self._directory}/{BODY_NAME}"
         exists = BODY_NAME in self._files.list(self._directory)
         file = self._files.open(path, write=True) if exists else self._files.create(path)
         try:
-            file.pwrite(piece, offset)
+            file.pwrite(chunk, offset)
         finally:
             file.close()
 
@@ -136,22 +136,22 @@ class IncomingLog:
         if BODY_NAME in self._files.list(self._directory):
             self._files.remove(f"{self._directory}/{BODY_NAME}")
 
-    def finish_body(self, announced: SnapshotSummary) -> None:
+    def finish_body(self, expected: SnapshotSummary) -> None:
         """Verify the complete body and store it as a snapshot.
 
         **Durability**: the snapshot is on disk on return. **Raises** BadSnapshot if it does not
-        match the announcement or the log, and OSError if I/O fails.
+        match `expected` or the log, and OSError if I/O fails.
         """
-        place = announced.place
+        place = expected.place
         if self._end_at(place.index) != End(place.index, place.term, place.position, place.crc):
             self.drop_body()
             raise BadSnapshot(
                 f"entry {place.index} of the log differs from the snapshot's last entry"
             )
         crc = 0
-        for piece in self._body(announced.body_bytes):
-            crc = crc32c(piece, crc)
-        if crc != announced.body_crc:
+        for chunk in self._body(expected.body_bytes):
+            crc = crc32c(chunk, crc)
+        if crc != expected.body_crc:
             self.drop_body()
             raise BadSnapshot(f"the crc of the body of snapshot {place.index} does not match")
         snapshots = open_snapshots(self._files, self._snapshots, self._identity)
@@ -160,7 +160,7 @@ class IncomingLog:
         for index in snapshots.indices:
             self._files.remove(f"{self._snapshots}/{snapshot_name(index)}")
         snapshots = open_snapshots(self._files, self._snapshots, self._identity)
-        snapshots.write(place, self._body(announced.body_bytes))
+        snapshots.write(place, self._body(expected.body_bytes))
 
     def finish(self, snapshot_index: int) -> None:
         """Replace the member's log with the copy.
@@ -227,10 +227,11 @@ def begin_incoming(
     configuration: tuple[int, bytes],
     segment_size_bytes: int,
 ) -> IncomingLog:
-    """Start a copy whose first entry continues `start`, replacing any existing copy.
+    """Start a copy whose first entry follows `start`, replacing any existing copy.
 
     `configuration` is the index and payload of the configuration in effect at `start`, or of a
-    later committed one. `directory` is the member's data directory, which the caller has locked.
+    later committed configuration. `directory` is the member's data directory, which the caller has
+    locked.
 
     **Raises** OSError if I/O fails.
     """
@@ -266,8 +267,8 @@ def open_incoming(
 
 
 def _configuration_of(files: FileSystem, directory: str) -> int | None:
-    found = (configuration_index(name) for name in files.list(directory))
-    return next((index for index in found if index is not None), None)
+    indices = (configuration_index(name) for name in files.list(directory))
+    return next((index for index in indices if index is not None), None)
 
 
 def _wipe(files: FileSystem, directory: str) -> None:

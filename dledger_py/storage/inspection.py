@@ -1,11 +1,12 @@
 """Inspects a stopped member's directory and explains any damage that it finds.
 
 Inspection changes nothing, and reaches the same conclusion as the next startup (`recovery`),
-because both use `scan`. Damage is what startup would reject, and a torn tail is what startup would
-remove. Startup stops at the first damage. `inspect` continues with the following segments, using
-each segment's own header as the starting point, so that an operator can see the full extent.
+because both use `scan`. A problem is reported as damage if it would make startup fail, and as a
+torn tail if startup would remove the affected bytes. Startup stops at the first damage. `inspect`
+continues with the following segments, using each segment's header as the starting point, so that an
+operator can see the full extent of the damage.
 
-Memory use is bounded: one buffer in total, and one summary and a few findings per segment.
+Memory use is bounded by one read buffer, plus one summary and a few findings per segment.
 
 See also: `dledger_py.cli.log_commands` displays the results.
 """
@@ -63,12 +64,12 @@ from dledger_py.storage.scan import (
 
 
 class NoLog(Exception):
-    """Refused: the directory does not exist or contains no log."""
+    """The directory does not exist or contains no log."""
 
 
 class Severity(Enum):
     NOTE = "note"  # The next startup fixes this without losing data.
-    TORN = "torn tail"  # The next startup removes this. It was never acknowledged as durable.
+    TORN = "torn tail"  # The next startup removes these unacknowledged bytes.
     DAMAGE = "damage"  # The next startup fails.
 
 
@@ -87,7 +88,7 @@ class Finding:
 
 @frozen(kw_only=True)
 class SegmentSummary:
-    """One segment file. The end values refer to the readable entries at the start of the file."""
+    """A summary of one segment file. It describes only the entries before any damage."""
 
     file: str
     size_bytes: int
@@ -163,14 +164,14 @@ def dump(
 ) -> Iterator[DumpedEntry]:
     """Yield the verified entries of a stopped member, from `first_index` to the end of the log.
 
-    **Raises** Corrupt at the first unreadable entry. Use `inspect` to find out whether that is
-    damage or a torn tail. It also raises the same errors as `inspect`.
+    **Raises** Corrupt at the first unreadable entry. Use `inspect` to find out whether the cause is
+    damage or a torn tail. This function also raises the same errors as `inspect`.
     """
     with _locked_directory(files, directory) as names:
-        found = find_segments(files, directory, names)
+        segments = find_segments(files, directory, names)
         before: End | None = None
-        for at, segment in enumerate(found):
-            following = found[at + 1] if at + 1 < len(found) else None
+        for at, segment in enumerate(segments):
+            following = segments[at + 1] if at + 1 < len(segments) else None
             if isinstance(segment, Corrupt):
                 if following is None and _may_be_unfinished(files, segment):
                     return
@@ -240,7 +241,7 @@ def _entries(
 
 
 def _may_be_unfinished(files: FileSystem, damage: Corrupt) -> bool:
-    """Check whether the last file's unreadable header may be due to a crash while creating it."""
+    """Check whether a crash during file creation could explain the last file's bad header."""
     if damage.advice == ADVICE_UPGRADE:
         return False
     file = files.open(damage.file)
@@ -263,28 +264,30 @@ class _Inspector:
     _configuration: bytes | None = field(init=False, default=None)
 
     def run(self) -> Inspection:
-        found = find_segments(self._files, self._directory, self._names)
-        unfinished_segment = self._unfinished_segment(found)
+        segments = find_segments(self._files, self._directory, self._names)
+        unfinished_segment = self._unfinished_segment(segments)
         if unfinished_segment is not None:
-            del found[-1]
-        readable = [segment for segment in found if isinstance(segment, ScannedSegment)]
-        record = self._hard_state(anything=bool(found), unfinished_segment=unfinished_segment)
+            del segments[-1]
+        readable = [segment for segment in segments if isinstance(segment, ScannedSegment)]
+        record = self._hard_state(anything=bool(segments), unfinished_segment=unfinished_segment)
         identity = record.identity if record is not None else None
         if identity is None and readable:
             identity = readable[0].header.identity
         self._trimmed(readable)
         self._progress.begin("verifying", log_bytes(self._files, readable))
-        claims = (watermark for segment in readable for watermark in segment.watermarks)
-        watermark = max(claims, key=lambda watermark: watermark.seq, default=Watermark(0, 0, 0, 0))
+        watermarks = (watermark for segment in readable for watermark in segment.watermarks)
+        watermark = max(
+            watermarks, key=lambda watermark: watermark.seq, default=Watermark(0, 0, 0, 0)
+        )
         commit = record.state.commit if record is not None else 0
-        starts_late = bool(readable) and readable[0].start_marks > 0
-        end: End | None = readable[0].header.before if starts_late else EMPTY
-        for segment in found:
+        is_trimmed = bool(readable) and readable[0].start_marks > 0
+        end: End | None = readable[0].header.before if is_trimmed else EMPTY
+        for segment in segments:
             if isinstance(segment, Corrupt):
                 self._damaged(segment, None)
                 end = None
                 continue
-            is_last = segment is found[-1]
+            is_last = segment is segments[-1]
             self._identity_of(segment, identity)
             end = self._segment(
                 segment, end, watermark, None if not is_last else (commit, unfinished_segment)
@@ -307,9 +310,10 @@ class _Inspector:
         watermark: Watermark,
         last: tuple[int, int | None] | None,
     ) -> End | None:
-        """Check one segment, and return its end, or None if that is unknown.
+        """Check one segment, and return its end, or None if the end is unknown.
 
-        For the last segment, `last` is the commit hint and the start of any unfinished segment.
+        For the last segment, `last` contains the saved commit index and the start position of any
+        unfinished segment.
         """
         findings_before = len(self._findings)
         if before is not None:
@@ -321,7 +325,7 @@ class _Inspector:
         file = self._files.open(segment.path)
         try:
             size = file.size()
-            whole = self._survey(file, segment, scan, last)
+            is_intact = self._survey(file, segment, scan, last)
         finally:
             file.close()
         if scan.configurations:
@@ -343,7 +347,7 @@ class _Inspector:
                 findings=tuple(self._findings[findings_before:]),
             )
         )
-        return scan.end if whole else None
+        return scan.end if is_intact else None
 
     def _survey(
         self,
@@ -401,24 +405,24 @@ class _Inspector:
             self._note(segment.path, SUCCESSOR_OFFSET, reason, meaning)
 
     def _identity_of(self, segment: ScannedSegment, identity: Identity | None) -> None:
-        own = segment.header.identity
-        if own != identity:
+        segment_identity = segment.header.identity
+        if segment_identity != identity:
             reason = (
-                f"the segment belongs to {own}, but the hard state or the first segment belongs "
-                f"to {identity}"
+                f"the segment belongs to {segment_identity}, but the hard state or the first "
+                f"segment belongs to {identity}"
             )
             self._damaged(Corrupt(segment.path, 40, reason), None)
 
     # -- the hard state and other files
 
-    def _unfinished_segment(self, found: list[ScannedSegment | Corrupt]) -> int | None:
-        """Return the start position of a last file that was never used, if there is one."""
-        last = found[-1] if found else None
+    def _unfinished_segment(self, segments: list[ScannedSegment | Corrupt]) -> int | None:
+        """Return the start position of the last file if its creation was interrupted, or None."""
+        last = segments[-1] if segments else None
         if not isinstance(last, Corrupt) or not _may_be_unfinished(self._files, last):
             return None
         start = segment_start(last.file.rpartition("/")[2])
-        if len(found) == 1 and start:
-            found[0] = missing_predecessor(last.file)
+        if len(segments) == 1 and start:
+            segments[0] = missing_predecessor(last.file)
             return None
         meaning = "a crash occurred while the file was being created; the next startup removes it"
         self._note(last.file, last.offset, last.reason, meaning)
@@ -490,7 +494,7 @@ class _Inspector:
         )
 
     def _damaged(self, error: Corrupt, index: int | None) -> None:
-        newer = error.advice == ADVICE_UPGRADE
+        from_newer_version = error.advice == ADVICE_UPGRADE
         self._findings.append(
             Finding(
                 severity=Severity.DAMAGE,
@@ -500,7 +504,7 @@ class _Inspector:
                 reason=error.reason,
                 meaning=(
                     "the file was written by a newer version, so this version refuses to start"
-                    if newer
+                    if from_newer_version
                     else "this is corruption, not the result of a crash: data that was durable "
                     "has changed, so the member refuses to start rather than lose entries "
                     "that other members rely on"

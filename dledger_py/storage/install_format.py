@@ -40,7 +40,7 @@ _CRC_BYTES: Final = 4
 
 class Phase(IntEnum):
     WANTED = 1
-    """The log must be replaced. It still exists, and the partial copy is in `incoming`."""
+    """The log must be replaced. The old log still exists, and any partial copy is in `incoming`."""
     SWITCHING = 2
     """The copy is complete and is being moved into place."""
 
@@ -74,12 +74,12 @@ def encode_marker(marker: Marker) -> bytes:
 
 def decode_marker(content: bytes, file: str) -> Marker:
     """Decode an `install` file. **Raises** Corrupt if it is damaged or has an unknown version."""
-    checked = content[:-_CRC_BYTES]
-    if len(checked) < _HEAD.size or not checked.startswith(INSTALL_MAGIC):
+    body = content[:-_CRC_BYTES]
+    if len(body) < _HEAD.size or not body.startswith(INSTALL_MAGIC):
         raise Corrupt(file, 0, f"invalid magic {content[:8]!r} (expected {INSTALL_MAGIC!r})")
-    if crc32c(checked) != int.from_bytes(content[-_CRC_BYTES:], "big"):
+    if crc32c(body) != int.from_bytes(content[-_CRC_BYTES:], "big"):
         raise Corrupt(file, 0, "the crc does not match")
-    _magic, version, phase = _HEAD.unpack_from(checked)
+    _magic, version, phase = _HEAD.unpack_from(body)
     if version != VERSION:
         raise Corrupt(
             file, 8, f"unsupported version {version} (expected {VERSION})", ADVICE_UPGRADE
@@ -87,11 +87,11 @@ def decode_marker(content: bytes, file: str) -> Marker:
     try:
         if phase not in set(Phase):
             raise Corrupt(file, 10, f"unknown phase {phase}", ADVICE_UPGRADE)
-        numbers = _COPY.unpack_from(checked, _HEAD.size)
-        (count,) = _COUNT.unpack_from(checked, _HEAD.size + _COPY.size)
+        numbers = _COPY.unpack_from(body, _HEAD.size)
+        (count,) = _COUNT.unpack_from(body, _HEAD.size + _COPY.size)
         first = _HEAD.size + _COPY.size + _COUNT.size
         starts = tuple(
-            _START.unpack_from(checked, first + _START.size * number)[0] for number in range(count)
+            _START.unpack_from(body, first + _START.size * number)[0] for number in range(count)
         )
     except struct.error as error:
         raise Corrupt(

@@ -98,12 +98,12 @@ class Log:
         self._directory_lock = lock
         # Only the event loop thread uses these fields.
         self._end = appender.end
-        self._terms = list(terms)  # This may start before first_index. See `terms`.
+        self._terms = list(terms)  # The first run may start before `first_index`.
         self._configurations = list(configurations)
         self._unwritten: deque[Batch] = deque()
-        # These fields are shared and protected by the lock. A truncation affects readers
-        # immediately and the files later. While one is pending (asked > done), nothing above the
-        # lowest truncation point is readable.
+        # These fields are shared and protected by the lock. A truncation takes effect for readers
+        # immediately, but is applied to the files later. While any truncation is pending, nothing
+        # above the lowest truncation point is readable.
         self._lock = threading.Lock()
         self._sparse_index = sparse_index
         self._start = start
@@ -135,7 +135,7 @@ class Log:
     def boundaries(self) -> tuple[End, ...]:
         """The points to which the log can be trimmed. Safe in any thread.
 
-        There is one for each segment except the first: the entry that precedes that segment.
+        Each point is the last entry of a segment. The active segment is not included.
         """
         return self._segments.boundaries()
 
@@ -174,7 +174,7 @@ class Log:
         return tuple(self._terms)
 
     def term_at(self, index: int) -> int:
-        """Return the term of an entry, for raft's check of the preceding entry.
+        """Return the term of an entry, for Raft's log consistency check.
 
         Only the event loop thread may call this.
 
@@ -194,7 +194,10 @@ class Log:
 
     @property
     def durable_index(self) -> int:
-        """The last synced index, which a saved commit hint must not exceed. Safe in any thread."""
+        """The index of the last synced entry. Safe in any thread.
+
+        The commit index that is saved in the hard state must not exceed this index.
+        """
         return self._appender.durable.index
 
     @property
@@ -224,7 +227,7 @@ class Log:
     # -- loop thread
 
     def encode(self, entries: Sequence[EntryLike]) -> Batch:
-        """Encode entries, whose indexes must start at `last_index` + 1, without doing any I/O.
+        """Encode entries, whose indices must start at `last_index` + 1, without doing any I/O.
 
         The log's end advances immediately, but the entries are on disk only after `write`.
         """
@@ -254,8 +257,8 @@ class Log:
         self._configurations += batch.configurations
         self._end = batch.end
         if self._truncations_requested == self._truncations_done:
-            written = self._appender.end.position
-            while self._unwritten and self._unwritten[0].end.position <= written:
+            written_position = self._appender.end.position
+            while self._unwritten and self._unwritten[0].end.position <= written_position:
                 self._unwritten.popleft()
         self._unwritten.append(batch)
         return batch
@@ -296,8 +299,8 @@ class Log:
         if index == start.index + 1:
             return start
         term = self.term_at(index - 1)
-        # Search from the newest batch, which has the right entries if a truncation made two batches
-        # overlap.
+        # Search from the newest batch, because after a truncation an older batch may contain
+        # obsolete entries with the same indices.
         for batch in reversed(self._unwritten):
             if batch.first_index <= index <= batch.last_index:
                 at = batch.position_of(index) - batch.start_position
@@ -324,10 +327,10 @@ class Log:
         were encoded after it. ``write([], sync=True)`` makes earlier unsynced writes durable.
 
         **Blocks** for one pwrite of the joined batches, one pwrite of a watermark, and one
-        fdatasync. It does more I/O when the log is truncated or a segment fills up, which also
-        writes the segment's summary. **Durability**: with `sync`, everything written so far is on
-        disk on return. A truncation is always durable on return. **Raises** the disk's OSError if
-        I/O fails, and LogFailed on every later call. The process must then exit.
+        fdatasync. More I/O is needed to truncate the log, or to start a new segment and write the
+        summary of the full one. **Durability**: with `sync`, everything written so far is on disk
+        on return. A truncation is always durable on return. **Raises** OSError if I/O fails, and
+        LogFailed on every later call. The process must then exit.
         """
         with self._appender:
             if truncation is not None:
@@ -340,7 +343,8 @@ class Log:
     def sync(self) -> None:
         """Make everything that was written before this call durable. Only the writer may call this.
 
-        While it runs, another thread may `write` batches that `fit`, without a sync.
+        During the call, another thread may call `write` with `sync=False`, provided that `fits` is
+        true for its batches.
 
         **Blocks** on the disk. **Raises** the same errors as `write`.
         """
@@ -365,8 +369,8 @@ class Log:
     def _summarise(self, before: End, end: End) -> None:
         """Write the summary of a full segment.
 
-        This is skipped while a truncation is pending, because the in-memory index is then shorter
-        than the segment.
+        The summary is not written while a truncation is pending, because the in-memory index may
+        then cover only part of the segment.
         """
         with self._lock:
             if self._truncations_requested != self._truncations_done:
@@ -379,9 +383,9 @@ class Log:
     def persist_watermark(self) -> None:
         """Sync everything that was written, and record it as durable in the watermark.
 
-        The writer calls this after the log has been idle for 100 ms. Without it, recovery would
-        mistake corruption in the last write before a crash for a torn write. It does nothing if the
-        watermark is up to date.
+        The writer calls this method after the log has been idle for 100 ms. Otherwise, if the last
+        write before a crash were later corrupted, recovery would mistake it for a torn write. The
+        method does nothing if the watermark is up to date.
 
         **Raises** the same errors as `write`.
         """
@@ -393,11 +397,12 @@ class Log:
     def trim_before(self, index: int, configuration: tuple[int, bytes]) -> int:
         """Remove the oldest segments that end before entry `index`, and return the new first index.
 
-        Only whole segments are removed, and never the active one, so some entries before `index`
-        may remain. Entries below `index` must be committed, so that no truncation reaches them.
-        This is asserted for pending truncations. Later reads of trimmed entries raise LookupError,
-        but reads in progress complete. `configuration` is the index and payload of a committed
-        configuration: the latest one before `index`, or a later one.
+        Only whole segments are removed, and never the active segment, so some entries before
+        `index` may remain. Entries below `index` must be committed, so that they are never
+        truncated. This condition is asserted for pending truncations. Reads that are already in
+        progress succeed, but later reads of trimmed entries raise LookupError. `configuration` is
+        the index and payload of a committed configuration, which must be at least as recent as the
+        last configuration before `index`.
 
         Only the writer may call this. **Blocks** to sync a small file and a header, and to sync the
         directory twice. The file system may also take a while to free a large file. **Durability**:
@@ -461,11 +466,11 @@ class Log:
         """Return `length` unverified log bytes from `position`, in a buffer that the caller owns.
 
         With `nowait`, this method never waits for the disk. It raises BlockingIOError if the bytes
-        are not in the page cache or the file system cannot report that, and the caller should then
-        retry in a thread without `nowait`. Any thread may call this.
+        are not in the page cache or the file system does not support non-blocking reads. The caller
+        should then retry in a thread without `nowait`. Any thread may call this.
 
-        **Raises** LookupError if the range is trimmed or not yet written, and Corrupt if the files
-        end before the log does.
+        **Raises** LookupError if the range is trimmed or not yet written, and Corrupt if a segment
+        file is truncated.
         """
         with self._lock:
             start, limit = self._start, self._readable()
@@ -473,9 +478,11 @@ class Log:
             raise self._out_of_range(position, length, limit)
         buffer = bytearray(length)
         try:
-            got = self._segments.read_into(memoryview(buffer), position, nowait=nowait)
-            if got < length:
-                raise self._corrupt(position + got, "the file ends before the log does")
+            read_count = self._segments.read_into(memoryview(buffer), position, nowait=nowait)
+            if read_count < length:
+                raise self._corrupt(
+                    position + read_count, "unexpected end of file: the segment is truncated"
+                )
         except FileNotFoundError:
             if position >= self._start.position:
                 raise
@@ -491,11 +498,11 @@ class Log:
     def scrub(self, from_position: int, max_bytes: int) -> ScrubResult:
         """Verify about `max_bytes` of entries, starting near `from_position`.
 
-        A background task calls this, at its own pace, to find corruption in old entries while other
-        members still have them. Any position is accepted, so start with 0. Trimmed entries are
-        skipped, and a position inside an entry refers to that entry. At least one entry is read, so
-        memory use is bounded by `max_bytes` and the size of the largest entry. Data that is in the
-        page cache is verified there, not on the disk.
+        A background task calls this method to detect corruption in old entries while other members
+        still have intact copies. Any position is accepted, so the first call can pass 0. Trimmed
+        entries are skipped, and a position inside an entry refers to that entry. At least one entry
+        is read, so memory use is bounded by `max_bytes` and the size of the largest entry. If the
+        data is in the page cache, the cached copy is verified rather than the copy on disk.
 
         Any thread may call this. **Blocks** on the disk. **Raises** Corrupt with the location of
         any damage, and OSError if I/O fails.
@@ -514,7 +521,7 @@ class Log:
             try:
                 stop = self._scrub(floor, position, max_bytes, limit)
             except (Corrupt, FileNotFoundError):
-                # See `read_run`.
+                # Retry after a concurrent truncation or trim, as in `read_run`.
                 if truncations == self._truncations_requested and start is self._start:
                     raise
             else:
@@ -524,41 +531,43 @@ class Log:
 
     def _scrub(self, floor: tuple[int, int], position: int, max_bytes: int, limit: int) -> int:
         index, start = floor
-        wanted = position - start + max(1, max_bytes)
+        read_size = position - start + max(1, max_bytes)
         while True:
-            found = self._walk(index, start, min(wanted, limit - start), limit)[1]
-            if found.end.position > position:
-                return found.end.position
-            assert found.bad is not None  # The entry at `position` did not fit.
-            wanted = found.at + found.bad.needed
+            walk_result = self._walk(index, start, min(read_size, limit - start), limit)[1]
+            if walk_result.end.position > position:
+                return walk_result.end.position
+            assert walk_result.bad is not None  # The entry at `position` did not fit.
+            read_size = walk_result.at + walk_result.bad.needed
 
     def _readable(self) -> int:
-        written = self._appender.end.position
-        return written if self._ceiling is None else min(written, self._ceiling)
+        written_position = self._appender.end.position
+        return written_position if self._ceiling is None else min(written_position, self._ceiling)
 
     def _read(self, floor: tuple[int, int], first_index: int, max_bytes: int, limit: int) -> Run:
         index, start = floor
-        wanted = max_bytes if index == first_index else INDEX_INTERVAL_BYTES + max_bytes
+        read_size = max_bytes if index == first_index else INDEX_INTERVAL_BYTES + max_bytes
         while start < limit:
-            data, found = self._walk(index, start, min(wanted, limit - start), limit)
-            needed = found.bad.needed if found.bad is not None else 0
-            if found.end.index >= first_index or not needed:
-                skipped = found.entries[first_index - index :]
-                return Run(data=data, position=start, entries=_fitting(skipped, max_bytes))
-            wanted = max(found.at + needed, wanted + INDEX_INTERVAL_BYTES)
+            data, walk_result = self._walk(index, start, min(read_size, limit - start), limit)
+            needed = walk_result.bad.needed if walk_result.bad is not None else 0
+            if walk_result.end.index >= first_index or not needed:
+                entries = walk_result.entries[first_index - index :]
+                return Run(data=data, position=start, entries=_fitting(entries, max_bytes))
+            read_size = max(walk_result.at + needed, read_size + INDEX_INTERVAL_BYTES)
         return Run(data=bytearray(), position=start, entries=())
 
     def _walk(self, index: int, start: int, size: int, limit: int) -> tuple[bytearray, Walk]:
         """Read and verify entries from `start`, stopping before the first incomplete one."""
         data = bytearray(size)
         buffer = memoryview(data)
-        got = self._segments.read_into(buffer, start)
-        if got < size:
-            raise self._corrupt(start + got, "the file ends before the log does")
-        found = _walk_from(buffer, index, start)
-        if found.bad is not None and (not found.bad.needed or size == limit - start):
-            raise self._corrupt(start + found.bad.at, found.bad.reason)
-        return data, found
+        read_count = self._segments.read_into(buffer, start)
+        if read_count < size:
+            raise self._corrupt(
+                start + read_count, "unexpected end of file: the segment is truncated"
+            )
+        walk_result = _walk_from(buffer, index, start)
+        if walk_result.bad is not None and (not walk_result.bad.needed or size == limit - start):
+            raise self._corrupt(start + walk_result.bad.at, walk_result.bad.reason)
+        return data, walk_result
 
     def _corrupt(self, position: int, reason: str) -> Corrupt:
         file, offset = self._segments.locate(position)
@@ -566,7 +575,7 @@ class Log:
 
 
 def _walk_from(buffer: memoryview, index: int, position: int) -> Walk:
-    """Walk from an indexed entry, taking the previous CRC from that entry's header."""
+    """Verify entries from an indexed entry on, trusting the previous CRC in that entry's header."""
     if len(buffer) < ENTRY_HEADER_BYTES:
         return walk(buffer, End(index - 1, 0, position, 0))
     _index, _position, crc = peek_entry_header(buffer)

@@ -59,7 +59,10 @@ def drop_installation(files: FileSystem, directory: str) -> None:
 
 
 def read_marker(files: FileSystem, directory: str) -> Marker | None:
-    """Read the `install` file, or return None if it is missing. **Raises** Corrupt if damaged."""
+    """Read the `install` file, or return None if it is missing.
+
+    **Raises** Corrupt if the file is damaged.
+    """
     path = f"{directory}/{INSTALL_NAME}"
     content = _read(files, path)
     return None if content is None else decode_marker(content, path)
@@ -108,11 +111,11 @@ def _move(files: FileSystem, directory: str, to: str, names: list[str]) -> None:
     files.fsync_directory(directory)
 
 
-def _remove_others(files: FileSystem, directory: str, kept: list[str]) -> None:
+def _remove_others(files: FileSystem, directory: str, retained_names: list[str]) -> None:
     """Durably remove the files that belong to the replaced log."""
-    numbered = (segment_start, summary_start, snapshot_index, configuration_index)
+    name_parsers = (segment_start, summary_start, snapshot_index, configuration_index)
     for name in files.list(directory):
-        if name not in kept and any(number(name) is not None for number in numbered):
+        if name not in retained_names and any(parse(name) is not None for parse in name_parsers):
             files.remove(f"{directory}/{name}")
     files.fsync_directory(directory)
 

@@ -27,7 +27,7 @@ MANIFEST_MAX_BYTES: Final = 64 << 20  # Enough for a million files of 64 MiB.
 
 
 class BadBackup(Exception):
-    """Refused: the directory is not a backup, or the backup is incomplete or was modified."""
+    """The directory is not a backup, or the backup is incomplete or was modified."""
 
 
 @frozen(kw_only=True)
@@ -41,28 +41,27 @@ class BackupFile:
 
 @frozen(kw_only=True)
 class Manifest:
-    """The description of a backup. `identity` is the owner of the source directory."""
+    """The description of a backup. `identity` identifies the member that was backed up."""
 
     version: int = field(default=VERSION)
     identity: Identity
     taken: str
     """The time at which the backup was taken, in UTC and ISO 8601 format."""
     term: int
-    """The highest term that the member knew."""
+    """The member's current term at the time of the backup."""
     start: End
-    """The end of the log that the first entry continues."""
+    """The end of the log just before the first entry of the backup."""
     end: End
-    """The last entry."""
+    """The last entry of the backup."""
     committed: int
-    """The highest index that is known to be committed. It is the last index unless the whole log
-    was copied.
+    """The highest index that is known to be committed.
+
+    This is the last index of the backup, unless uncommitted entries were also copied.
     """
     snapshot: int
     """The index of the included snapshot, or 0 if there is none."""
     members: tuple[str, ...]
-    """The members of the broker group at the end of the log, or empty if the log does not list
-    them.
-    """
+    """The members according to the latest configuration in the log, or empty if there is none."""
     files: tuple[BackupFile, ...]
 
     @property
@@ -95,7 +94,7 @@ def encode_manifest(manifest: Manifest) -> bytes:
 def decode_manifest(content: bytes, file: str) -> Manifest:
     """Decode a manifest.
 
-    **Raises** BadBackup if it is invalid, modified or of an unknown version.
+    **Raises** BadBackup if the manifest is invalid, was modified or has an unknown version.
     """
     try:
         version = msgspec.json.decode(content, type=_AnyDocument).manifest.version

@@ -2,23 +2,24 @@
 
 Bytes that this member may have acknowledged as durable are never removed. The durable watermark
 records how far the log was synced, and the hard state records how far it was committed. Damage
-below either point raises Corrupt. Damage after both is the torn tail of a write group that was
-never acknowledged, so it is removed and reported.
+below either point raises Corrupt. Damage beyond both points is a torn tail, which is the remainder
+of an interrupted write that was never acknowledged. A torn tail is removed and reported.
 
-One write group falls between these cases: the last group before a crash was synced, but no
-watermark covers it yet. If exactly that group is corrupted before the next one is written or the
-log has been idle for 100 ms, the corruption is mistaken for a torn write, unless the hard state
+There is one exception. The last write before a crash may have been synced without being covered by
+a watermark. This is the case if the crash occurs before the next write and before the log has been
+idle for 100 ms. Corruption in that write is then mistaken for a torn tail, unless the hard state
 shows that its entries were committed.
 
 A full segment is not read if it has a valid summary (`summaries`), so startup takes as long for ten
 gigabytes as for one. Corruption in such a segment is found when its bytes are next read, at the
 latest by the scrubber, or at startup with `check_all`.
 
-Everything is read and checked before anything is repaired, so Corrupt and WrongIdentity leave the
-directory unchanged. If a crash interrupts the repair, the next startup repeats it. After recovery,
-everything is durable and below the watermark. Bytes found after the watermark may exist only in the
-page cache, because the process was killed before its sync, or because the sync failed and the
-kernel dropped the pages. They are therefore rewritten and synced before the log is used.
+Everything is read and checked before anything is repaired, so the directory is unchanged if Corrupt
+or WrongIdentity is raised. If a crash interrupts the repair, the next startup repeats it. After
+recovery, everything is durable and below the watermark. Bytes found after the watermark may exist
+only in the page cache, because the process was killed before its sync, or because the sync failed
+and the kernel dropped the pages. These bytes are therefore rewritten and synced before the log is
+used.
 
 See also: `scan` reads and checks the files, and `appender` and `retention` define the order of
 writes on which recovery relies.
@@ -116,9 +117,10 @@ class TornTail:
 class RecoveryResult:
     """An opened data directory.
 
-    `hard_state` is the state that was loaded, and `hard_state_file` has later versions.
-    `configurations` contains the index and payload of each CONFIG entry, in order. If the log was
-    trimmed, the first item is the configuration that was in effect at its start.
+    `hard_state` is the state that was loaded at startup, and `hard_state_file` is used to save and
+    load later changes. `configurations` contains the index and payload of each CONFIG entry, in
+    order. If the log was trimmed, the first item is the configuration that was in effect at its
+    start.
     """
 
     log: Log
@@ -185,31 +187,31 @@ class _Recovery:
     _random_bits: Callable[[int], int]
     _check_all: bool
     _unfinished_segment: int | None = field(init=False, default=None)
-    """The start position of an empty last file whose creation a crash interrupted."""
+    """The start position of an empty last file whose creation was interrupted by a crash."""
     _trimmed: list[str] = field(init=False, factory=list)  # Files left by an interrupted trim.
     _summaries: list[Summary] = field(init=False, factory=list)  # Summaries that must be written.
     _checked_bytes: int = field(init=False, default=0)
 
     def open(self) -> RecoveryResult:
-        found = self._find_segments()
-        if not found:
+        scanned_segments = self._find_segments()
+        if not scanned_segments:
             if self._unfinished_segment:
                 raise missing_predecessor(self._path(self._unfinished_segment))
             return self._create()
         record = self._hard_record()
         self._check_identity(record.identity, HARD_STATE_NAME)
-        for segment in found:
+        for segment in scanned_segments:
             self._check_identity(segment.header.identity, segment.path)
-        watermark = newest_watermark(found)
-        scan = self._scan(found, watermark)
-        check_end(found[-1], scan, record.state.commit, self._unfinished_segment)
+        watermark = newest_watermark(scanned_segments)
+        scan = self._scan(scanned_segments, watermark)
+        check_end(scanned_segments[-1], scan, record.state.commit, self._unfinished_segment)
         directory_id = self._directory_id()
-        self._take_start_configuration(found[0], scan)
-        torn_tail = self._repair(found, scan)
+        self._take_start_configuration(scanned_segments[0], scan)
+        torn_tail = self._repair(scanned_segments, scan)
         if directory_id is None:
             directory_id = DirectoryId(self._chosen_directory_id(), older=True)
             create_directory_id(self._files, self._directory, directory_id)
-        return self._opened(found, scan, torn_tail, record, directory_id, created=False)
+        return self._opened(scanned_segments, scan, torn_tail, record, directory_id, created=False)
 
     def _path(self, start: int) -> str:
         return f"{self._directory}/{segment_name(start)}"
@@ -219,15 +221,15 @@ class _Recovery:
     def _find_segments(self) -> list[ScannedSegment]:
         names = self._files.list(self._directory)
         starts = segment_starts(names)
-        found: list[ScannedSegment] = []
+        segments: list[ScannedSegment] = []
         for start in reversed(starts):
-            if found and found[-1].start_marks:
+            if segments and segments[-1].start_marks:
                 self._trimmed.append(self._path(start))
                 continue
             segment = self._read_header(start, is_last=start == starts[-1])
             if segment is not None:
-                found.append(segment)
-        return found[::-1]
+                segments.append(segment)
+        return segments[::-1]
 
     def _read_header(self, start: int, *, is_last: bool) -> ScannedSegment | None:
         file = self._files.open(self._path(start))
@@ -254,7 +256,8 @@ class _Recovery:
         if first.start == 0:
             return
         index, payload = read_start_configuration(self._files, self._directory)
-        # A stored configuration with a later index is committed, so the earlier one is not needed.
+        # The stored configuration may be newer than the start of the log. It is committed, so it
+        # can be used in place of the configuration that applied there.
         index = min(index, first.header.before.index)
         scan.configurations.insert(0, (index, payload))
 
@@ -267,22 +270,22 @@ class _Recovery:
     def _chosen_directory_id(self) -> int:
         return 1 + self._random_bits(DIRECTORY_ID_BITS)  # 0 means that there is no id.
 
-    def _check_identity(self, found: Identity, file: str) -> None:
-        if found != self._identity:
+    def _check_identity(self, identity: Identity, file: str) -> None:
+        if identity != self._identity:
             raise WrongIdentity(
-                f"{self._directory} ({file}) belongs to {found}, but this process is "
+                f"{self._directory} ({file}) belongs to {identity}, but this process is "
                 f"{self._identity}. Nothing was changed; check the data directory setting"
             )
 
-    def _scan(self, found: list[ScannedSegment], watermark: Watermark) -> LogScan:
-        scan = LogScan(watermark, found[0].header.before if found[0].start_marks else EMPTY)
+    def _scan(self, segments: list[ScannedSegment], watermark: Watermark) -> LogScan:
+        scan = LogScan(watermark, segments[0].header.before if segments[0].start_marks else EMPTY)
         buffer = memoryview(bytearray(SCAN_BYTES))
-        for segment, following in zip_longest(found, found[1:]):
+        for segment, next_segment in zip_longest(segments, segments[1:]):
             check_continues(segment, scan.end)
             file = self._files.open(segment.path)
             try:
-                if following is not None:
-                    summary = self._summary_of(segment, following, file, watermark)
+                if next_segment is not None:
+                    summary = self._summary_of(segment, next_segment, file, watermark)
                     if summary is not None:
                         scan.take_summary(summary)
                         continue
@@ -291,18 +294,22 @@ class _Recovery:
                 file.close()
             self._checked_bytes += scan.end.position - segment.start
             bad = scan.bad
-            if bad is not None and (bad.foreign or following is not None):
+            if bad is not None and (bad.foreign or next_segment is not None):
                 advice = ADVICE_UPGRADE if bad.foreign else None
                 raise Corrupt(segment.path, bad.at, bad.reason, advice)
-            if following is not None:
+            if next_segment is not None:
                 self._summaries.append(scan.summarise(segment.header.before))
         return scan
 
     def _summary_of(
-        self, segment: ScannedSegment, following: ScannedSegment, file: File, watermark: Watermark
+        self,
+        segment: ScannedSegment,
+        next_segment: ScannedSegment,
+        file: File,
+        watermark: Watermark,
     ) -> Summary | None:
         """Return a summary that can replace reading the segment, or None if it must be read."""
-        before, end = segment.header.before, following.header.before
+        before, end = segment.header.before, next_segment.header.before
         if self._check_all or watermark.position < end.position:
             return None
         if watermark.position == end.position and (watermark.index, watermark.term) != (
@@ -312,41 +319,44 @@ class _Recovery:
             return None  # Reading the segment will show what is wrong.
         summary = read_summary(self._files, self._directory, segment.start)
         try:
-            fitting = summary is not None and fits(summary, before, end, file)
+            summary_matches = summary is not None and fits(summary, before, end, file)
         except OSError:
             return None  # Reading the segment will report the error.
-        return summary if fitting else None
+        return summary if summary_matches else None
 
     # -- repairing
 
-    def _repair(self, found: list[ScannedSegment], scan: LogScan) -> TornTail | None:
+    def _repair(self, segments: list[ScannedSegment], scan: LogScan) -> TornTail | None:
         if self._unfinished_segment is not None:
             self._files.remove(self._path(self._unfinished_segment))
-        first = found[0]
+        first = segments[0]
         if self._trimmed or 0 < first.start_marks < len(START_OFFSETS):
             mark_start(self._files, first.path, first.header.before)
         # This always syncs the directory, because a killed process may have created or removed
         # files without a sync.
         remove_trimmed(self._files, self._directory, self._trimmed)
-        self._repair_summaries(found)
-        last = found[-1]
+        self._repair_summaries(segments)
+        last = segments[-1]
         file = self._files.open(last.path, write=True)
         try:
             torn_tail = _truncate_torn_tail(file, last.start, scan)
         finally:
             file.close()
-        # Only the last segment needs this. The others were synced before their successors were
-        # created.
+        # Only the last segment needs to be rewritten. The others were synced before their
+        # successors were created.
         self._write_again(last, scan.watermark.position, scan.end.position)
-        # Only at this point are the name and header of each successor guaranteed to be durable.
-        for segment, following in pairwise(found):
+        # The successor marks are written last, because the name and header of each successor must
+        # be durable first.
+        for segment, next_segment in pairwise(segments):
             if not segment.has_successor:
-                mark_successor(self._files, segment.path, encode_successor(following.header.before))
+                mark_successor(
+                    self._files, segment.path, encode_successor(next_segment.header.before)
+                )
         return torn_tail
 
-    def _repair_summaries(self, found: list[ScannedSegment]) -> None:
-        full = {segment.start for segment in found[:-1]}
-        stale = set(summary_starts(self._files, self._directory)) - full
+    def _repair_summaries(self, segments: list[ScannedSegment]) -> None:
+        full_starts = {segment.start for segment in segments[:-1]}
+        stale = set(summary_starts(self._files, self._directory)) - full_starts
         remove_summaries(self._files, self._directory, sorted(stale))
         for summary in self._summaries:
             write_summary(self._files, self._directory, summary)
@@ -368,7 +378,7 @@ class _Recovery:
 
     def _opened(
         self,
-        found: list[ScannedSegment],
+        scanned_segments: list[ScannedSegment],
         scan: LogScan,
         torn_tail: TornTail | None,
         record: HardRecord,
@@ -377,7 +387,7 @@ class _Recovery:
         created: bool,
     ) -> RecoveryResult:
         end = scan.end
-        file = self._files.open(found[-1].path, write=True)
+        file = self._files.open(scanned_segments[-1].path, write=True)
         seq = scan.watermark.seq
         for _slot in range(2):  # Write both slots, to repair a torn or corrupt one.
             seq += 1
@@ -388,7 +398,7 @@ class _Recovery:
         hard_state_file = HardStateFile(self._files.open(hard_path, write=True), record)
         hard_state_file.save_again()
         segments = Segments(
-            self._files, self._directory, [segment.header.before for segment in found]
+            self._files, self._directory, [segment.header.before for segment in scanned_segments]
         )
         appender = Appender(
             files=self._files,
@@ -407,7 +417,7 @@ class _Recovery:
             sparse_index=scan.sparse_index,
             terms=scan.terms,
             configurations=scan.configurations,
-            start=found[0].header.before,
+            start=scanned_segments[0].header.before,
             lock=self._lock,
         )
         return RecoveryResult(
@@ -428,8 +438,8 @@ class _Recovery:
 
         The hard state is made durable before the first segment exists. A log without a hard state
         therefore always indicates damage, and a hard state with a vote always has a log. The
-        directory id is created before both, so that the directory is never mistaken for one from a
-        version without ids.
+        directory id is created first, so that the directory is never mistaken for a directory from
+        an older release that had no ids.
         """
         if HARD_STATE_NAME in self._files.list(self._directory):
             self._check_never_used()
@@ -443,9 +453,9 @@ class _Recovery:
         watermark = Watermark(0, 0, 0, 0)
         create_segment(self._files, self._directory, self._identity, EMPTY, watermark).close()
         record = read_hard_state(self._files, self._directory)
-        found = self._find_segments()
-        scan = LogScan(found[0].watermarks[-1])
-        return self._opened(found, scan, None, record, directory_id, created=True)
+        segments = self._find_segments()
+        scan = LogScan(segments[0].watermarks[-1])
+        return self._opened(segments, scan, None, record, directory_id, created=True)
 
     def _check_never_used(self) -> None:
         path = f"{self._directory}/{HARD_STATE_NAME}"
@@ -470,9 +480,9 @@ def _truncate_torn_tail(file: File, start: int, scan: LogScan) -> TornTail | Non
     """
     offset = HEADER_BLOCK_BYTES + scan.end.position - start
     size = file.size() - offset
-    blank = is_zero(file, offset)
+    only_zeros = is_zero(file, offset)
     file.truncate(offset)
-    if size == 0 or blank:
+    if size == 0 or only_zeros:
         return None
     return TornTail(
         file=file.path,

@@ -1,12 +1,13 @@
 """The `refused` file, which prevents a member from starting on its data directory.
 
 The file is written when the broker group has permanently rejected the member. Either another
-process is running as this member, or the member has formed a group alone that it should share with
-others. If it started again, the other members might mistake it for the legitimate member at a time
-when they cannot tell the difference.
+process is running as this member, or the member has bootstrapped a single-member group although it
+belongs to a larger group. If the rejected member started again, the other members might be unable
+to distinguish it from the legitimate member.
 
-The file contains the reason and the remedy, in UTF-8. An operator deletes it. A rescue also deletes
-it, because a rescue turns the directory into a new group.
+The file contains the reason and the remedy, in UTF-8. An operator deletes the file after resolving
+the conflict. `dledger log rescue` also deletes it, because that command turns the directory into a
+new group.
 """
 
 from __future__ import annotations

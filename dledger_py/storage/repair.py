@@ -2,16 +2,16 @@
 
 Recovery rejects a log in which durable data is damaged. If only entries are damaged, other members
 can supply them, because the log's bytes are the same on every member and every entry records the
-CRC of the previous one. If a fetched range continues the last intact local entry, and the next
-intact local entry continues the range, it must be identical to the original. The member still fails
-to start if it has lost data that other members cannot supply: the term and vote, the start of the
-log, or entries below the watermark in a lost last file.
+CRC of the previous one. If the CRC chain links a fetched range to the intact local entries on both
+sides, the range must be identical to the original. The member still fails to start if it has lost
+data that other members cannot supply: the term and vote, the start of the log, or entries below the
+watermark in a lost last file.
 
     repair = open_repair(files, directory, identity)
     for segment in repair.segment_repairs:
         segment.begin()                             # copies the intact entries
         while not segment.complete:
-            segment.take(...)                       # committed bytes from segment.wanted on
+            segment.append_bytes(...)               # committed bytes from segment.next_position on
         segment.finish()
     repair.close()                                  # then run recovery again
 
@@ -26,10 +26,10 @@ Invariants:
    watermark conflict with committed ones and were never committed.
 3. *Intact local bytes are reused rather than fetched*, whether they are before, after or between
    damaged ranges.
-4. *The log is never ahead of the term.* If fetched entries have a higher term, the member's term is
-   durably raised before they become part of the log.
-5. A file that has lost its header, or is missing, is merged into the preceding file, because the
-   chain determines what the header contained. Files do not all have to be the same size.
+4. *No entry has a term above the member's current term.* If fetched entries have a higher term, the
+   member's term is durably raised before they become part of the log.
+5. A file that has lost its header, or is missing, is merged into the preceding file. The header is
+   not needed, because the entries' CRC chain has the same information. Files may differ in size.
 
 See also: `ledger.log_repairer` chooses the source members and ensures that the bytes are committed.
 """
@@ -78,7 +78,7 @@ REPAIR_NAME = "repair"  # The name of the file that is being rebuilt.
 
 
 class ConflictingEntries(Exception):
-    """Refused: committed entries conflict with intact local ones, which were never committed."""
+    """The repair was refused because committed entries conflict with uncommitted local entries."""
 
 
 @frozen(kw_only=True)
@@ -94,7 +94,10 @@ class Goal:
     unfinished_segment: int = 0
 
     def reached(self, end: End) -> bool:
-        """Check whether `end` reaches the goal. **Raises** Contradicted if it no longer can."""
+        """Check whether `end` reaches the goal.
+
+        **Raises** ConflictingEntries if the goal has become unreachable.
+        """
         exact = self.exact
         if exact is not None:
             if end == exact:
@@ -124,7 +127,7 @@ class SegmentRepair:
     goal: Goal
     _sources: list[tuple[str, int]]
     place: tuple[str, int]
-    """The file and offset of the first damage."""
+    """The file and offset of the first damaged entry."""
     end: End = field(init=False)
     """The end of the log after the last entry in the new file."""
     fetched: int = field(init=False, default=0)
@@ -155,10 +158,10 @@ class SegmentRepair:
     def take(self, raw: bytes) -> None:
         """Append fetched log bytes that start at `wanted`.
 
-        **Raises** BadBatch if they do not continue this log. `wanted` then moves back to the end of
-        the last complete entry, because the partial entry may have come from another member and be
-        wrong. **Raises** Contradicted if they are committed and the following local entries are
-        not, and OSError if I/O fails.
+        **Raises** BadBatch if the bytes do not continue this log. `wanted` then moves back to the
+        end of the last complete entry, because the partial entry may have come from another member
+        and may be wrong. **Raises** ConflictingEntries if the fetched entries conflict with the
+        local entries that follow them, and OSError if I/O fails.
         """
         assert self._new is not None
         assert not self.complete
@@ -170,16 +173,16 @@ class SegmentRepair:
         if walked.bad is not None and not walked.bad.needed:
             self._partial = b""
             raise BadBatch(evolve(walked.bad, at=self.end.position + walked.bad.at))
-        good = content[: walked.at]
+        complete_entries = content[: walked.at]
         self._partial = content[walked.at :]
         if exact is not None and self._partial and self.wanted >= exact.position:
             raise ConflictingEntries(
                 f"an entry spans position {exact.position}, where a file begins"
             )
-        if not good:
+        if not complete_entries:
             return
         self.fetched += len(walked.entries)
-        self._append(good, walked.end)
+        self._append(complete_entries, walked.end)
         self._copy_good()
         if self.end != walked.end:
             self._partial = b""  # The rest of this entry was intact in the local file.
@@ -187,12 +190,12 @@ class SegmentRepair:
     def finish(self) -> None:
         """Replace the old file with the new one. **Durability**: the file is on disk on return."""
         assert self.complete
-        new = self._new
-        assert new is not None
-        new.pwrite(self._header_block(), 0)
-        new.fsync()
+        new_file = self._new
+        assert new_file is not None
+        new_file.pwrite(self._header_block(), 0)
+        new_file.fsync()
         self._raise_term()
-        new.close()
+        new_file.close()
         self._new = None
         self._files.rename(f"{self._directory}/{REPAIR_NAME}", self.segment.path)
         self._files.fsync_directory(self._directory)
@@ -201,10 +204,10 @@ class SegmentRepair:
         self._files.fsync_directory(self._directory)
 
     def _raise_term(self) -> None:
-        """Adopt the term of the fetched entries if it is higher, as for a message from the leader.
+        """Adopt the term of the fetched entries if it is higher than the current term.
 
-        This must happen before the entries become part of the log, because the log must never be
-        ahead of the term.
+        This must happen before the entries become part of the log, because the log must never
+        contain a term higher than the current term.
         """
         record = read_hard_state(self._files, self._directory)
         if self.end.term > record.state.term:
@@ -223,8 +226,8 @@ class SegmentRepair:
     def _copy_good(self) -> None:
         """Copy the intact local entries that continue the new file.
 
-        In the last file, they may extend beyond the goal. No watermark covers those entries, but
-        this member may have synced and acknowledged them.
+        In the last file, these entries may extend beyond the goal. No watermark covers the extra
+        entries, but this member may have synced and acknowledged them.
         """
         before = None
         while before != self.end and not (self.complete and self.goal.exact is not None):
@@ -260,8 +263,8 @@ class SegmentRepair:
         if self.goal.exact is None:
             end = self.end
             for seq in (self.goal.watermark.seq + 1, self.goal.watermark.seq + 2):
-                claim = encode_watermark(Watermark(seq, end.position, end.index, end.term))
-                block[watermark_offset(seq) : watermark_offset(seq) + len(claim)] = claim
+                watermark = encode_watermark(Watermark(seq, end.position, end.index, end.term))
+                block[watermark_offset(seq) : watermark_offset(seq) + len(watermark)] = watermark
         return bytes(block)
 
 
@@ -280,7 +283,7 @@ class Repair:
     _lock: Lock
 
     def close(self) -> None:
-        """Close all files and unlock the directory. Unfinished segments must be started again."""
+        """Close all files and unlock the directory. Unfinished segment repairs must start over."""
         for segment_repair in self.segment_repairs:
             segment_repair.abandon()
         self._lock.release()
@@ -320,43 +323,43 @@ class _Examination:
     directory_id: int = field(init=False, default=0)
     configuration: bytes | None = field(init=False, default=None)
     _unfinished_segment: int = field(init=False, default=0)
-    # Keyed by the position in the file name.
+    # The errors for files with an unreadable header, keyed by the position in the file name.
     _headless: dict[int, Corrupt] = field(init=False, factory=dict)
 
     def run(self) -> list[SegmentRepair]:
-        found = self._segments()
+        segments = self._segments()
         hard = read_hard_state(self._files, self._directory)
         self._check_identity(hard.identity)
-        for segment in found:
+        for segment in segments:
             self._check_identity(segment.header.identity)
         with suppress(FileNotFoundError):  # The directory may predate directory ids.
             self.directory_id = read_directory_id(self._files, self._directory).number
-        watermark = newest_watermark(found)
+        watermark = newest_watermark(segments)
         last_goal = Goal(
             watermark=watermark,
             commit=hard.state.commit,
             unfinished_segment=self._unfinished_segment,
         )
-        goals = [Goal(exact=following.header.before) for _, following in pairwise(found)]
+        goals = [Goal(exact=next_segment.header.before) for _, next_segment in pairwise(segments)]
         return [
             segment_repair
-            for segment, goal in zip(found, [*goals, last_goal], strict=True)
+            for segment, goal in zip(segments, [*goals, last_goal], strict=True)
             if (segment_repair := self._examine(segment, goal)) is not None
         ]
 
     def _segments(self) -> list[ScannedSegment]:
         names = self._files.list(self._directory)
         starts = segment_starts(names)
-        found: list[ScannedSegment] = []
+        segments: list[ScannedSegment] = []
         for start in reversed(starts):
             segment = self._header(start, is_last=start == starts[-1])
             if segment is None:
                 continue
-            found.append(segment)
+            segments.append(segment)
             if segment.start_marks:
                 break
-        found.reverse()
-        first = found[0] if found else None
+        segments.reverse()
+        first = segments[0] if segments else None
         if first is None or (first.start and not first.start_marks):
             start = first.start if first is not None else 0
             reason = (
@@ -365,14 +368,14 @@ class _Examination:
             raise self._headless.get(min(self._headless, default=-1)) or Corrupt(
                 f"{self._directory}/{segment_name(start)}", 0, reason
             )
-        self._headless = {at: e for at, e in self._headless.items() if at > first.start}
-        last = found[-1]
+        self._headless = {at: error for at, error in self._headless.items() if at > first.start}
+        last = segments[-1]
         if any(start > last.start for start in self._headless):
             raise self._headless[max(self._headless)]
         if last.has_successor and not self._unfinished_segment:
             reason = "the segment is marked as having a successor, but that file is missing"
             raise Corrupt(last.path, SUCCESSOR_OFFSET, reason)
-        return found
+        return segments
 
     def _header(self, start: int, *, is_last: bool) -> ScannedSegment | None:
         path = f"{self._directory}/{segment_name(start)}"
@@ -390,20 +393,20 @@ class _Examination:
         finally:
             file.close()
 
-    def _check_identity(self, found: Identity) -> None:
-        if found != self._identity:
-            raise WrongIdentity(f"{self._directory} belongs to {found}, not to {self._identity}")
+    def _check_identity(self, identity: Identity) -> None:
+        if identity != self._identity:
+            raise WrongIdentity(f"{self._directory} belongs to {identity}, not to {self._identity}")
 
     def _examine(self, segment: ScannedSegment, goal: Goal) -> SegmentRepair | None:
         end, bad = self._good_end(segment)
         stop = goal.exact.position if goal.exact is not None else None
-        lost = [
+        headerless_files = [
             (f"{self._directory}/{segment_name(start)}", start)
             for start in sorted(self._headless)
             if segment.start < start and (stop is None or start < stop)
         ]
         try:
-            if goal.reached(end) and not lost:
+            if goal.reached(end) and not headerless_files:
                 return None
         except ConflictingEntries as error:
             raise Corrupt(segment.path, 0, str(error)) from error
@@ -414,18 +417,18 @@ class _Examination:
             directory=self._directory,
             segment=segment,
             goal=goal,
-            sources=[(segment.path, segment.start), *lost],
+            sources=[(segment.path, segment.start), *headerless_files],
             place=(segment.path, HEADER_BLOCK_BYTES + end.position - segment.start),
         )
 
     def _good_end(self, segment: ScannedSegment) -> tuple[End, WalkError | None]:
-        end, stopped = segment.header.before, None
+        end, walk_error = segment.header.before, None
         file = self._files.open(segment.path)
         buffer = memoryview(bytearray(SCAN_BYTES))
         self.end_position = max(segment.start, segment.start + file.size() - HEADER_BLOCK_BYTES)
         try:
             for walked, view, _offset, bad in walks(file, segment.start, end, buffer):
-                end, stopped = walked.end, bad
+                end, walk_error = walked.end, bad
                 for _index, _term, kind, start, stop in walked.entries:
                     if kind == KIND_CONFIG:
                         self.configuration = bytes(view[start + ENTRY_HEADER_BYTES : stop])
@@ -433,4 +436,4 @@ class _Examination:
             pass  # A read error is treated as damage.
         finally:
             file.close()
-        return end, stopped
+        return end, walk_error

@@ -73,10 +73,10 @@ def restore(
     NoLog if the backup does not exist, and OSError if I/O fails.
     """
     check_empty(files, directory)
-    checked = check_backup(files, backup, on_file, progress)
-    if checked.damage:
-        raise BadBackup("; ".join(checked.damage))
-    manifest = checked.manifest
+    verification = check_backup(files, backup, on_file, progress)
+    if verification.damage:
+        raise BadBackup("; ".join(verification.damage))
+    manifest = verification.manifest
     files.make_directory(directory)
     with ExitStack() as cleanup:
         cleanup.callback(files.lock(f"{directory}/{LOCK_NAME}").release)
@@ -85,10 +85,12 @@ def restore(
             index, payload = read_start_configuration(files, backup)
             write_start_configuration(files, directory, index, payload)
         if manifest.snapshot:
-            kept = open_snapshots(files, f"{backup}/{SNAPSHOTS_NAME}", manifest.identity)
-            snapshot = kept.read(manifest.snapshot)
-            new = open_snapshots(files, f"{directory}/{SNAPSHOTS_NAME}", identity)
-            new.write(snapshot.place, (snapshot.body,))
+            backup_snapshots = open_snapshots(
+                files, f"{backup}/{SNAPSHOTS_NAME}", manifest.identity
+            )
+            snapshot = backup_snapshots.read(manifest.snapshot)
+            restored_snapshots = open_snapshots(files, f"{directory}/{SNAPSHOTS_NAME}", identity)
+            restored_snapshots.write(snapshot.place, (snapshot.body,))
         create_directory_id(files, directory, DirectoryId(directory_id, older=False))
         create_hard_state(files, directory, identity, HardState(end.term, None, end.index))
     return end
@@ -104,42 +106,42 @@ def _copy_log(
     progress: ProgressReporter,
 ) -> End:
     progress.begin("restoring", manifest.end.position - manifest.start.position)
-    found = _segments(files, backup)
+    segments = _segments(files, backup)
     end = manifest.start
-    for number, segment in enumerate(found):
+    for number, segment in enumerate(segments):
         check_continues(segment, end)
         watermark = Watermark(2 * number, end.position, end.index, end.term)
-        new = create_segment(files, directory, identity, end, watermark)
+        new_file = create_segment(files, directory, identity, end, watermark)
         try:
             if not number and end.index:
-                mark_start(files, new.path, end)
-            end = _copy_entries(files, segment, new, progress)
-            if segment is found[-1]:
+                mark_start(files, new_file.path, end)
+            end = _copy_entries(files, segment, new_file, progress)
+            if segment is segments[-1]:
                 if end != manifest.end:
                     raise BadBackup(
                         f"{backup}: its log ends at {end}, but the manifest says {manifest.end}"
                     )
-                end = _append(new, segment.start, end, manifest.term, configuration)
-            if segment is found[-1]:
-                _write_watermark(new, watermark.seq + 2, end)
+                end = _append(new_file, segment.start, end, manifest.term, configuration)
+            if segment is segments[-1]:
+                _write_watermark(new_file, watermark.seq + 2, end)
         finally:
-            new.close()
-        if segment is not found[-1]:
-            mark_successor(files, new.path, encode_successor(end))
+            new_file.close()
+        if segment is not segments[-1]:
+            mark_successor(files, new_file.path, encode_successor(end))
     return end
 
 
 def _segments(files: FileSystem, backup: str) -> list[ScannedSegment]:
-    good = []
+    segments = []
     for segment in find_segments(files, backup, files.list(backup)):
         if not isinstance(segment, ScannedSegment):
             raise segment
-        good.append(segment)
-    return good
+        segments.append(segment)
+    return segments
 
 
 def _copy_entries(
-    files: FileSystem, segment: ScannedSegment, new: File, progress: ProgressReporter
+    files: FileSystem, segment: ScannedSegment, new_file: File, progress: ProgressReporter
 ) -> End:
     end = segment.header.before
     file = files.open(segment.path)
@@ -148,7 +150,7 @@ def _copy_entries(
         for walked, view, offset, bad in walks(file, segment.start, end, buffer):
             if bad is not None:
                 raise BadBackup(f"{segment.path}, byte {bad.at}: {bad.reason}")
-            new.pwrite(view[: walked.at], offset)
+            new_file.pwrite(view[: walked.at], offset)
             progress.advance(walked.at)
             end = walked.end
     finally:
@@ -156,16 +158,16 @@ def _copy_entries(
     return end
 
 
-def _append(new: File, start: int, end: End, known_term: int, configuration: bytes) -> End:
-    """Append one entry with a term higher than any that the backed-up member knew."""
+def _append(new_file: File, start: int, end: End, known_term: int, configuration: bytes) -> End:
+    """Append a CONFIG entry whose term is higher than any term in the backup."""
     term = max(known_term, end.term) + 1
     head, crc, after = encode_entry(end, term, KIND_CONFIG, configuration)
-    new.pwrite(head + crc + configuration, HEADER_BLOCK_BYTES + end.position - start)
+    new_file.pwrite(head + crc + configuration, HEADER_BLOCK_BYTES + end.position - start)
     return after
 
 
-def _write_watermark(new: File, seq: int, end: End) -> None:
+def _write_watermark(new_file: File, seq: int, end: End) -> None:
     for slot_seq in (seq, seq + 1):
         watermark = Watermark(slot_seq, end.position, end.index, end.term)
-        new.pwrite(encode_watermark(watermark), watermark_offset(slot_seq))
-    new.fdatasync()
+        new_file.pwrite(encode_watermark(watermark), watermark_offset(slot_seq))
+    new_file.fdatasync()

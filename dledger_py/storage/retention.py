@@ -2,8 +2,8 @@
 
 The *start mark* records where the log starts. It is stored twice, in separate sectors, in the
 header block of the first retained segment. Everything before the mark was trimmed deliberately, and
-without a mark the log starts at position 0. Since the segment's creation, the same header has also
-contained the index, term, position and CRC of the preceding entry.
+without a mark the log starts at position 0. The segment's header already contains the index, term,
+position and CRC of the preceding entry.
 
 Invariants:
 1. *The mark is durable before the first file is removed.* `Appender.trim` writes and syncs the
@@ -16,25 +16,25 @@ Invariants:
    that case. Rewriting a mark writes identical bytes. A mark disappears only when its file is
    removed.
 4. *The active segment is never trimmed.* The newest durable watermark (`formats.Watermark`) and the
-   end of the log therefore stay where they are, and trimming does not affect what recovery may
-   remove from the end.
+   end of the log are therefore unchanged, and trimming does not affect what recovery may remove
+   from the end.
 
-A crash during a trim has one of these outcomes. If it happens before the mark is durable, either
-the mark is readable and the next startup finishes the trim, or it is not and all files still exist.
-If it happens before the directory is synced, any of the removed files may reappear, and the next
-startup removes them. A readable mark may exist only in the page cache, because the process was
-killed or its sync failed, so the next startup rewrites and syncs the mark before it removes
+The outcome of a crash during a trim depends on when it occurs. Before the mark is durable, the mark
+may or may not be readable. If it is readable, the next startup finishes the trim, and otherwise all
+files still exist. Before the directory is synced, any of the removed files may reappear, and the
+next startup removes them. A readable mark may exist only in the page cache, because the process was
+killed or its sync failed. The next startup therefore rewrites and syncs the mark before it removes
 anything.
 
-An older version that does not know about the mark rejects a trimmed directory, because the first
-file is missing.
+An older release that does not support the mark rejects a trimmed directory, because the first file
+is missing.
 
-Storing the mark in a separate file was rejected. That file would need either a rename or slots that
-survive being torn twice, and it could be lost independently of the segment that it describes.
+The mark is not stored in a separate file, because such a file could be lost independently of the
+segment that it describes. Updating the file would also require either a rename or slots that
+survive two consecutive torn writes.
 
-See also: the ledger decides which entries may be trimmed (those that are applied and that no
-consumer or peer needs), `log` handles readers and positions, and `recovery` finishes an interrupted
-trim.
+See also: `log` handles readers and positions, and `recovery` finishes an interrupted trim. The
+ledger allows entries to be trimmed once they are applied and no consumer or peer needs them.
 """
 
 from __future__ import annotations

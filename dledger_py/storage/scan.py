@@ -49,7 +49,7 @@ class ScannedSegment:
     header: SegmentHeader
     watermarks: list[Watermark]
     has_successor: bool
-    # The number of readable copies of the start mark, which marks a trimmed log's start.
+    # The number of readable copies of the start mark (see `retention`).
     start_marks: int
 
     @property
@@ -88,21 +88,21 @@ def find_segments(
     files: FileSystem, directory: str, names: Sequence[str]
 ) -> list[ScannedSegment | Corrupt]:
     """Return the segments of a log in order, omitting those before a start mark."""
-    found: list[ScannedSegment | Corrupt] = []
+    segments: list[ScannedSegment | Corrupt] = []
     starts = segment_starts(names)
     for start in reversed(starts):
         file = files.open(f"{directory}/{segment_name(start)}")
         try:
             segment = read_header_block(file, start)
         except Corrupt as error:
-            found.append(error)
+            segments.append(error)
         else:
-            found.append(segment)
+            segments.append(segment)
             if segment.start_marks:
                 break
         finally:
             file.close()
-    return found[::-1]
+    return segments[::-1]
 
 
 @define(eq=False)
@@ -182,28 +182,28 @@ def log_bytes(files: FileSystem, segments: Sequence[ScannedSegment]) -> int:
 def walks(
     file: File, start: int, end: End, buffer: memoryview
 ) -> Iterator[tuple[Walk, memoryview, int, WalkError | None]]:
-    """Walk a segment from `end` on, one buffer at a time, reusing the buffer.
+    """Verify a segment's entries from `end` on, one buffer at a time, reusing the buffer.
 
-    Yield the walk, the buffer that contains its entries, the buffer's offset in the file, and the
-    problem that stopped the walk before the end of the file, if any.
+    Yield a tuple for each buffer: the result of `walk`, the buffer itself, its offset in the file,
+    and the error that stopped the scan early, if any.
     """
-    wanted = len(buffer)
+    read_size = len(buffer)
     while True:
         offset = HEADER_BLOCK_BYTES + end.position - start
-        if wanted > len(buffer):
-            buffer = memoryview(bytearray(wanted))
-        got = read_into(file, buffer[:wanted], offset)
-        if not got:
+        if read_size > len(buffer):
+            buffer = memoryview(bytearray(read_size))
+        read_count = read_into(file, buffer[:read_size], offset)
+        if not read_count:
             return
-        walked = walk(buffer[:got], end)
+        walked = walk(buffer[:read_count], end)
         bad = walked.bad
-        stopped = bad is not None and (not bad.needed or got < wanted)
-        reported = evolve(bad, at=offset + bad.at) if bad is not None and stopped else None
-        yield walked, buffer[:got], offset, reported
+        stopped = bad is not None and (not bad.needed or read_count < read_size)
+        error = evolve(bad, at=offset + bad.at) if bad is not None and stopped else None
+        yield walked, buffer[:read_count], offset, error
         if stopped:
             return
         end = walked.end
-        wanted = max(SCAN_BYTES, bad.needed if bad is not None else 0)
+        read_size = max(SCAN_BYTES, bad.needed if bad is not None else 0)
 
 
 def check_continues(segment: ScannedSegment, end: End) -> None:

@@ -1,8 +1,8 @@
 """Tracks the segment files of one log, and lets any thread read from them.
 
-Only the writer changes the list (`add`, `remove_last`, `remove_first`). Readers access it under a
-lock and keep a file open while they read from it. The descriptor of a removed segment is therefore
-never closed, or its number reused, during a read.
+Only the writer changes the list of segments (`add`, `remove_last`, `remove_first`). Readers access
+the list under a lock, and keep a file open while they read from it. Even if a segment is removed
+during a read, its file descriptor is therefore neither closed nor reused.
 
 See also: `appender` writes the segments, and `log` interprets their entries.
 """
@@ -39,7 +39,7 @@ class Segments:
 
     _files: FileSystem
     directory: str
-    _befores: list[End]  # The end of the log that each segment continues, in order.
+    _befores: list[End]  # The end of the log before each segment, in order.
     _starts: list[int] = field(init=False)
     _opened: OrderedDict[int, _OpenFile] = field(init=False, factory=OrderedDict)
     _lock: threading.Lock = field(init=False, factory=threading.Lock)
@@ -47,16 +47,16 @@ class Segments:
     def __attrs_post_init__(self) -> None:
         self._starts = [before.position for before in self._befores]
 
-    # -- the list (the writer)
+    # -- changing the list (writer only)
 
     @property
     def last(self) -> End:
-        """The end of the log that the last segment continues."""
+        """The end of the log just before the last segment."""
         return self._befores[-1]
 
     @property
     def first(self) -> End:
-        """The end of the log that the first segment continues: the last trimmed entry, or EMPTY."""
+        """The end of the log just before the first segment: the last trimmed entry, or EMPTY."""
         return self._befores[0]
 
     def add(self, before: End) -> None:
@@ -87,9 +87,10 @@ class Segments:
             return tuple(self._befores[1:])
 
     def floor(self, index: int) -> End:
-        """Return the log's end before the last segment that starts at or before entry `index`.
+        """Return the end of the log just before the segment that contains entry `index`.
 
-        If there is no such segment, use the first one.
+        An index before the log selects the first segment, and an index after the log selects the
+        last.
         """
         at = bisect_left(self._befores, index, key=lambda before: before.index)
         return self._befores[max(0, at - 1)]
@@ -109,28 +110,30 @@ class Segments:
     def read_into(self, buffer: memoryview, position: int, *, nowait: bool = False) -> int:
         """Fill the buffer from the log at `position`, across segments, and return the byte count.
 
-        The count is smaller than the buffer only if a file ends early.
+        The count is less than the buffer's size only if a file is truncated.
 
         **Raises** BlockingIOError if `nowait` is set and the data is not cached, and
         FileNotFoundError if a segment was just removed.
         """
-        done = 0
-        while done < len(buffer):
-            at = position + done
+        filled_bytes = 0
+        while filled_bytes < len(buffer):
+            at = position + filled_bytes
             start, stop = self._span(at)
-            count = len(buffer) - done
+            count = len(buffer) - filled_bytes
             if stop is not None:
                 count = min(count, stop - at)
-            opened = self._acquire(start)
+            open_file = self._acquire(start)
             try:
-                part = buffer[done : done + count]
-                got = opened.file.pread_into(part, HEADER_BLOCK_BYTES + at - start, nowait=nowait)
+                part = buffer[filled_bytes : filled_bytes + count]
+                read_count = open_file.file.pread_into(
+                    part, HEADER_BLOCK_BYTES + at - start, nowait=nowait
+                )
             finally:
-                self._release(opened)
-            done += got
-            if got < count:
+                self._release(open_file)
+            filled_bytes += read_count
+            if read_count < count:
                 break
-        return done
+        return filled_bytes
 
     def locate(self, position: int) -> tuple[str, int]:
         """Return the file and offset of a log position, for error messages."""
@@ -145,8 +148,8 @@ class Segments:
 
     def close(self) -> None:
         with self._lock:
-            for opened in self._opened.values():
-                self._evict(opened)
+            for open_file in self._opened.values():
+                self._evict(open_file)
             self._opened.clear()
 
     def _span(self, position: int) -> tuple[int, int | None]:
@@ -159,38 +162,38 @@ class Segments:
 
     def _acquire(self, start: int) -> _OpenFile:
         with self._lock:
-            opened = self._opened.get(start)
-            if opened is None:
-                # The segment may have been removed since `_span`. Its file may still exist, but an
-                # open descriptor would pin the disk space and be mistaken for a later segment with
-                # the same name.
+            open_file = self._opened.get(start)
+            if open_file is None:
+                # The segment may have been removed since `_span` was called. Its file may still
+                # exist, but caching a descriptor for it would keep the disk space allocated. The
+                # descriptor could also be used by mistake for a later segment with the same name.
                 if start not in self._starts:
                     raise self._trimmed(start)
-                opened = _OpenFile(self._files.open(self.path(start)))
-                self._opened[start] = opened
+                open_file = _OpenFile(self._files.open(self.path(start)))
+                self._opened[start] = open_file
                 if len(self._opened) > READ_FILES_MAX:
                     _start, oldest = self._opened.popitem(last=False)
                     self._evict(oldest)
             else:
                 self._opened.move_to_end(start)
-            opened.users += 1
-            return opened
+            open_file.users += 1
+            return open_file
 
-    def _release(self, opened: _OpenFile) -> None:
+    def _release(self, open_file: _OpenFile) -> None:
         with self._lock:
-            opened.users -= 1
-            if opened.evicted and not opened.users:
-                opened.file.close()
+            open_file.users -= 1
+            if open_file.evicted and not open_file.users:
+                open_file.file.close()
 
     def _trimmed(self, position: int) -> FileNotFoundError:
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self.path(position))
 
     def _forget(self, start: int) -> None:
-        opened = self._opened.pop(start, None)
-        if opened is not None:
-            self._evict(opened)
+        open_file = self._opened.pop(start, None)
+        if open_file is not None:
+            self._evict(open_file)
 
-    def _evict(self, opened: _OpenFile) -> None:
-        opened.evicted = True
-        if not opened.users:
-            opened.file.close()
+    def _evict(self, open_file: _OpenFile) -> None:
+        open_file.evicted = True
+        if not open_file.users:
+            open_file.file.close()

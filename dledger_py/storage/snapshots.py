@@ -153,10 +153,10 @@ class Snapshots:
         )
 
     def read_piece(self, index: int, offset: int, max_bytes: int) -> bytes:
-        """Return at least one unverified byte of a finished snapshot's body. Safe in any thread.
+        """Return an unverified, non-empty chunk of a finished snapshot's body. Safe in any thread.
 
-        **Raises** Corrupt if the header is damaged, and LookupError if the snapshot no longer
-        exists or the offset is outside its body.
+        **Raises** Corrupt if the header is damaged, and LookupError if the snapshot has been
+        removed or the offset is outside its body.
         """
         header, piece = self._read_header_and_piece(index, offset, max_bytes)
         if not piece:
@@ -209,8 +209,8 @@ class Snapshots:
 
     def drop_old(self) -> None:
         """Remove all snapshots except the newest `KEPT`."""
-        old, self._indices = self._indices[:-KEPT], self._indices[-KEPT:]
-        for index in old:
+        obsolete_indices, self._indices = self._indices[:-KEPT], self._indices[-KEPT:]
+        for index in obsolete_indices:
             self._files.remove(self._path(index))
 
     def _path(self, index: int) -> str:

@@ -22,7 +22,7 @@ def _numbers() -> array[int]:
 
 @define(eq=False)
 class SparseIndex:
-    """Maps some entry indexes to positions. It is not thread-safe, so the log locks it."""
+    """Maps a sample of entry indices to positions. It is not thread-safe, so `Log` uses a lock."""
 
     _indexes: array[int] = field(init=False, factory=_numbers)
     _positions: array[int] = field(init=False, factory=_numbers)
@@ -30,7 +30,7 @@ class SparseIndex:
     due_position: int = field(init=False, default=0)
 
     def note(self, first_index: int, position: int, starts: Sequence[int]) -> None:
-        """Add the entries from `first_index` on, whose offsets from `position` are `starts`."""
+        """Index new entries where needed. `starts` contains their offsets from `position`."""
         entry = 0
         while (entry := bisect_left(starts, self.due_position - position, entry)) < len(starts):
             self._indexes.append(first_index + entry)
@@ -43,10 +43,10 @@ class SparseIndex:
         return tuple(zip(self._indexes[first:end], self._positions[first:end], strict=True))
 
     def extend(self, first: tuple[int, int], entries: Sequence[tuple[int, int]]) -> None:
-        """Append (index, position) pairs that follow all existing ones.
+        """Append (index, position) pairs that follow all existing pairs.
 
-        `first` is the first entry of the range that they cover. It is also added if the index is
-        empty.
+        `first` is the pair for the first entry of the segment. It is also added if the sparse index
+        is empty.
         """
         if not self._positions and tuple(entries[:1]) != (first,):
             entries = (first, *entries)  # The log's first entry must be indexed.
@@ -63,9 +63,10 @@ class SparseIndex:
         self.due_position = self._positions[-1] + INDEX_INTERVAL_BYTES if keep else 0
 
     def trim(self, index: int, position: int) -> None:
-        """Remove the entries before `index`, which starts or will start at `position`.
+        """Remove the pairs for the entries before `index`.
 
-        That entry is added, because the log's first entry must be indexed.
+        The pair (`index`, `position`) is added if it is missing, because the log's first entry must
+        be indexed.
         """
         keep = bisect_left(self._positions, position)
         del self._indexes[:keep]

@@ -52,7 +52,7 @@ def configuration_index(name: str) -> int | None:
 def write_start_configuration(
     files: FileSystem, directory: str, index: int, payload: bytes
 ) -> None:
-    """Write the file. It and its name are durable on return. This function is idempotent."""
+    """Durably write the configuration file and its directory entry. This function is idempotent."""
     path = f"{directory}/{configuration_name(index)}"
     if configuration_name(index) in files.list(directory):
         if _read(files, path) == (index, payload):
@@ -68,7 +68,7 @@ def write_start_configuration(
 
 
 def remove_start_configurations(files: FileSystem, directory: str, *, below: int) -> None:
-    """Remove the files with an index less than `below`. It is harmless if a crash restores them."""
+    """Remove the files with an index less than `below`. They may safely reappear after a crash."""
     for index in _indices(files, directory):
         if index < below:
             files.remove(f"{directory}/{configuration_name(index)}")
@@ -80,9 +80,9 @@ def read_start_configuration(files: FileSystem, directory: str) -> tuple[int, by
     **Raises** Corrupt if there is none.
     """
     for index in reversed(_indices(files, directory)):
-        found = _read(files, f"{directory}/{configuration_name(index)}")
-        if found is not None:
-            return found
+        configuration = _read(files, f"{directory}/{configuration_name(index)}")
+        if configuration is not None:
+            return configuration
     reason = "the log's start was trimmed, and no file records the members at that point"
     raise Corrupt(directory, 0, reason)
 
@@ -94,8 +94,8 @@ def encode(index: int, payload: bytes) -> bytes:
 
 
 def _indices(files: FileSystem, directory: str) -> list[int]:
-    found = (configuration_index(name) for name in files.list(directory))
-    return sorted(index for index in found if index is not None)
+    indices = (configuration_index(name) for name in files.list(directory))
+    return sorted(index for index in indices if index is not None)
 
 
 def _read(files: FileSystem, path: str) -> tuple[int, bytes] | None:

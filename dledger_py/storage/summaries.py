@@ -73,9 +73,9 @@ assert _HEAD.size == 80
 class Summary:
     """The summary of a full segment.
 
-    It contains the end of the log before and after the segment, an (index, position) pair for about
-    every 64 KiB, the (first index, term) of each run of equal terms, and the (index, payload) of
-    each CONFIG entry.
+    `before` and `end` are the end of the log before and after the segment. `index_entries` has an
+    (index, position) pair for about every 64 KiB. `terms` has the (first index, term) of each run
+    of equal terms, and `configurations` has the (index, payload) of each CONFIG entry.
     """
 
     before: End
@@ -95,12 +95,12 @@ def summarise(
     """Summarise the entries between `before` and `end`, using the metadata of the whole log."""
     first = before.index + 1
     runs = [(max(index, first), term) for index, term in terms if index <= end.index]
-    begun = sum(index == first for index, _term in runs)
+    initial_run_count = sum(index == first for index, _term in runs)
     return Summary(
         before=before,
         end=end,
         index_entries=sparse_index.between(before.position, end.position),
-        terms=tuple(runs[max(0, begun - 1) :]),
+        terms=tuple(runs[max(0, initial_run_count - 1) :]),
         configurations=tuple(item for item in configurations if first <= item[0] <= end.index),
     )
 
@@ -195,7 +195,8 @@ def read_summary(files: FileSystem, directory: str, start: int) -> Summary | Non
 def fits(summary: Summary, before: End, end: End, segment: File) -> bool:
     """Check whether the summary describes this segment, which lies between `before` and `end`.
 
-    Both the file and the entries from the last indexed one on must end where the summary says.
+    The file must have the expected size. The entries from the last indexed entry on are also
+    verified, and must end at `end`.
 
     **Raises** OSError if I/O fails.
     """
@@ -209,8 +210,8 @@ def fits(summary: Summary, before: End, end: End, segment: File) -> bool:
     if len(content) < ENTRY_HEADER_BYTES:
         return False
     _index, _position, crc = peek_entry_header(content)
-    found = walk(content, End(index - 1, 0, position, crc))
-    return found.bad is None and found.end == end
+    walk_result = walk(content, End(index - 1, 0, position, crc))
+    return walk_result.bad is None and walk_result.end == end
 
 
 def remove_summaries(files: FileSystem, directory: str, starts: Sequence[int]) -> None:
@@ -222,8 +223,8 @@ def remove_summaries(files: FileSystem, directory: str, starts: Sequence[int]) -
 
 def summary_starts(files: FileSystem, directory: str) -> list[int]:
     """Return the start positions of the segments that have a summary."""
-    found = (summary_start(name) for name in files.list(directory))
-    return [start for start in found if start is not None]
+    starts = (summary_start(name) for name in files.list(directory))
+    return [start for start in starts if start is not None]
 
 
 def forget_summaries(files: FileSystem, directory: str) -> None:
