@@ -1,8 +1,9 @@
 """Decides which peer connections to accept, and stops a member that conflicts with its group.
 
 A member's settings or data directory may conflict with those of its group. Such a member stops
-until an operator resolves the conflict. Restarting does not help, so the process exits with the status for invalid settings. Where restarting would be unsafe, a marker file in the data
-directory blocks startup.
+until an operator resolves the conflict. Restarting does not help, so the process exits with the
+status for invalid settings. Where restarting would be unsafe, a marker file in the data directory
+blocks startup.
 
 See also: `duplicates`, `configured_peers` and `members`, which detect the conflicts.
 """
@@ -28,7 +29,7 @@ from dledger_py.storage.refusal import REFUSAL_NAME
 
 log = structlog.get_logger()
 
-NEW_GROUP_S: Final = 60.0
+NEW_GROUP_GRACE_S: Final = 60.0
 """How long a single-member group with a new data directory is considered new.
 
 During that time, a peer may connect whose settings list this member as part of a larger group. The
@@ -61,7 +62,7 @@ class Admission:
         if reason is None and (reason := members.directory_rejection(hello)):
             self.driver.found_unknown_directory(hello)
         if reason is None and (reason := members.contradiction(hello)):
-            self.contradicted(reason)
+            self.on_settings_conflict(reason)
         if reason is None and hello.channel == CHANNEL_FETCH and hello.sender not in members.names:
             reason = f"{hello.sender!r} requested the log, but is not a member of the group"
         if reason is not None:
@@ -80,9 +81,9 @@ class Admission:
             detail = f"{reason} ({peer} is connected to it)"
             self.driver.fail(already_running_error(config.node, config.data_dir, detail))
         elif is_settings_conflict(reason):
-            self.contradicted(reason)
+            self.on_settings_conflict(reason)
 
-    def contradicted(self, reason: str) -> None:
+    def on_settings_conflict(self, reason: str) -> None:
         """Handle a peer whose settings list different initial members.
 
         This member stops if its group is new. A member of an established group keeps running.
@@ -91,7 +92,9 @@ class Admission:
         config = members.config
         log.error("members.settings_differ", node=config.node, reason=reason)
         alone = members.names == (config.node,)
-        just_created = self.new_directory and trio.current_time() < self._started_at + NEW_GROUP_S
+        just_created = (
+            self.new_directory and trio.current_time() < self._started_at + NEW_GROUP_GRACE_S
+        )
         if members.is_new_group and (just_created or not alone):
             self.driver.fail(settings_differ(config.node, config.data_dir, reason, alone=alone))
 
@@ -108,7 +111,7 @@ def already_running_error(node: str, directory: str, detail: str) -> MemberRejec
         f"processes must not both vote as {node}. To turn this copy into a separate group, run: "
         f"dledger log rescue --accept-data-loss {directory}. If the other process uses the copy, "
         f"stop it, delete {directory}/{REFUSAL_NAME}, and start this member again",
-        lasting=True,
+        permanent=True,
     )
 
 
@@ -127,4 +130,4 @@ def settings_differ(node: str, directory: str, detail: str, *, alone: bool) -> M
             f"correct its settings and delete {directory}. To keep it separate, delete "
             f"{directory}/{REFUSAL_NAME} and correct the settings of the other members"
         )
-    return MemberRejected(message, lasting=alone)
+    return MemberRejected(message, permanent=alone)

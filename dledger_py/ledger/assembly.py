@@ -52,14 +52,14 @@ from dledger_py.raft.raft import Raft
 from dledger_py.runtime.host import Host, Socket
 from dledger_py.storage import Log, RecoveryResult, Snapshots
 
-TAIL_SURPLUS = 5 / 4
+TAIL_SIZE_FACTOR = 5 / 4
 """The size of the ledger's log tail relative to the size of the core's tail.
 
 The ledger's tail must contain every entry that the core may send from memory. A margin is needed
 because the core counts bytes slightly differently and lets its tail exceed the limit by an eighth.
 """
 
-LATE_TICK = 10
+LATE_TICK_DIVISOR = 10
 """A tick is logged as late if its delay exceeds the election timeout divided by this number."""
 
 RESTARTS_MAX = 10
@@ -112,7 +112,7 @@ def assemble(
     start = restored.start if restored is not None else None
     hard = hard_state(recovered, start)
     core = start_core(config, recovered, hard, host)
-    tail = LogTail(int(config.tail_max_bytes * TAIL_SURPLUS), log)
+    tail = LogTail(int(config.tail_max_bytes * TAIL_SIZE_FACTOR), log)
     members = _members(config, recovered, listener, core)
     driver = Driver(
         config=config,
@@ -260,7 +260,7 @@ def _ticker(config: LedgerConfig, driver: Driver, watch: CatchUpWatch) -> RaftTi
     return RaftTicker(
         config.tick_ms / 1000,
         tick,
-        stall_s=config.election_timeout_ms / 1000 / LATE_TICK,
+        stall_s=config.election_timeout_ms / 1000 / LATE_TICK_DIVISOR,
         stalled=driver.clock_stalled,
     )
 

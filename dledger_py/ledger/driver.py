@@ -64,7 +64,7 @@ _ROLE_NAMES: dict[raft.RoleName, RoleName] = {
 }
 
 
-STEP_DOWN_S = 2.0
+STEP_DOWN_TIMEOUT_S = 2.0
 """How long to wait for another member to take over. A takeover usually takes milliseconds."""
 
 _TICK = raft.Tick()
@@ -103,7 +103,7 @@ class Driver:
         self._config = config
         self._core = core
         self._node = config.node
-        self._saved = (hard.term, hard.vote)
+        self._saved_term_and_vote = (hard.term, hard.vote)
         self._log = log
         self._tail = tail
         self._pending_proposals = pending_proposals
@@ -125,8 +125,8 @@ class Driver:
         self._committed = 0
         self._writes: list[Write] = []
         self._links_to_flush: dict[PeerLink, None] = {}
-        self._sent: raft.Message | None = None
-        self._sent_parts: Sequence[bytes | memoryview] = ()
+        self._last_message: raft.Message | None = None
+        self._last_message_parts: Sequence[bytes | memoryview] = ()
         self.view = RoleView(role="follower", term=hard.term, leader=None, ready=False)
         # The term and commit index of the first append that was received since startup.
         self._first_append: tuple[int, int] | None = None
@@ -134,7 +134,7 @@ class Driver:
         self.joined = trio.Event()
         """An event that is set when this member has caught up after startup (see `current`)."""
         # The argument type is Any because each handler accepts a different type of effect.
-        self._performers: dict[type[raft.Effect], Callable[[Any], None]] = {
+        self._effect_handlers: dict[type[raft.Effect], Callable[[Any], None]] = {
             raft.Persist: self._persist,
             raft.Send: self._send,
             raft.Commit: self._commit,
@@ -404,14 +404,14 @@ class Driver:
         if self._failure is not None:
             events.clear()
             return
-        performers = self._performers
+        handlers = self._effect_handlers
         self._processing = True
         try:
             while True:
                 while events:
                     self._event, self._body = events.popleft()
                     for effect in self._core.step(self._event):
-                        performers[type(effect)](effect)
+                        handlers[type(effect)](effect)
                 if self._core.configuration is not self._configuration:
                     self._use_configuration()
                 if self._links_to_flush or self._writes:
@@ -456,11 +456,11 @@ class Driver:
         self._on_members()
 
     async def step_down(self) -> None:
-        """Give up the leadership, and wait up to `STEP_DOWN_S` for the role to change."""
+        """Give up the leadership, and wait up to `STEP_DOWN_TIMEOUT_S` for the role to change."""
         stepped_down = self._stepped_down = trio.Event()
         self.post(raft.ElectableChanged(electable=False))
         if self.view.role == "leader":
-            with trio.move_on_after(STEP_DOWN_S):
+            with trio.move_on_after(STEP_DOWN_TIMEOUT_S):
                 await stepped_down.wait()
 
     # ---- effects
@@ -475,8 +475,8 @@ class Driver:
             batch = self._encode(effect.entries)
             self._tail.extend(effect.entries, batch)
         hard_state = None
-        if (effect.term, effect.vote) != self._saved:
-            self._saved = (effect.term, effect.vote)
+        if (effect.term, effect.vote) != self._saved_term_and_vote:
+            self._saved_term_and_vote = (effect.term, effect.vote)
             hard_state = (effect.term, effect.vote, self._applier.target)
         self._writes.append(Write(effect.write, hard_state, truncation, batch))
 
@@ -497,13 +497,13 @@ class Driver:
 
     def _send(self, effect: raft.Send) -> None:
         message = effect.message
-        if message is not self._sent:  # Encode an append only once for all followers.
+        if message is not self._last_message:  # Encode an append only once for all followers.
             body = self._body_of(message) if type(message) is raft.AppendEntries else ()
-            self._sent = message
-            self._sent_parts = (encode_head(message, sum(map(len, body))), *body)
+            self._last_message = message
+            self._last_message_parts = (encode_head(message, sum(map(len, body))), *body)
         link = self._links.get(effect.to)
         if link is not None:  # The link may have been removed in the meantime.
-            link.send(self._sent_parts)
+            link.send(self._last_message_parts)
             self._links_to_flush[link] = None
 
     def _body_of(self, message: raft.AppendEntries) -> Sequence[bytes | memoryview]:

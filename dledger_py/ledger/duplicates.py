@@ -48,7 +48,7 @@ CLOSE_WAIT_S: Final = 0.1
 When a killed process is restarted, the listener may not have read the end of the old stream yet.
 """
 
-STAYS_OPEN_S: Final = 0.2
+LIVENESS_PERIOD_S: Final = 0.2
 """How long a connection must stay open to prove that its process is still alive."""
 
 _DUPLICATE_PREFIX: Final = "another process is "
@@ -102,7 +102,7 @@ class PeerConnections:
     """Tracks the current incoming connection of each member."""
 
     _current: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
-    _former: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
+    _previous: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
     """For each member, the last connection that ended without being replaced."""
     _checks: dict[PeerKey, _LivenessCheck] = field(factory=dict, init=False)
     _refused: dict[PeerKey, tuple[Process, Process]] = field(factory=dict, init=False)
@@ -122,7 +122,7 @@ class PeerConnections:
         connection.ended_at = trio.current_time()
         was_current = self._current.get(key) is connection
         if was_current:
-            self._former[key] = self._current.pop(key)
+            self._previous[key] = self._current.pop(key)
         return was_current
 
     def clear(self) -> None:
@@ -142,7 +142,7 @@ class PeerConnections:
                 f"several processes claim to be {key[1]!r}, and a check for duplicates is in "
                 "progress"
             )
-        older = self._current.get(key) or self._just_ended(key)
+        older = self._current.get(key) or self._recently_ended_connection(key)
         if older is None or older.process == newer.process:
             return None
         if self._refused.get(key) != (older.process, newer.process):
@@ -159,12 +159,13 @@ class PeerConnections:
             older.scope.cancel()
         self._current[key] = connection
 
-    def _just_ended(self, key: PeerKey) -> PeerConnection | None:
-        former = self._former.get(key)
+    def _recently_ended_connection(self, key: PeerKey) -> PeerConnection | None:
+        previous = self._previous.get(key)
         is_recent = (
-            former is not None and trio.current_time() < former.ended_at + QUICK_RECONNECT_TIMEOUT_S
+            previous is not None
+            and trio.current_time() < previous.ended_at + QUICK_RECONNECT_TIMEOUT_S
         )
-        return former if is_recent else None
+        return previous if is_recent else None
 
     async def _check_liveness(
         self, key: PeerKey, older: PeerConnection, newer: Process
@@ -185,7 +186,7 @@ class PeerConnections:
             del self._checks[key]
         if not check.reconnected.is_set():
             return None
-        await trio.sleep(STAYS_OPEN_S)
+        await trio.sleep(LIVENESS_PERIOD_S)
         current = self._current.get(key)
         return (
             current.process

@@ -11,7 +11,7 @@ from dledger_py.raft.types import EntriesRead, Entry, Index, ReadEntries
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt, Log
 
-READ_NOW_BYTES = 64 << 10
+INLINE_READ_BYTES = 64 << 10
 """The size of a read on the event loop. Reading this much from the page cache takes about 20 µs."""
 
 
@@ -69,7 +69,7 @@ def read_range(log: Log, tail: LogTail, first: int, last: int) -> Sequence[bytes
         if tail.get(index) is not None:
             parts += tail.raw(index, last - index + 1) or ()
             break
-        stored_entries = log.read(index, READ_NOW_BYTES)
+        stored_entries = log.read(index, INLINE_READ_BYTES)
         assert stored_entries, f"entry {index} is neither in memory nor on disk"
         stored_entries = stored_entries[: last - index + 1]
         parts += [entry.raw for entry in stored_entries]

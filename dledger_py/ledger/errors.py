@@ -92,15 +92,15 @@ class FellBehind(Reopen):
 class MemberRejected(FailStop):
     """A fatal conflict between this member and its group, which an operator must resolve.
 
-    If `lasting` is true, the error is recorded in the data directory, so that the next startup also
-    fails.
+    If `permanent` is true, the error is recorded in the data directory, so that the next startup
+    also fails.
     """
 
     exit_code = 78  # EX_CONFIG
 
-    def __init__(self, message: str, *, lasting: bool) -> None:
+    def __init__(self, message: str, *, permanent: bool) -> None:
         super().__init__(message)
-        self.lasting = lasting
+        self.permanent = permanent
 
 
 def as_fail_stop(error: BaseException, message: str) -> FailStop:

@@ -47,7 +47,7 @@ from dledger_py.ledger.peer_link import prepare
 from dledger_py.raft import membership
 from dledger_py.runtime.host import Host, Socket
 
-DIAL_S = 5.0
+DIAL_TIMEOUT_S = 5.0
 RESPONSE_TIMEOUT_S = 30.0
 """The timeout for a response. With a low rate limit on the server, a response can take seconds."""
 
@@ -168,7 +168,7 @@ async def _dial(
     reasons = []
     for name, port in addresses:
         try:
-            with trio.fail_after(DIAL_S):
+            with trio.fail_after(DIAL_TIMEOUT_S):
                 sock = await host.dial(name, port)
                 prepare(sock)
                 if credentials is None:

@@ -5,11 +5,11 @@ channel, the connecting member sends requests and receives one response to each,
 same connection. Each header is a canonical CBOR array of integers that starts with a tag. All other
 data is in the body.
 
-    request                                     response
-    DescribeLog ()                              LogDescribed (…), body: a configuration
-    ReadLog (position, max bytes)               LogRead (position), body: log bytes
-    ReadSnapshot (index, offset, max bytes)     SnapshotRead (index, offset, crc), body: a chunk
-    any request                                 Unavailable (), body: the reason, for logging
+    request                                 response                                  response body
+    DescribeLog ()                          DescribeLogResponse (…)                   configuration
+    ReadLog (position, max bytes)           ReadLogResponse (position)                log bytes
+    ReadSnapshot (index, offset, max bytes) ReadSnapshotResponse (index, offset, crc) a chunk
+    any request                             Unavailable ()                            the reason
 
 Invariants:
 - Only committed entries are sent. Their bytes are identical on every member's disk, and a response
@@ -143,10 +143,10 @@ _UNAVAILABLE_TAG = 14
 _TAGS: dict[type[Request | FetchResponse], int] = {
     kind: tag for tag, kind in (*_REQUESTS.items(), *_RESPONSES.items())
 }
-_NUMBERS = {
+_INTEGER_FIELDS = {
     kind: tuple(field.name for field in fields(kind) if field.type == "int") for kind in _TAGS
 }
-_BODIES: dict[type[Request | FetchResponse], str] = {
+_BODY_FIELDS: dict[type[Request | FetchResponse], str] = {
     kind: field.name for kind in _TAGS for field in fields(kind) if field.type == "bytes"
 }
 
@@ -154,7 +154,7 @@ _BODIES: dict[type[Request | FetchResponse], str] = {
 def encode_request(request: Request) -> bytes:
     """Encode a request as a complete frame. Requests have no body."""
     kind = type(request)
-    return encode_array([_TAGS[kind], *(getattr(request, name) for name in _NUMBERS[kind])])
+    return encode_array([_TAGS[kind], *(getattr(request, name) for name in _INTEGER_FIELDS[kind])])
 
 
 def decode_request(header: bytes, body: bytes) -> Request:
@@ -164,11 +164,11 @@ def decode_request(header: bytes, body: bytes) -> Request:
     """
     values = _decode_numbers(header)
     kind = _REQUESTS.get(values[0])
-    if kind is None or body or len(values) != 1 + len(_NUMBERS[kind]):
+    if kind is None or body or len(values) != 1 + len(_INTEGER_FIELDS[kind]):
         raise PeerFrameError(
             f"invalid fetch request: header {values!r:.80} with a body of {len(body)} bytes"
         )
-    return kind(**dict(zip(_NUMBERS[kind], values[1:], strict=True)))
+    return kind(**dict(zip(_INTEGER_FIELDS[kind], values[1:], strict=True)))
 
 
 def encode_fetch_response(response: FetchResponse) -> tuple[bytes, bytes]:
@@ -177,8 +177,8 @@ def encode_fetch_response(response: FetchResponse) -> tuple[bytes, bytes]:
         reason = response.reason.encode()[:REASON_MAX_BYTES]
         return encode_array([_UNAVAILABLE_TAG], len(reason)), reason
     kind = type(response)
-    body: bytes = getattr(response, _BODIES[kind])
-    numbers = [_TAGS[kind], *(getattr(response, name) for name in _NUMBERS[kind])]
+    body: bytes = getattr(response, _BODY_FIELDS[kind])
+    numbers = [_TAGS[kind], *(getattr(response, name) for name in _INTEGER_FIELDS[kind])]
     return encode_array(numbers, len(body)), body
 
 
@@ -192,11 +192,11 @@ def decode_fetch_response(header: bytes, body: bytes) -> FetchResponse:
     if values == [_UNAVAILABLE_TAG]:
         return Unavailable(reason=body[:REASON_MAX_BYTES].decode(errors="replace"))
     kind = _RESPONSES.get(values[0])
-    if kind is None or len(values) != 1 + len(_NUMBERS[kind]):
+    if kind is None or len(values) != 1 + len(_INTEGER_FIELDS[kind]):
         raise PeerFrameError(f"invalid fetch response: header {values!r:.80}")
     # The value type is Any because the fields include both integers and bytes.
-    arguments: dict[str, Any] = dict(zip(_NUMBERS[kind], values[1:], strict=True))
-    arguments[_BODIES[kind]] = body
+    arguments: dict[str, Any] = dict(zip(_INTEGER_FIELDS[kind], values[1:], strict=True))
+    arguments[_BODY_FIELDS[kind]] = body
     response = kind(**arguments)
     if isinstance(response, LogRead | SnapshotRead) and not 0 < len(body) <= PIECE_MAX_BYTES:
         raise PeerFrameError(

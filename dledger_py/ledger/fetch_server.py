@@ -78,11 +78,11 @@ class FetchServer:
     _driver: Driver
     _config: LedgerConfig
     _host: Host
-    _pace: FetchRateLimiter = field(init=False)
+    _rate_limiter: FetchRateLimiter = field(init=False)
     _fetchers: int = field(default=0, init=False)
 
-    @_pace.default
-    def _configured_pace(self) -> FetchRateLimiter:
+    @_rate_limiter.default
+    def _default_rate_limiter(self) -> FetchRateLimiter:
         return FetchRateLimiter(self._config.fetch_max_bytes_per_s)
 
     async def serve(self, hello: Hello, stream: FrameStream) -> None:
@@ -105,7 +105,7 @@ class FetchServer:
                 if request is None:
                     break
                 head, body = encode_fetch_response(await self._respond(decode_request(*request)))
-                await self._pace.wait(len(body))
+                await self._rate_limiter.wait(len(body))
                 with trio.move_on_after(IDLE_S) as timeout:
                     await stream.send(head, body)
                 if timeout.cancelled_caught:

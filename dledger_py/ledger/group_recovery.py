@@ -39,7 +39,7 @@ from dledger_py.storage.directory_id import DIRECTORY_ID_BITS, replace_directory
 from dledger_py.storage.formats import End
 from dledger_py.storage.inspection import Inspection, NoLog, inspect
 from dledger_py.storage.manifest import BackupFile
-from dledger_py.storage.refusal import drop_refusal_note
+from dledger_py.storage.refusal import remove_refusal_file
 from dledger_py.storage.restore import restore
 
 RandomBits = Callable[[int], int]
@@ -183,7 +183,7 @@ def rescue_member(
         log.write([log.encode([entry])])
         hard.save(term, None, log.last_index)
         replace_directory_id(files, directory, directory_id)
-        drop_refusal_note(files, directory)
+        remove_refusal_file(files, directory)
         end = End(log.last_index, log.last_term, log.end_position, log.last_crc)
     finally:
         recovered.close()

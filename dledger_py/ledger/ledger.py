@@ -60,8 +60,8 @@ from dledger_py.storage import (
     RealFiles,
     RecoveryResult,
     forget_summaries,
-    note_refusal,
     want_installation,
+    write_refusal_file,
 )
 
 log = structlog.get_logger()
@@ -69,10 +69,10 @@ log = structlog.get_logger()
 CHANGE_WAIT_S = 5.0
 """How long a membership change waits for the previous change. A few elections fit in this time."""
 
-CHANGE_PAUSE_S = 0.05
+CHANGE_RETRY_DELAY_S = 0.05
 """The delay between two attempts at a membership change."""
 
-SILENT_HEARTBEATS = 3
+MISSED_HEARTBEATS_MAX = 3
 """The number of heartbeat intervals without a response before a member counts as unresponsive.
 
 A shorter gap could be caused by a stall of this process or its machine.
@@ -331,7 +331,7 @@ class Ledger:
         # Measure time in ticks, so that a stall of this process does not make a peer look
         # unresponsive.
         config, ticker, writer = self.config, self._parts.ticker, self._parts.writer
-        silent_ticks = SILENT_HEARTBEATS * config.heartbeat_ms // config.tick_ms
+        silent_ticks = MISSED_HEARTBEATS_MAX * config.heartbeat_ms // config.tick_ms
         refused_at = ticker.ticks
         deadline = ticker.ticks + config.election_timeout_ms // config.tick_ms + 2
         while True:
@@ -345,7 +345,9 @@ class Ledger:
                     raise ChangeRefused(reason)
             elif not only_silent or ticker.ticks - refused_at >= silent_ticks:
                 break
-            await trio.sleep(CHANGE_PAUSE_S)  # A new leader may not have heard from all members.
+            await trio.sleep(
+                CHANGE_RETRY_DELAY_S
+            )  # A new leader may not have heard from all members.
         await self._change(raft.Remove(node=raft.NodeId(name)))
 
     async def _change(self, change: raft.Change) -> None:
@@ -360,7 +362,7 @@ class Ledger:
             except ChangeRefused as error:
                 if not error.passing or trio.current_time() >= deadline:
                     raise
-            await trio.sleep(CHANGE_PAUSE_S)
+            await trio.sleep(CHANGE_RETRY_DELAY_S)
 
     def _quorum_loss_reason(self, name: str) -> str | None:
         """Return the reason why the group would lose its quorum without `name`, or None."""
@@ -647,9 +649,11 @@ class Ledger:
             await self._host.run_in_thread(want_installation, self._files, config.data_dir)
             raise
         except MemberRejected as error:
-            if error.lasting:
+            if error.permanent:
                 message = str(error)
-                await self._host.run_in_thread(note_refusal, self._files, config.data_dir, message)
+                await self._host.run_in_thread(
+                    write_refusal_file, self._files, config.data_dir, message
+                )
             raise
         except Reopen:
             await self._host.run_in_thread(forget_summaries, self._files, config.data_dir)

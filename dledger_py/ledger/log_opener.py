@@ -28,8 +28,8 @@ from dledger_py.storage import (
     RecoveryResult,
     WrongIdentity,
     is_marked_for_replacement,
+    read_refusal_file,
     recover,
-    refusal_note,
     want_installation,
 )
 
@@ -56,9 +56,9 @@ class LogOpener:
         """
         node, directory = self.config.node, self.config.data_dir
         try:
-            refusal = await self.host.run_in_thread(refusal_note, self.files, directory)
+            refusal = await self.host.run_in_thread(read_refusal_file, self.files, directory)
             if refusal is not None:
-                raise MemberRejected(refusal, lasting=False)
+                raise MemberRejected(refusal, permanent=False)
             recovered = await self._recover()
         except (Corrupt, WrongIdentity, DirectoryInUse, OSError) as error:
             raise FailStop(f"the data directory of {node} cannot be opened: {error}") from error

@@ -46,10 +46,10 @@ class DurableLog(Protocol):
 class LogTail:
     """A size-limited sequence of consecutive entries that ends with the last entry of the log."""
 
-    def __init__(self, max_bytes: int, written: DurableLog) -> None:
-        """Create an empty tail. `written` reports which entries can be read from disk."""
+    def __init__(self, max_bytes: int, log: DurableLog) -> None:
+        """Create an empty tail. `log` reports which entries can be read from disk."""
         self._max_bytes = max_bytes
-        self._written = written
+        self._log = log
         self._entries: deque[TailEntry] = deque()
         self._size_bytes = 0
 
@@ -82,7 +82,7 @@ class LogTail:
         while self._size_bytes > self._max_bytes:
             oldest = entries[0]
             length = oldest.end - oldest.start
-            if oldest.position + length > self._written.durable_position:
+            if oldest.position + length > self._log.durable_position:
                 break  # This entry cannot be read from disk yet.
             entries.popleft()
             self._size_bytes -= length

@@ -63,7 +63,7 @@ backup of a running member's files also ends at the saved index. The cost of one
 second is negligible.
 """
 
-LAST_WRITE_S = 2.0
+SHUTDOWN_TIMEOUT_S = 2.0
 """How long shutdown waits for the current write. The process must exit even if the disk hangs."""
 
 AWAITED_BYTES_MAX = 96 << 10
@@ -324,7 +324,7 @@ class LogWriter:
                 nursery.cancel_scope.cancel()
         finally:
             self._thread.put(_END)
-            with trio.move_on_after(LAST_WRITE_S, shield=True):
+            with trio.move_on_after(SHUTDOWN_TIMEOUT_S, shield=True):
                 await self._ended.wait()
         if self._failure is not None:
             raise FailStop(_failure_message(self._failure)) from self._failure

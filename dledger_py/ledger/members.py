@@ -94,7 +94,7 @@ class Members:
     _moved: bool = field(init=False, default=False)
     """Whether all members have been copied or moved since their addresses were recorded."""
     _admitted: bool = field(init=False, default=False)
-    _others_completed: bool = field(init=False, default=False)
+    _peers_have_directory_ids: bool = field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
         self._heard[self.config.node] = self.own
@@ -117,13 +117,13 @@ class Members:
         self._index = index
         self._details = {node: decode(raw) for node, raw in configuration.details}
         own_name = self.config.node
-        moved = has_moved(own_name, self._configured_addresses, self._written_addresses)
+        moved = has_moved(own_name, self._configured_addresses, self._logged_addresses)
         if moved and not self._moved:
             log.warning(
                 "members.all_moved",
                 node=own_name,
                 addresses=self._configured_addresses,
-                before=self._written_addresses,
+                before=self._logged_addresses,
                 advice="the address of every member differs between the settings and the log, "
                 "so the data directories must have been moved or copied. Only the addresses in "
                 "the settings are used",
@@ -147,7 +147,7 @@ class Members:
     @property
     def has_vote(self) -> bool:
         """Whether this member's data directory allows it to vote and to stand for election."""
-        return self._admitted or not (self.completed or self._others_completed)
+        return self._admitted or not (self.completed or self._peers_have_directory_ids)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -180,9 +180,7 @@ class Members:
         the peer. The address from the peer's latest hello comes last, in case the peer has moved
         and both the settings and the log are out of date.
         """
-        addresses = addresses_of(
-            name, self.config.peers, self._written_addresses, moved=self._moved
-        )
+        addresses = addresses_of(name, self.config.peers, self._logged_addresses, moved=self._moved)
         reported = self._heard.get(name)
         return (
             addresses
@@ -196,10 +194,10 @@ class Members:
         return {**self.config.peers, self.config.node: self.own.address}
 
     @property
-    def _written_addresses(self) -> dict[str, str]:
+    def _logged_addresses(self) -> dict[str, str]:
         return {node: details.address for node, details in self._details.items()}
 
-    def _written_address(self, name: str) -> str | None:
+    def _logged_address(self, name: str) -> str | None:
         details = self._details.get(name)
         return details.address if details is not None else None
 
@@ -274,7 +272,7 @@ class Members:
         return MemberView(
             name=name,
             role=role,
-            address=self._written_address(name) or self.config.peers.get(name, ""),
+            address=self._logged_address(name) or self.config.peers.get(name, ""),
             contact=self.contact_of(name) or "",
             stays_learner=self.stays_learner(name),
         )
@@ -401,7 +399,7 @@ class Members:
         ):
             self._newer_directory_ids = _directory_ids(hello)
             self._newer_index = hello.configuration_index
-        self._others_completed |= hello.completed
+        self._peers_have_directory_ids |= hello.completed
         if hello.receiver_directory_id == self.own.directory_id:
             self._admitted = True
         if hello.address:

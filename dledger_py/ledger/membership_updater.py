@@ -3,7 +3,7 @@
 Changes are made one at a time, and rejected changes are retried. Unless a learner is permanent, it
 is promoted once it has caught up and its data directory id is in the log (see `members`). In a new
 group, the metadata of all initial members is recorded in one entry. Members that do not connect
-within `INITIAL_MEMBERS_S` are recorded later.
+within `INITIAL_MEMBERS_TIMEOUT_S` are recorded later.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ POLL_INTERVAL_S: Final = 0.1
 
 _NEVER: Final = float("inf")
 
-INITIAL_MEMBERS_S: Final = 5.0
+INITIAL_MEMBERS_TIMEOUT_S: Final = 5.0
 """How long the first leader of a group waits for the initial members to connect."""
 
 
@@ -72,16 +72,16 @@ class MembershipUpdater(SupervisedTask):
         members = self.members
         return bool(members.learners) or bool(members.outdated_details())
 
-    def _may_describe(self) -> bool:
+    def _may_record_metadata(self) -> bool:
         members = self.members
-        deadline = self._leader_since + INITIAL_MEMBERS_S
+        deadline = self._leader_since + INITIAL_MEMBERS_TIMEOUT_S
         return members.completed or members.all_voters_connected or trio.current_time() >= deadline
 
     def _next_change(self) -> Describe | Promote | None:
         if self.members.changing:
             return None
         outdated = self.members.outdated_details()
-        if outdated and self._may_describe():
+        if outdated and self._may_record_metadata():
             return Describe(details=tuple((node, encode(details)) for node, details in outdated))
         for name in self.members.learners:
             may_promote = self.members.directory_id_of(name) and not self.members.stays_learner(

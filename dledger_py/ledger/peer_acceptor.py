@@ -43,8 +43,8 @@ class PeerAcceptor:
     ) -> None:
         """Create an acceptor. The caller must close `listener` after all ledgers have stopped."""
         self.listener = listener
-        self._awaited: set[str] = set()
-        self._all_seen = trio.Event()
+        self._expected_groups: set[str] = set()
+        self._all_registered = trio.Event()
         self._open: dict[str, Admit] = {}
         self._closed: set[str] = set()
         self._acceptor = PeerListener(listener, self._admit, host, credentials)
@@ -54,16 +54,16 @@ class PeerAcceptor:
 
         **Raises** ValueError if a group with this name is already expected.
         """
-        if group in self._awaited:
+        if group in self._expected_groups:
             raise ValueError(f"this process already has a group named {group!r}")
-        self._awaited.add(group)
+        self._expected_groups.add(group)
 
     def open(self, group: str, admit: Admit) -> None:
         self._open[group] = admit
         self._closed.discard(group)
-        self._awaited.discard(group)
-        if not self._awaited:
-            self._all_seen.set()
+        self._expected_groups.discard(group)
+        if not self._expected_groups:
+            self._all_registered.set()
 
     def close(self, group: str) -> None:
         """Close the connections of `group`, and reject its peers from now on."""
@@ -79,7 +79,7 @@ class PeerAcceptor:
         inbox.ready()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_when_closed, inbox, nursery.cancel_scope)
-            await self._all_seen.wait()
+            await self._all_registered.wait()
             nursery.cancel_scope.cancel()
         await self._acceptor.run(inbox)
 

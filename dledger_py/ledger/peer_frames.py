@@ -108,7 +108,7 @@ _TAGS: dict[type[Message], int] = {
     TooFarBehind: 12,
 }
 _APPEND_TAG = _TAGS[AppendEntries]
-_PLAIN: dict[int, tuple[Callable[..., Message], tuple[str, ...]]] = {
+_BODYLESS_MESSAGES: dict[int, tuple[Callable[..., Message], tuple[str, ...]]] = {
     tag: (kind, kind.__struct_fields__) for kind, tag in _TAGS.items() if kind is not AppendEntries
 }
 _ACCEPTED_TAG = _TAGS[AppendAccepted]
@@ -225,9 +225,9 @@ def decode_message(header: bytes, body: bytes) -> Message:
         return _decode_append(values, body)
     if tag == _ACCEPTED_TAG and len(values) == 4 and not body:  # This is a fast path.
         return AppendAccepted(term=values[1], match=values[2], round=values[3])
-    if tag not in _PLAIN:
+    if tag not in _BODYLESS_MESSAGES:
         raise PeerFrameError(f"unknown message tag {tag}")
-    kind, names = _PLAIN[tag]
+    kind, names = _BODYLESS_MESSAGES[tag]
     if body or len(values) != 1 + len(names):
         raise PeerFrameError(
             f"{kind.__name__} must have {len(names)} fields and no body, but has "

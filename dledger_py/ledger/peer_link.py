@@ -56,7 +56,7 @@ Without this limit, TCP's retransmission backoff could keep a link silent for a 
 partition has healed.
 """
 
-STABLE_S = 1.0
+STABLE_CONNECTION_S = 1.0
 """How long a connection must last before the reconnect backoff is reset.
 
 A connection that closes immediately has been rejected, and reconnecting without a backoff would
@@ -195,7 +195,7 @@ class PeerLink(SupervisedTask):
             else:
                 self._unreachable_since, self._unreachable_logged = None, False
                 await self._serve(sock)
-            if trio.current_time() - started > STABLE_S + self._connect_timeout_s:
+            if trio.current_time() - started > STABLE_CONNECTION_S + self._connect_timeout_s:
                 pause_s = self._redial_max_s / 50
                 self._refusal = ""
             self._redial_now = trio.Event()
@@ -227,7 +227,7 @@ class PeerLink(SupervisedTask):
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._write_backlog, sock, nursery.cancel_scope)
-                reason = await wait_end(sock, self._host)
+                reason = await wait_for_close(sock, self._host)
                 nursery.cancel_scope.cancel()
         finally:
             self._socket = None
@@ -306,7 +306,7 @@ class PeerLink(SupervisedTask):
                 backlog.popleft()
 
 
-async def wait_end(sock: Socket, host: Host) -> str:
+async def wait_for_close(sock: Socket, host: Host) -> str:
     """Wait until an outgoing connection is closed or fails, and return the peer's reason.
 
     The peer sends nothing on this connection except a reason for rejecting it. Return an empty

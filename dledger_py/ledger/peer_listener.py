@@ -57,10 +57,10 @@ UNIDENTIFIED_MAX = 64
 Identified connections need no limit, because there is only one for each member of a group.
 """
 
-REPEATED_S = 60.0
+REJECTION_LOG_INTERVAL_S = 60.0
 """How long repeats of a rejection (same machine and reason) are logged only at DEBUG level."""
 
-REFUSALS_KEPT = 64
+REJECTION_HISTORY_MAX = 64
 """The number of logged rejections to remember. The history is cleared when it reaches this size."""
 
 
@@ -92,7 +92,7 @@ class RequestServer:
 
 
 @frozen
-class _Identified:
+class _IdentifiedConnection:
     """A connection that has sent a valid hello."""
 
     sock: Socket
@@ -105,7 +105,7 @@ class _Identified:
 
 
 @frozen(eq=False)
-class _Unidentified:
+class _UnidentifiedConnection:
     """A connection that has not sent its hello yet."""
 
     remote: str
@@ -135,7 +135,7 @@ class PeerListener:
         self._buffer = memoryview(mmap(-1, RECEIVE_BYTES, MAP_PRIVATE))  # allocated lazily
         self._connections = PeerConnections()
         self._request_scopes: dict[trio.CancelScope, str] = {}  # The values are group names.
-        self._unidentified: list[_Unidentified] = []  # oldest first
+        self._unidentified: list[_UnidentifiedConnection] = []  # oldest first
         # The time at which each (machine, reason) pair was last logged.
         self._refusals: dict[tuple[str, str], float] = {}
 
@@ -181,7 +181,9 @@ class PeerListener:
                 self._log_refusal(str(address), "too many connections")
                 sock.close()
                 continue
-            connection = _Unidentified(str(address), trio.current_time(), trio.CancelScope())
+            connection = _UnidentifiedConnection(
+                str(address), trio.current_time(), trio.CancelScope()
+            )
             self._unidentified.append(connection)
             nursery.start_soon(self._serve, sock, connection)
 
@@ -203,8 +205,8 @@ class PeerListener:
         oldest.scope.cancel()
         return True
 
-    async def _serve(self, sock: Socket, connection: _Unidentified) -> None:
-        identified: _Identified | None = None
+    async def _serve(self, sock: Socket, connection: _UnidentifiedConnection) -> None:
+        identified: _IdentifiedConnection | None = None
         remote = connection.remote
         try:
             try:
@@ -238,15 +240,15 @@ class PeerListener:
         machine = _machine(remote)
         now = trio.current_time()
         logged_at = self._refusals.get((machine, reason))
-        if logged_at is not None and now < logged_at + REPEATED_S:
+        if logged_at is not None and now < logged_at + REJECTION_LOG_INTERVAL_S:
             log.debug("peer.refused", remote=remote, reason=reason)
             return
-        if len(self._refusals) >= REFUSALS_KEPT:
+        if len(self._refusals) >= REJECTION_HISTORY_MAX:
             self._refusals.clear()
         self._refusals[machine, reason] = now
         log.warning("peer.refused", remote=remote, reason=reason)
 
-    async def _wait_hello(self, sock: Socket) -> _Identified | None:
+    async def _wait_hello(self, sock: Socket) -> _IdentifiedConnection | None:
         """Wait for the hello. Return None if the peer closes the connection first."""
         reader = FrameReader()
         frames: list[tuple[bytes, bytes]] = []
@@ -259,12 +261,12 @@ class PeerListener:
             while self._receive(sock, reader, frames):
                 if frames:
                     hello = decode_hello(*frames.pop(0))
-                    return _Identified(sock, reader, hello, frames, names)
+                    return _IdentifiedConnection(sock, reader, hello, frames, names)
                 await self._host.wait_readable(sock)
             return None
         raise PeerFrameError(f"the peer did not send a hello within {HELLO_TIMEOUT_S:g} s")
 
-    async def _read(self, identified: _Identified, remote: str) -> None:
+    async def _read(self, identified: _IdentifiedConnection, remote: str) -> None:
         """If the hello is accepted, read from the connection until it closes or is replaced."""
         sock, hello, names = identified.sock, identified.hello, identified.names
         reader, frames = identified.reader, identified.frames

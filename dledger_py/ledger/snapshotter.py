@@ -67,7 +67,7 @@ With this factor, a snapshot of thousands of queues uses 3% of the event loop's 
 PAUSE_S_MAX = 0.1
 """The longest pause, so that a stall during one slice does not hold up the snapshot or shutdown."""
 
-PACED_INTERVALS = 4
+PACING_INTERVALS_MAX = 4
 """How much the log may grow during a snapshot before the preparation runs without pauses.
 
 The value is a multiple of `snapshot_every_bytes`. The pauses get shorter as the log grows, because
@@ -120,8 +120,8 @@ def _check_for_gap(config: LedgerConfig, raft_log: Log, stored: StoredSnapshot |
     if snapshot_index < raft_log.first_index - 1:
         raise FailStop(
             f"the log of {config.node} starts at entry {raft_log.first_index}, but its latest "
-            f"snapshot ends at entry {snapshot_index}. Restore the {FOLDER} directory, or "
-            f"replace the member (dledger admin replaceMember -m {config.node})"
+            f"snapshot ends at entry {snapshot_index}. Restore the {FOLDER} "
+            f"directory, or replace the member (dledger admin replaceMember -m {config.node})"
         )
 
 
@@ -302,7 +302,7 @@ class Snapshotter:
         (entry,) = self._log.read(place.index, 1)
         size = 0
 
-        def counted() -> Iterator[bytes]:
+        def counted_chunks() -> Iterator[bytes]:
             nonlocal size
             for chunk in snapshot.chunks():
                 size += len(chunk)
@@ -316,7 +316,7 @@ class Snapshotter:
                 position=place.position,
                 crc=entry_crc(entry.raw),
             ),
-            counted(),
+            counted_chunks(),
         )
         snapshot.release()
         return size
@@ -328,4 +328,4 @@ def pause_s(slice_s: float, *, intervals: float) -> float:
     `intervals` is the growth of the log since the snapshot was captured, in multiples of
     `snapshot_every_bytes`.
     """
-    return min(slice_s * PAUSE_FACTOR, PAUSE_S_MAX) * max(0.0, 1 - intervals / PACED_INTERVALS)
+    return min(slice_s * PAUSE_FACTOR, PAUSE_S_MAX) * max(0.0, 1 - intervals / PACING_INTERVALS_MAX)

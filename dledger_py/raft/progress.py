@@ -31,7 +31,7 @@ class ProgressState(StrEnum):
     TOO_FAR_BEHIND = "too-far-behind"
 
 
-SERVED = (ProgressState.STREAMING, ProgressState.CATCHING_UP)
+REPLICATING_STATES = (ProgressState.STREAMING, ProgressState.CATCHING_UP)
 """The states in which the leader sends entries without probing first."""
 
 
@@ -90,7 +90,7 @@ class FollowerProgress:
                 self.window = min(2 * self.window, self.window_max)
         if self.next <= match:
             self.next = match + 1
-        if self.state not in SERVED and match >= self.next - 1:
+        if self.state not in REPLICATING_STATES and match >= self.next - 1:
             self.state = ProgressState.STREAMING
 
     def probe_from(self, next_index: Index, round: Round) -> None:

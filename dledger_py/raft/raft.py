@@ -79,7 +79,7 @@ from dledger_py.raft.types import (
 )
 from dledger_py.raft.writes import HeldMessages, Writes
 
-ALWAYS: Round = 1 << 62
+ROUND_MAX: Round = 1 << 62
 """A number higher than any real round. It makes the leader count towards every round's quorum."""
 
 
@@ -504,7 +504,7 @@ class Raft:
             lease=lease.new_lease(self.config),
         )
         leader.match[self.node] = self._writes.durable_index
-        leader.answered[self.node] = ALWAYS
+        leader.answered[self.node] = ROUND_MAX
         self._become(leader, self.node)
         if self.transfer is not None:
             transfer.leader_known(self, self.transfer, self.node)

@@ -14,7 +14,7 @@ See also: follower_log.py for the follower's side, and rules.py for the handling
 from typing import TYPE_CHECKING
 
 from dledger_py.raft import far_behind
-from dledger_py.raft.progress import SERVED, FollowerProgress, ProgressState
+from dledger_py.raft.progress import REPLICATING_STATES, FollowerProgress, ProgressState
 from dledger_py.raft.roles import Leader
 from dledger_py.raft.types import (
     AppendEntries,
@@ -87,7 +87,7 @@ def send_heartbeats(raft: "Raft", leader: Leader) -> None:
             send_heartbeat(raft, leader, progress)
             if progress.state is ProgressState.CATCHING_UP:
                 send_more(raft, leader, progress)
-        elif progress.commit_sent < raft.commit and progress.state in SERVED:
+        elif progress.commit_sent < raft.commit and progress.state in REPLICATING_STATES:
             send_heartbeat(raft, leader, progress)
 
 
@@ -112,7 +112,7 @@ def send_heartbeat(raft: "Raft", leader: Leader, progress: FollowerProgress) -> 
 def has_room(raft: "Raft", progress: FollowerProgress) -> bool:
     """Check whether the follower's window has room for another append with entries."""
     return (
-        progress.state in SERVED
+        progress.state in REPLICATING_STATES
         and not progress.reading
         and len(progress.in_flight) < progress.window
         and progress.in_flight_bytes < raft.config.window_bytes

@@ -139,7 +139,7 @@ def advance_match(raft: "Raft", sender: NodeId, message: AppendAccepted) -> None
             f"{sender} acknowledged index {match}, but the leader's log ends at "
             f"{raft.log.last_index}"
         )
-    note_contact(raft, leader, sender, message.round)
+    record_contact(raft, leader, sender, message.round)
     progress = leader.followers[sender]
     progress.accepted(match)
     if match > leader.match[sender]:
@@ -169,7 +169,7 @@ def probe_lower(raft: "Raft", sender: NodeId, message: AppendRefused) -> None:
     """
     leader = raft.role
     assert type(leader) is Leader
-    note_contact(raft, leader, sender, message.round)
+    record_contact(raft, leader, sender, message.round)
     progress = leader.followers[sender]
     match = leader.match[sender]
     is_current = message.round > progress.probed_round and message.prev_index >= match
@@ -188,7 +188,7 @@ def probe_lower(raft: "Raft", sender: NodeId, message: AppendRefused) -> None:
         reads.complete_confirmed(raft, leader)
 
 
-def note_contact(raft: "Raft", leader: Leader, sender: NodeId, round: Round) -> None:
+def record_contact(raft: "Raft", leader: Leader, sender: NodeId, round: Round) -> None:
     """Record a response in this term, which shows that the sender accepts this leader.
 
     See thesis §6.2 and §6.4.

@@ -20,7 +20,7 @@ from dledger_py.storage.log_replacement import (
     want_installation,
 )
 from dledger_py.storage.recovery import RecoveryResult, TornTail, recover
-from dledger_py.storage.refusal import drop_refusal_note, note_refusal, refusal_note
+from dledger_py.storage.refusal import read_refusal_file, remove_refusal_file, write_refusal_file
 from dledger_py.storage.repair import ConflictingEntries, Repair, SegmentRepair, open_repair
 from dledger_py.storage.snapshots import (
     NO_SNAPSHOT,
@@ -63,14 +63,14 @@ __all__ = [
     "WrongIdentity",
     "begin_incoming",
     "drop_installation",
-    "drop_refusal_note",
     "forget_summaries",
     "is_marked_for_replacement",
-    "note_refusal",
     "open_incoming",
     "open_repair",
     "open_snapshots",
+    "read_refusal_file",
     "recover",
-    "refusal_note",
+    "remove_refusal_file",
     "want_installation",
+    "write_refusal_file",
 ]

@@ -77,7 +77,7 @@ from dledger_py.storage.scan import (
     find_segments,
     log_bytes,
     read_at,
-    walks,
+    walk_segment,
 )
 from dledger_py.storage.snapshot_format import (
     HEADER_BLOCK_BYTES,
@@ -93,7 +93,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-ATTEMPTS: Final = 5
+ATTEMPTS_MAX: Final = 5
 """The maximum number of attempts to copy a log whose files are being trimmed.
 
 A running member trims one old file for each new file that it creates.
@@ -310,9 +310,9 @@ class _BackupJob:
     _configuration: bytes | None = field(init=False, default=None)
 
     def run(self, keep_waiting: Callable[[], bool], *, whole: bool) -> BackupResult:
-        written_index = self._retry_if_trimmed(self._last_written)
+        written_index = self._retry_if_trimmed(self._last_written_index)
         while (
-            committed := self._retry_if_trimmed(self._committed)
+            committed := self._retry_if_trimmed(self._commit_index)
         ) < written_index and self._running:
             if not keep_waiting():
                 break
@@ -326,7 +326,7 @@ class _BackupJob:
 
     def _retry_if_trimmed(self, operation: Callable[[], T]) -> T:
         """Call `operation`, and retry if the running member trims a file that was just listed."""
-        for _attempt in range(ATTEMPTS):
+        for _attempt in range(ATTEMPTS_MAX):
             try:
                 return operation()
             except FileNotFoundError:
@@ -338,24 +338,24 @@ class _BackupJob:
 
     # -- finding the last entry to copy
 
-    def _last_written(self) -> int:
+    def _last_written_index(self) -> int:
         """Return the index of the last intact entry that is currently on disk."""
         segments = self._segments()
         file = self._files.open(segments[-1].path)
         end = segments[-1].header.before
         try:
             buffer = memoryview(bytearray(SCAN_BYTES))
-            for walked, _view, _offset, _bad in walks(file, end.position, end, buffer):
-                end = walked.end
+            for walk_result, _view, _offset, _bad in walk_segment(file, end.position, end, buffer):
+                end = walk_result.end
         finally:
             file.close()
         return end.index
 
-    def _committed(self) -> int:
+    def _commit_index(self) -> int:
         return max(self._hard_record().state.commit, self._newest_snapshot(None))
 
     def _hard_record(self) -> HardRecord:
-        for _attempt in range(ATTEMPTS):
+        for _attempt in range(ATTEMPTS_MAX):
             try:
                 return read_hard_state(self._files, self._directory)
             except Corrupt:
@@ -448,22 +448,24 @@ class _BackupJob:
         file = self._files.open(segment.path)
         try:
             buffer = memoryview(bytearray(SCAN_BYTES))
-            for walked, view, _offset, bad in walks(file, segment.start, before, buffer):
-                size, end = _up_to(limit, walked, view, end)
+            for walk_result, view, _offset, bad in walk_segment(
+                file, segment.start, before, buffer
+            ):
+                size, end = _up_to(limit, walk_result, view, end)
                 target.write(view[:size])
                 self._progress.advance(size)
-                self._note_configurations(walked, view, size)
+                self._record_configurations(walk_result, view, size)
                 if end.index == limit:
                     break
                 if bad is not None and segment.has_successor:
                     raise Corrupt(segment.path, bad.at, bad.reason)
         finally:
             file.close()
-        self._done(target)
+        self._finish_file(target)
         return end
 
-    def _note_configurations(self, walked: Walk, view: memoryview, size: int) -> None:
-        for _index, _term, kind, start, stop in walked.entries:
+    def _record_configurations(self, walk_result: Walk, view: memoryview, size: int) -> None:
+        for _index, _term, kind, start, stop in walk_result.entries:
             if kind == KIND_CONFIG and stop <= size:
                 self._configuration = bytes(view[start + ENTRY_HEADER_BYTES : stop])
 
@@ -491,13 +493,13 @@ class _BackupJob:
                 HEADER_BLOCK_BYTES,
                 "the length or CRC of the snapshot body does not match its header",
             )
-        self._done(target)
+        self._finish_file(target)
 
     def _copy_start_configuration(self) -> None:
         index, payload = read_start_configuration(self._files, self._directory)
         target = self._create(configuration_name(index))
         target.write(encode_configuration(index, payload))
-        self._done(target)
+        self._finish_file(target)
         if self._configuration is None:
             self._configuration = payload
 
@@ -512,7 +514,7 @@ class _BackupJob:
     def _create(self, name: str) -> _Target:
         return _Target(name, self._files.create(f"{self._to}/{name}"))
 
-    def _done(self, target: _Target) -> None:
+    def _finish_file(self, target: _Target) -> None:
         file = target.finish()
         self._copied.append(file)
         self._on_file(file)
@@ -551,9 +553,9 @@ def _header_block(header: SegmentHeader, *, starts_log: bool) -> bytes:
     return bytes(block)
 
 
-def _up_to(limit: int, walked: Walk, view: memoryview, before: End) -> tuple[int, End]:
+def _up_to(limit: int, walk_result: Walk, view: memoryview, before: End) -> tuple[int, End]:
     """Return the total size of the verified entries up to index `limit`, and their end."""
-    if walked.end.index <= limit:
-        return walked.at, walked.end
-    index, term, _kind, start, stop = walked.entries[limit - before.index - 1]
+    if walk_result.end.index <= limit:
+        return walk_result.at, walk_result.end
+    index, term, _kind, start, stop = walk_result.entries[limit - before.index - 1]
     return stop, End(index, term, before.position + stop, entry_crc(view[start:stop]))

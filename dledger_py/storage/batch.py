@@ -129,13 +129,13 @@ def accept_encoded(end: End, raw: bytes | bytearray | memoryview) -> Batch:
     **Raises** BadBatch if the entries are corrupt or do not continue `end`.
     """
     data = bytes(raw)
-    walked = walk(data, end)
-    if walked.bad is not None:
-        raise BadBatch(walked.bad)
-    if not walked.entries:
+    walk_result = walk(data, end)
+    if walk_result.bad is not None:
+        raise BadBatch(walk_result.bad)
+    if not walk_result.entries:
         raise BadBatch(WalkError(at=0, reason="the data contains no entries"))
     return batch_from_verified(
-        end, stored_entries(memoryview(data), walked.entries, end.position), data
+        end, stored_entries(memoryview(data), walk_result.entries, end.position), data
     )
 
 

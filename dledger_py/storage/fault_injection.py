@@ -58,7 +58,7 @@ class FaultyFiles:
     _locks: dict[str, FaultyLock] = field(factory=dict)
     _faults: dict[str, dict[int, int]] = field(factory=dict)
     _counts: dict[str, int] = field(factory=dict)
-    _life: int = 0
+    _generation: int = 0
     _changes: int = 0
     _stop_after: int | None = None
     _random: random.Random = field(init=False)
@@ -81,7 +81,7 @@ class FaultyFiles:
 
         Files and locks are released; the page cache is kept.
         """
-        self._life += 1
+        self._generation += 1
         self._locks.clear()
         self._stop_after = None
 
@@ -167,14 +167,14 @@ class FaultyFiles:
         self._operation("open", path)
         if path not in self._names:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        return FaultyFile(self, path, self._names[path], self._life, write)
+        return FaultyFile(self, path, self._names[path], self._generation, write)
 
     def create(self, path: str) -> FaultyFile:
         self._change("create", path)
         if path in self._names:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
         self._names[path] = _Inode()
-        return FaultyFile(self, path, self._names[path], self._life, True)
+        return FaultyFile(self, path, self._names[path], self._generation, True)
 
     def remove(self, path: str) -> None:
         self._change("remove", path)
@@ -293,7 +293,7 @@ class FaultyFile:
     _files: FaultyFiles
     path: str
     _inode: _Inode
-    _life: int
+    _generation: int
     _writable: bool
     _closed: bool = False
 
@@ -362,7 +362,9 @@ class FaultyFile:
 
     def _check(self, operation: str, *, change: bool = False) -> None:
         assert not self._closed, f"{operation} on closed {self.path}"
-        assert self._life == self._files._life, f"{operation} by a dead process on {self.path}"
+        assert self._generation == self._files._generation, (
+            f"{operation} by a dead process on {self.path}"
+        )
         if change:
             assert self._writable, f"{operation} on read-only {self.path}"
             self._files._change(operation, self.path)

@@ -62,7 +62,7 @@ class HardStateFile:
         assert commit >= 0
         self._write(HardState(term, vote, commit))
 
-    def save_again(self) -> None:
+    def rewrite(self) -> None:
         """Write the current state again, because it may exist only in the page cache."""
         self._write(self._state)
 

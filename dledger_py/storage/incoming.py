@@ -98,16 +98,16 @@ class IncomingLog:
         log = self._recovered.log
         content = self._partial + raw
         end = End(log.last_index, log.last_term, log.end_position, log.last_crc)
-        walked = walk(content, end)
+        walk_result = walk(content, end)
         self._partial = b""
-        if walked.bad is not None and not walked.bad.needed:
-            raise BadBatch(walked.bad)
-        self._partial = content[walked.at :]
-        if not walked.at:
+        if walk_result.bad is not None and not walk_result.bad.needed:
+            raise BadBatch(walk_result.bad)
+        self._partial = content[walk_result.at :]
+        if not walk_result.at:
             return
-        self._unsynced += walked.at
+        self._unsynced += walk_result.at
         sync = self._unsynced >= SYNC_BYTES
-        log.write([log.accept_encoded(content[: walked.at])], sync=sync)
+        log.write([log.accept_encoded(content[: walk_result.at])], sync=sync)
         if sync:
             self._unsynced = 0
 

@@ -59,7 +59,7 @@ from dledger_py.storage.scan import (
     newest_watermark,
     read_at,
     scan_segment,
-    walks,
+    walk_segment,
 )
 
 
@@ -218,9 +218,9 @@ def _entries(
 ) -> Iterator[tuple[DumpedEntry, End]]:
     buffer = memoryview(bytearray(SCAN_BYTES))
     end = segment.header.before
-    for walked, view, _offset, bad in walks(file, segment.start, end, buffer):
+    for walk_result, view, _offset, bad in walk_segment(file, segment.start, end, buffer):
         position = end.position
-        for index, term, kind, start, stop in walked.entries:
+        for index, term, kind, start, stop in walk_result.entries:
             crc = ENTRY_HEADER.unpack_from(view, start)[8]
             body = start + ENTRY_HEADER_BYTES
             entry = DumpedEntry(
@@ -233,7 +233,7 @@ def _entries(
                 preview=bytes(view[body : min(stop, body + preview_bytes)]),
             )
             yield entry, End(index, term, position + stop, crc)
-        end = walked.end
+        end = walk_result.end
         if bad is not None and not is_zero(file, bad.at):
             raise Corrupt(
                 file.path, bad.at, bad.reason, "Run `dledger log verify` for an explanation"
@@ -269,11 +269,13 @@ class _Inspector:
         if unfinished_segment is not None:
             del segments[-1]
         readable = [segment for segment in segments if isinstance(segment, ScannedSegment)]
-        record = self._hard_state(anything=bool(segments), unfinished_segment=unfinished_segment)
+        record = self._hard_state(
+            has_segments=bool(segments), unfinished_segment=unfinished_segment
+        )
         identity = record.identity if record is not None else None
         if identity is None and readable:
             identity = readable[0].header.identity
-        self._trimmed(readable)
+        self._check_trimmed_files(readable)
         self._progress.begin("verifying", log_bytes(self._files, readable))
         watermarks = (watermark for segment in readable for watermark in segment.watermarks)
         watermark = max(
@@ -284,12 +286,12 @@ class _Inspector:
         end: End | None = readable[0].header.before if is_trimmed else EMPTY
         for segment in segments:
             if isinstance(segment, Corrupt):
-                self._damaged(segment, None)
+                self._report_damage(segment, None)
                 end = None
                 continue
             is_last = segment is segments[-1]
-            self._identity_of(segment, identity)
-            end = self._segment(
+            self._check_identity(segment, identity)
+            end = self._check_segment(
                 segment, end, watermark, None if not is_last else (commit, unfinished_segment)
             )
         return Inspection(
@@ -303,7 +305,7 @@ class _Inspector:
 
     # -- one segment
 
-    def _segment(
+    def _check_segment(
         self,
         segment: ScannedSegment,
         before: End | None,
@@ -320,17 +322,17 @@ class _Inspector:
             try:
                 check_continues(segment, before)
             except Corrupt as error:
-                self._damaged(error, segment.header.before.index + 1)
+                self._report_damage(error, segment.header.before.index + 1)
         scan = LogScan(watermark, segment.header.before)
         file = self._files.open(segment.path)
         try:
             size = file.size()
-            is_intact = self._survey(file, segment, scan, last)
+            is_intact = self._scan_entries(file, segment, scan, last)
         finally:
             file.close()
         if scan.configurations:
             self._configuration = scan.configurations[-1][1]
-        self._header_notes(segment, is_last=last is not None)
+        self._check_header(segment, is_last=last is not None)
         self._summaries.append(
             SegmentSummary(
                 file=segment.path,
@@ -349,7 +351,7 @@ class _Inspector:
         )
         return scan.end if is_intact else None
 
-    def _survey(
+    def _scan_entries(
         self,
         file: File,
         segment: ScannedSegment,
@@ -366,13 +368,13 @@ class _Inspector:
             if last is not None:
                 check_end(segment, scan, *last)
         except Corrupt as error:
-            self._damaged(error, scan.end.index + 1)
+            self._report_damage(error, scan.end.index + 1)
             return False
         if bad is not None and not is_zero(file, bad.at):
-            self._torn(file, bad, scan.end)
+            self._report_torn_tail(file, bad, scan.end)
         return True
 
-    def _torn(self, file: File, bad: WalkError, end: End) -> None:
+    def _report_torn_tail(self, file: File, bad: WalkError, end: End) -> None:
         self._findings.append(
             Finding(
                 severity=Severity.TORN,
@@ -389,29 +391,33 @@ class _Inspector:
             )
         )
 
-    def _header_notes(self, segment: ScannedSegment, *, is_last: bool) -> None:
+    def _check_header(self, segment: ScannedSegment, *, is_last: bool) -> None:
         if len(segment.watermarks) < len(WATERMARK_OFFSETS):
             reason = "one of the two durable watermarks is unreadable"
-            self._note(segment.path, WATERMARK_OFFSETS[0], reason, "the other watermark is used")
+            self._report_note(
+                segment.path, WATERMARK_OFFSETS[0], reason, "the other watermark is used"
+            )
         if 0 < segment.start_marks < len(START_OFFSETS):
             reason = "one of the two copies of the start mark is unreadable"
-            self._note(segment.path, START_OFFSETS[0], reason, "the next startup rewrites both")
+            self._report_note(
+                segment.path, START_OFFSETS[0], reason, "the next startup rewrites both"
+            )
         if not is_last and not segment.has_successor:
             reason = "the segment has a successor but no successor mark"
             meaning = (
                 "a crash occurred while a file was being added or removed; the next startup "
                 "restores the mark"
             )
-            self._note(segment.path, SUCCESSOR_OFFSET, reason, meaning)
+            self._report_note(segment.path, SUCCESSOR_OFFSET, reason, meaning)
 
-    def _identity_of(self, segment: ScannedSegment, identity: Identity | None) -> None:
+    def _check_identity(self, segment: ScannedSegment, identity: Identity | None) -> None:
         segment_identity = segment.header.identity
         if segment_identity != identity:
             reason = (
                 f"the segment belongs to {segment_identity}, but the hard state or the first "
                 f"segment belongs to {identity}"
             )
-            self._damaged(Corrupt(segment.path, 40, reason), None)
+            self._report_damage(Corrupt(segment.path, 40, reason), None)
 
     # -- the hard state and other files
 
@@ -425,37 +431,39 @@ class _Inspector:
             segments[0] = missing_predecessor(last.file)
             return None
         meaning = "a crash occurred while the file was being created; the next startup removes it"
-        self._note(last.file, last.offset, last.reason, meaning)
+        self._report_note(last.file, last.offset, last.reason, meaning)
         return start
 
-    def _hard_state(self, *, anything: bool, unfinished_segment: int | None) -> HardRecord | None:
+    def _hard_state(
+        self, *, has_segments: bool, unfinished_segment: int | None
+    ) -> HardRecord | None:
         path = f"{self._directory}/{HARD_STATE_NAME}"
         if HARD_STATE_NAME not in self._names:
-            if anything:
+            if has_segments:
                 reason = "the directory has a log, but the file with the term and vote is missing"
-                self._damaged(Corrupt(path, 0, reason), None)
+                self._report_damage(Corrupt(path, 0, reason), None)
             return None
         try:
             record = read_hard_state(self._files, self._directory)
         except Corrupt as error:
-            if anything or error.advice == ADVICE_UPGRADE:
-                self._damaged(error, None)
+            if has_segments or error.advice == ADVICE_UPGRADE:
+                self._report_damage(error, None)
             else:
                 meaning = (
                     "a crash occurred while the directory was being created; the next startup "
                     "initialises it again"
                 )
-                self._note(path, error.offset, error.reason, meaning)
+                self._report_note(path, error.offset, error.reason, meaning)
             return None
-        if not anything and record.state != INITIAL_HARD_STATE:
+        if not has_segments and record.state != INITIAL_HARD_STATE:
             reason = (
                 f"the hard state has term {record.state.term}, but the log has no readable segment"
             )
-            self._damaged(Corrupt(path, 0, reason), None)
-        self._hard_copies(path)
+            self._report_damage(Corrupt(path, 0, reason), None)
+        self._check_hard_state_copies(path)
         return record
 
-    def _hard_copies(self, path: str) -> None:
+    def _check_hard_state_copies(self, path: str) -> None:
         file = self._files.open(path)
         try:
             copies = count_hard_copies(read_at(file, HARD_FILE_BYTES, 0), path)
@@ -465,9 +473,11 @@ class _Inspector:
             reason = (
                 f"only {copies} of {2 * len(HARD_COPIES)} copies of the term and vote are readable"
             )
-            self._note(path, 0, reason, "each slot still has one; the next saves rewrite them")
+            self._report_note(
+                path, 0, reason, "each slot still has one; the next saves rewrite them"
+            )
 
-    def _trimmed(self, readable: list[ScannedSegment]) -> None:
+    def _check_trimmed_files(self, readable: list[ScannedSegment]) -> None:
         """Report the files that an interrupted trim left before the first segment."""
         first = readable[0].start if readable and readable[0].start_marks else 0
         for name in self._names:
@@ -478,9 +488,9 @@ class _Inspector:
                     f"{first}"
                 )
                 meaning = "the file was trimmed deliberately; the next startup removes it"
-                self._note(f"{self._directory}/{name}", 0, reason, meaning)
+                self._report_note(f"{self._directory}/{name}", 0, reason, meaning)
 
-    def _note(self, file: str, offset: int, reason: str, meaning: str) -> None:
+    def _report_note(self, file: str, offset: int, reason: str, meaning: str) -> None:
         self._findings.append(
             Finding(
                 severity=Severity.NOTE,
@@ -493,7 +503,7 @@ class _Inspector:
             )
         )
 
-    def _damaged(self, error: Corrupt, index: int | None) -> None:
+    def _report_damage(self, error: Corrupt, index: int | None) -> None:
         from_newer_version = error.advice == ADVICE_UPGRADE
         self._findings.append(
             Finding(

@@ -109,7 +109,7 @@ class Log:
         self._start = start
         self._truncations_requested = 0
         self._truncations_done = 0
-        self._ceiling: int | None = None
+        self._truncation_position: int | None = None
 
     # -- where the log ends
 
@@ -184,7 +184,7 @@ class Log:
         if index == start.index:
             return start.term
         if not start.index < index <= self._end.index:
-            raise self._unknown(index)
+            raise self._missing_entry_error(index)
         return self._terms[bisect_right(self._terms, index, key=lambda run: run[0]) - 1][1]
 
     @property
@@ -207,7 +207,7 @@ class Log:
         Any thread may read this.
         """
         with self._lock:
-            return self._readable()
+            return self._readable_limit()
 
     def statistics(self) -> LogStatistics:
         """Return a snapshot of the log's state. Any thread may call this."""
@@ -279,8 +279,10 @@ class Log:
         with self._lock:
             assert end.position >= self._start.position
             self._truncations_requested += 1
-            self._ceiling = (
-                end.position if self._ceiling is None else min(self._ceiling, end.position)
+            self._truncation_position = (
+                end.position
+                if self._truncation_position is None
+                else min(self._truncation_position, end.position)
             )
             self._sparse_index.truncate(end.position)
         while self._terms and self._terms[-1][0] >= first_index:
@@ -295,7 +297,7 @@ class Log:
     def _end_before(self, index: int) -> End:
         start = self._start
         if not start.index < index <= self._end.index:
-            raise self._unknown(index)
+            raise self._missing_entry_error(index)
         if index == start.index + 1:
             return start
         term = self.term_at(index - 1)
@@ -310,7 +312,7 @@ class Log:
         _index, position, crc = peek_entry_header(entry.raw)
         return End(index - 1, term, position, crc)
 
-    def _unknown(self, index: int) -> LookupError:
+    def _missing_entry_error(self, index: int) -> LookupError:
         return LookupError(
             f"entry {index} is not in the log (it has entries {self.first_index} to "
             f"{self._end.index})"
@@ -364,7 +366,7 @@ class Log:
             self._truncations_done += 1
             assert self._truncations_done <= self._truncations_requested
             if self._truncations_done == self._truncations_requested:
-                self._ceiling = None
+                self._truncation_position = None
 
     def _summarise(self, before: End, end: End) -> None:
         """Write the summary of a full segment.
@@ -414,7 +416,10 @@ class Log:
             before = self._segments.floor(index)
             if before.position > self._start.position:
                 with self._lock:
-                    assert self._ceiling is None or before.position <= self._ceiling
+                    assert (
+                        self._truncation_position is None
+                        or before.position <= self._truncation_position
+                    )
                     self._start = before
                     self._sparse_index.trim(before.index + 1, before.position)
                 self._appender.trim(before, configuration)
@@ -450,9 +455,9 @@ class Log:
         while True:
             with self._lock:
                 if not self.first_index <= first_index <= self._end.index:
-                    raise self._unknown(first_index)
+                    raise self._missing_entry_error(first_index)
                 truncations, start = self._truncations_requested, self._start
-                limit = self._readable()
+                limit = self._readable_limit()
                 floor = self._sparse_index.floor(first_index)
             try:
                 return self._read(floor, first_index, max_bytes, limit)
@@ -473,7 +478,7 @@ class Log:
         file is truncated.
         """
         with self._lock:
-            start, limit = self._start, self._readable()
+            start, limit = self._start, self._readable_limit()
         if position < start.position or length < 0 or position + length > limit:
             raise self._out_of_range(position, length, limit)
         buffer = bytearray(length)
@@ -512,7 +517,7 @@ class Log:
                 truncations, start, limit = (
                     self._truncations_requested,
                     self._start,
-                    self._readable(),
+                    self._readable_limit(),
                 )
                 position = max(from_position, start.position)
                 if position >= limit:
@@ -539,9 +544,13 @@ class Log:
             assert walk_result.bad is not None  # The entry at `position` did not fit.
             read_size = walk_result.at + walk_result.bad.needed
 
-    def _readable(self) -> int:
+    def _readable_limit(self) -> int:
         written_position = self._appender.end.position
-        return written_position if self._ceiling is None else min(written_position, self._ceiling)
+        return (
+            written_position
+            if self._truncation_position is None
+            else min(written_position, self._truncation_position)
+        )
 
     def _read(self, floor: tuple[int, int], first_index: int, max_bytes: int, limit: int) -> Run:
         index, start = floor
@@ -551,7 +560,7 @@ class Log:
             needed = walk_result.bad.needed if walk_result.bad is not None else 0
             if walk_result.end.index >= first_index or not needed:
                 entries = walk_result.entries[first_index - index :]
-                return Run(data=data, position=start, entries=_fitting(entries, max_bytes))
+                return Run(data=data, position=start, entries=_limit_to_size(entries, max_bytes))
             read_size = max(walk_result.at + needed, read_size + INDEX_INTERVAL_BYTES)
         return Run(data=bytearray(), position=start, entries=())
 
@@ -582,7 +591,7 @@ def _walk_from(buffer: memoryview, index: int, position: int) -> Walk:
     return walk(buffer, End(index - 1, 0, position, crc))
 
 
-def _fitting(entries: Sequence[WalkedEntry], max_bytes: int) -> Sequence[WalkedEntry]:
+def _limit_to_size(entries: Sequence[WalkedEntry], max_bytes: int) -> Sequence[WalkedEntry]:
     """Return the leading entries that fit into `max_bytes`, and always at least one."""
     if not entries:
         return entries

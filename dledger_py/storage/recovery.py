@@ -188,7 +188,9 @@ class _Recovery:
     _check_all: bool
     _unfinished_segment: int | None = field(init=False, default=None)
     """The start position of an empty last file whose creation was interrupted by a crash."""
-    _trimmed: list[str] = field(init=False, factory=list)  # Files left by an interrupted trim.
+    _trimmed_paths: list[str] = field(
+        init=False, factory=list
+    )  # Files left by an interrupted trim.
     _summaries: list[Summary] = field(init=False, factory=list)  # Summaries that must be written.
     _checked_bytes: int = field(init=False, default=0)
 
@@ -206,12 +208,14 @@ class _Recovery:
         scan = self._scan(scanned_segments, watermark)
         check_end(scanned_segments[-1], scan, record.state.commit, self._unfinished_segment)
         directory_id = self._directory_id()
-        self._take_start_configuration(scanned_segments[0], scan)
+        self._load_start_configuration(scanned_segments[0], scan)
         torn_tail = self._repair(scanned_segments, scan)
         if directory_id is None:
-            directory_id = DirectoryId(self._chosen_directory_id(), older=True)
+            directory_id = DirectoryId(self._new_directory_id(), older=True)
             create_directory_id(self._files, self._directory, directory_id)
-        return self._opened(scanned_segments, scan, torn_tail, record, directory_id, created=False)
+        return self._build_result(
+            scanned_segments, scan, torn_tail, record, directory_id, created=False
+        )
 
     def _path(self, start: int) -> str:
         return f"{self._directory}/{segment_name(start)}"
@@ -224,7 +228,7 @@ class _Recovery:
         segments: list[ScannedSegment] = []
         for start in reversed(starts):
             if segments and segments[-1].start_marks:
-                self._trimmed.append(self._path(start))
+                self._trimmed_paths.append(self._path(start))
                 continue
             segment = self._read_header(start, is_last=start == starts[-1])
             if segment is not None:
@@ -252,7 +256,7 @@ class _Recovery:
             reason = "the directory has a log, but the file with the term and vote is missing"
             raise Corrupt(path, 0, reason) from error
 
-    def _take_start_configuration(self, first: ScannedSegment, scan: LogScan) -> None:
+    def _load_start_configuration(self, first: ScannedSegment, scan: LogScan) -> None:
         if first.start == 0:
             return
         index, payload = read_start_configuration(self._files, self._directory)
@@ -267,7 +271,7 @@ class _Recovery:
         except FileNotFoundError:
             return None
 
-    def _chosen_directory_id(self) -> int:
+    def _new_directory_id(self) -> int:
         return 1 + self._random_bits(DIRECTORY_ID_BITS)  # 0 means that there is no id.
 
     def _check_identity(self, identity: Identity, file: str) -> None:
@@ -287,7 +291,7 @@ class _Recovery:
                 if next_segment is not None:
                     summary = self._summary_of(segment, next_segment, file, watermark)
                     if summary is not None:
-                        scan.take_summary(summary)
+                        scan.add_summary(summary)
                         continue
                 scan_segment(file, segment.start, scan, buffer)
             finally:
@@ -330,11 +334,11 @@ class _Recovery:
         if self._unfinished_segment is not None:
             self._files.remove(self._path(self._unfinished_segment))
         first = segments[0]
-        if self._trimmed or 0 < first.start_marks < len(START_OFFSETS):
+        if self._trimmed_paths or 0 < first.start_marks < len(START_OFFSETS):
             mark_start(self._files, first.path, first.header.before)
         # This always syncs the directory, because a killed process may have created or removed
         # files without a sync.
-        remove_trimmed(self._files, self._directory, self._trimmed)
+        remove_trimmed(self._files, self._directory, self._trimmed_paths)
         self._repair_summaries(segments)
         last = segments[-1]
         file = self._files.open(last.path, write=True)
@@ -344,7 +348,7 @@ class _Recovery:
             file.close()
         # Only the last segment needs to be rewritten. The others were synced before their
         # successors were created.
-        self._write_again(last, scan.watermark.position, scan.end.position)
+        self._rewrite_unsynced(last, scan.watermark.position, scan.end.position)
         # The successor marks are written last, because the name and header of each successor must
         # be durable first.
         for segment, next_segment in pairwise(segments):
@@ -361,7 +365,7 @@ class _Recovery:
         for summary in self._summaries:
             write_summary(self._files, self._directory, summary)
 
-    def _write_again(self, segment: ScannedSegment, watermark: int, stop: int) -> None:
+    def _rewrite_unsynced(self, segment: ScannedSegment, watermark: int, stop: int) -> None:
         """Rewrite and sync the bytes that may never have reached the disk."""
         file = self._files.open(segment.path, write=True)
         try:
@@ -376,7 +380,7 @@ class _Recovery:
         finally:
             file.close()
 
-    def _opened(
+    def _build_result(
         self,
         scanned_segments: list[ScannedSegment],
         scan: LogScan,
@@ -396,7 +400,7 @@ class _Recovery:
             file.fdatasync()
         hard_path = f"{self._directory}/{HARD_STATE_NAME}"
         hard_state_file = HardStateFile(self._files.open(hard_path, write=True), record)
-        hard_state_file.save_again()
+        hard_state_file.rewrite()
         segments = Segments(
             self._files, self._directory, [segment.header.before for segment in scanned_segments]
         )
@@ -447,7 +451,7 @@ class _Recovery:
         if self._unfinished_segment is not None:
             self._files.remove(self._path(self._unfinished_segment))
         self._files.fsync_directory(self._directory)
-        directory_id = DirectoryId(self._chosen_directory_id(), older=False)
+        directory_id = DirectoryId(self._new_directory_id(), older=False)
         create_directory_id(self._files, self._directory, directory_id)
         create_hard_state(self._files, self._directory, self._identity)
         watermark = Watermark(0, 0, 0, 0)
@@ -455,7 +459,7 @@ class _Recovery:
         record = read_hard_state(self._files, self._directory)
         segments = self._find_segments()
         scan = LogScan(segments[0].watermarks[-1])
-        return self._opened(segments, scan, None, record, directory_id, created=True)
+        return self._build_result(segments, scan, None, record, directory_id, created=True)
 
     def _check_never_used(self) -> None:
         path = f"{self._directory}/{HARD_STATE_NAME}"

@@ -20,12 +20,12 @@ REFUSAL_NAME: Final = "refused"
 REASON_MAX_BYTES: Final = 4096
 
 
-def note_refusal(files: FileSystem, directory: str, reason: str) -> None:
+def write_refusal_file(files: FileSystem, directory: str, reason: str) -> None:
     """Durably write the `refused` file with this reason. **Raises** OSError if I/O fails."""
     replace_file(files, directory, REFUSAL_NAME, reason.encode()[:REASON_MAX_BYTES])
 
 
-def refusal_note(files: FileSystem, directory: str) -> str | None:
+def read_refusal_file(files: FileSystem, directory: str) -> str | None:
     """Return the reason from the `refused` file, or None. **Raises** OSError if I/O fails."""
     try:
         file = files.open(f"{directory}/{REFUSAL_NAME}")
@@ -37,7 +37,7 @@ def refusal_note(files: FileSystem, directory: str) -> str | None:
         file.close()
 
 
-def drop_refusal_note(files: FileSystem, directory: str) -> None:
+def remove_refusal_file(files: FileSystem, directory: str) -> None:
     """Durably remove the `refused` file, if it exists. **Raises** OSError if I/O fails."""
     if REFUSAL_NAME in files.list(directory):
         files.remove(f"{directory}/{REFUSAL_NAME}")

@@ -71,7 +71,7 @@ from dledger_py.storage.scan import (
     newest_watermark,
     read_at,
     read_header_block,
-    walks,
+    walk_segment,
 )
 
 REPAIR_NAME = "repair"  # The name of the file that is being rebuilt.
@@ -82,7 +82,7 @@ class ConflictingEntries(Exception):
 
 
 @frozen(kw_only=True)
-class Goal:
+class RepairTarget:
     """The point that a rebuilt file must reach.
 
     `exact` is where the next file starts, or None if this is the last file.
@@ -124,7 +124,7 @@ class SegmentRepair:
     _files: FileSystem
     _directory: str
     segment: ScannedSegment
-    goal: Goal
+    goal: RepairTarget
     _sources: list[tuple[str, int]]
     place: tuple[str, int]
     """The file and offset of the first damaged entry."""
@@ -148,7 +148,7 @@ class SegmentRepair:
         self.end, self.fetched, self._partial = self.segment.header.before, 0, b""
         self.complete = False
         self._new = self._files.create(path)
-        self._copy_good()
+        self._copy_intact_entries()
 
     @property
     def wanted(self) -> int:
@@ -169,22 +169,22 @@ class SegmentRepair:
         if exact is not None:
             raw = raw[: exact.position - self.wanted]  # The next file contains the rest.
         content = self._partial + raw
-        walked = walk(content, self.end)
-        if walked.bad is not None and not walked.bad.needed:
+        walk_result = walk(content, self.end)
+        if walk_result.bad is not None and not walk_result.bad.needed:
             self._partial = b""
-            raise BadBatch(evolve(walked.bad, at=self.end.position + walked.bad.at))
-        complete_entries = content[: walked.at]
-        self._partial = content[walked.at :]
+            raise BadBatch(evolve(walk_result.bad, at=self.end.position + walk_result.bad.at))
+        complete_entries = content[: walk_result.at]
+        self._partial = content[walk_result.at :]
         if exact is not None and self._partial and self.wanted >= exact.position:
             raise ConflictingEntries(
                 f"an entry spans position {exact.position}, where a file begins"
             )
         if not complete_entries:
             return
-        self.fetched += len(walked.entries)
-        self._append(complete_entries, walked.end)
-        self._copy_good()
-        if self.end != walked.end:
+        self.fetched += len(walk_result.entries)
+        self._append(complete_entries, walk_result.end)
+        self._copy_intact_entries()
+        if self.end != walk_result.end:
             self._partial = b""  # The rest of this entry was intact in the local file.
 
     def finish(self) -> None:
@@ -223,7 +223,7 @@ class SegmentRepair:
             self._new.close()
             self._new = None
 
-    def _copy_good(self) -> None:
+    def _copy_intact_entries(self) -> None:
         """Copy the intact local entries that continue the new file.
 
         In the last file, these entries may extend beyond the goal. No watermark covers the extra
@@ -238,8 +238,8 @@ class SegmentRepair:
             file = self._files.open(path)
             try:
                 buffer = memoryview(bytearray(SCAN_BYTES))
-                for walked, view, _offset, _bad in walks(file, start, before, buffer):
-                    self._append(bytes(view[: walked.at]), walked.end)
+                for walk_result, view, _offset, _bad in walk_segment(file, start, before, buffer):
+                    self._append(bytes(view[: walk_result.at]), walk_result.end)
             except Corrupt:
                 pass  # A read error is treated as damage.
             finally:
@@ -298,13 +298,13 @@ def open_repair(files: FileSystem, directory: str, identity: Identity) -> Repair
     """
     lock = files.lock(f"{directory}/{LOCK_NAME}")
     try:
-        examination = _Examination(files, directory, identity)
-        segment_repairs = tuple(examination.run())
+        damage_scan = _DamageScan(files, directory, identity)
+        segment_repairs = tuple(damage_scan.run())
         return Repair(
             segment_repairs,
-            examination.end_position,
-            examination.directory_id,
-            examination.configuration,
+            damage_scan.end_position,
+            damage_scan.directory_id,
+            damage_scan.configuration,
             lock,
         )
     except BaseException:
@@ -313,7 +313,7 @@ def open_repair(files: FileSystem, directory: str, identity: Identity) -> Repair
 
 
 @define(eq=False)
-class _Examination:
+class _DamageScan:
     """The state of one call to `open_repair`."""
 
     _files: FileSystem
@@ -324,7 +324,7 @@ class _Examination:
     configuration: bytes | None = field(init=False, default=None)
     _unfinished_segment: int = field(init=False, default=0)
     # The errors for files with an unreadable header, keyed by the position in the file name.
-    _headless: dict[int, Corrupt] = field(init=False, factory=dict)
+    _header_errors: dict[int, Corrupt] = field(init=False, factory=dict)
 
     def run(self) -> list[SegmentRepair]:
         segments = self._segments()
@@ -335,12 +335,14 @@ class _Examination:
         with suppress(FileNotFoundError):  # The directory may predate directory ids.
             self.directory_id = read_directory_id(self._files, self._directory).number
         watermark = newest_watermark(segments)
-        last_goal = Goal(
+        last_goal = RepairTarget(
             watermark=watermark,
             commit=hard.state.commit,
             unfinished_segment=self._unfinished_segment,
         )
-        goals = [Goal(exact=next_segment.header.before) for _, next_segment in pairwise(segments)]
+        goals = [
+            RepairTarget(exact=next_segment.header.before) for _, next_segment in pairwise(segments)
+        ]
         return [
             segment_repair
             for segment, goal in zip(segments, [*goals, last_goal], strict=True)
@@ -365,13 +367,15 @@ class _Examination:
             reason = (
                 "the beginning of the log is missing, and nothing else records where the log starts"
             )
-            raise self._headless.get(min(self._headless, default=-1)) or Corrupt(
+            raise self._header_errors.get(min(self._header_errors, default=-1)) or Corrupt(
                 f"{self._directory}/{segment_name(start)}", 0, reason
             )
-        self._headless = {at: error for at, error in self._headless.items() if at > first.start}
+        self._header_errors = {
+            at: error for at, error in self._header_errors.items() if at > first.start
+        }
         last = segments[-1]
-        if any(start > last.start for start in self._headless):
-            raise self._headless[max(self._headless)]
+        if any(start > last.start for start in self._header_errors):
+            raise self._header_errors[max(self._header_errors)]
         if last.has_successor and not self._unfinished_segment:
             reason = "the segment is marked as having a successor, but that file is missing"
             raise Corrupt(last.path, SUCCESSOR_OFFSET, reason)
@@ -388,7 +392,7 @@ class _Examination:
             if is_last and has_no_entry(file):
                 self._unfinished_segment = start
             else:
-                self._headless[start] = error
+                self._header_errors[start] = error
             return None
         finally:
             file.close()
@@ -397,12 +401,12 @@ class _Examination:
         if identity != self._identity:
             raise WrongIdentity(f"{self._directory} belongs to {identity}, not to {self._identity}")
 
-    def _examine(self, segment: ScannedSegment, goal: Goal) -> SegmentRepair | None:
-        end, bad = self._good_end(segment)
+    def _examine(self, segment: ScannedSegment, goal: RepairTarget) -> SegmentRepair | None:
+        end, bad = self._intact_end(segment)
         stop = goal.exact.position if goal.exact is not None else None
         headerless_files = [
             (f"{self._directory}/{segment_name(start)}", start)
-            for start in sorted(self._headless)
+            for start in sorted(self._header_errors)
             if segment.start < start and (stop is None or start < stop)
         ]
         try:
@@ -421,15 +425,15 @@ class _Examination:
             place=(segment.path, HEADER_BLOCK_BYTES + end.position - segment.start),
         )
 
-    def _good_end(self, segment: ScannedSegment) -> tuple[End, WalkError | None]:
+    def _intact_end(self, segment: ScannedSegment) -> tuple[End, WalkError | None]:
         end, walk_error = segment.header.before, None
         file = self._files.open(segment.path)
         buffer = memoryview(bytearray(SCAN_BYTES))
         self.end_position = max(segment.start, segment.start + file.size() - HEADER_BLOCK_BYTES)
         try:
-            for walked, view, _offset, bad in walks(file, segment.start, end, buffer):
-                end, walk_error = walked.end, bad
-                for _index, _term, kind, start, stop in walked.entries:
+            for walk_result, view, _offset, bad in walk_segment(file, segment.start, end, buffer):
+                end, walk_error = walk_result.end, bad
+                for _index, _term, kind, start, stop in walk_result.entries:
                     if kind == KIND_CONFIG:
                         self.configuration = bytes(view[start + ENTRY_HEADER_BYTES : stop])
         except Corrupt:

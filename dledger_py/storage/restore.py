@@ -47,7 +47,7 @@ from dledger_py.storage.scan import (
     ScannedSegment,
     check_continues,
     find_segments,
-    walks,
+    walk_segment,
 )
 from dledger_py.storage.snapshots import open_snapshots
 from dledger_py.storage.start_configuration import (
@@ -147,12 +147,12 @@ def _copy_entries(
     file = files.open(segment.path)
     try:
         buffer = memoryview(bytearray(SCAN_BYTES))
-        for walked, view, offset, bad in walks(file, segment.start, end, buffer):
+        for walk_result, view, offset, bad in walk_segment(file, segment.start, end, buffer):
             if bad is not None:
                 raise BadBackup(f"{segment.path}, byte {bad.at}: {bad.reason}")
-            new_file.pwrite(view[: walked.at], offset)
-            progress.advance(walked.at)
-            end = walked.end
+            new_file.pwrite(view[: walk_result.at], offset)
+            progress.advance(walk_result.at)
+            end = walk_result.end
     finally:
         file.close()
     return end

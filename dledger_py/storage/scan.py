@@ -120,7 +120,7 @@ class LogScan:
     terms: list[tuple[int, int]] = field(factory=list)
     configurations: list[tuple[int, bytes]] = field(factory=list)
 
-    def take_summary(self, summary: Summary) -> None:
+    def add_summary(self, summary: Summary) -> None:
         """Add a segment from its summary, instead of scanning its entries."""
         first = (summary.before.index + 1, summary.before.position)
         self.sparse_index.extend(first, summary.index_entries)
@@ -135,9 +135,9 @@ class LogScan:
         """Summarise the entries that were scanned after `before`."""
         return summarise(before, self.end, self.sparse_index, self.terms, self.configurations)
 
-    def take(self, walked: Walk, view: memoryview, path: str, offset: int) -> None:
-        entries, before = walked.entries, self.end
-        self.end = walked.end
+    def add_entries(self, walk_result: Walk, view: memoryview, path: str, offset: int) -> None:
+        entries, before = walk_result.entries, self.end
+        self.end = walk_result.end
         if not entries:
             return
         starts = [entry[3] for entry in entries]
@@ -146,11 +146,11 @@ class LogScan:
                 payload = bytes(view[start + ENTRY_HEADER_BYTES : stop])
                 self.configurations.append((index, payload))
         self.sparse_index.note(before.index + 1, before.position, starts)
-        if not self.terms or self.terms[-1][1] != walked.end.term:
+        if not self.terms or self.terms[-1][1] != walk_result.end.term:
             for index, term, _kind, _start, _stop in entries:
                 if not self.terms or self.terms[-1][1] != term:
                     self.terms.append((index, term))
-        if before.index < self.watermark.index <= walked.end.index:
+        if before.index < self.watermark.index <= walk_result.end.index:
             _index, term, _kind, start, stop = entries[self.watermark.index - before.index - 1]
             if (term, before.position + stop) != (self.watermark.term, self.watermark.position):
                 reason = (
@@ -164,9 +164,9 @@ def scan_segment(
     file: File, start: int, scan: LogScan, buffer: memoryview, progress: ProgressReporter = SILENT
 ) -> None:
     """Walk all entries of a segment. If the walk stops early, `scan.bad` gives the reason."""
-    for walked, view, offset, bad in walks(file, start, scan.end, buffer):
-        scan.take(walked, view, file.path, offset)
-        progress.advance(walked.at)
+    for walk_result, view, offset, bad in walk_segment(file, start, scan.end, buffer):
+        scan.add_entries(walk_result, view, file.path, offset)
+        progress.advance(walk_result.at)
         if bad is not None:
             scan.bad = bad
 
@@ -179,7 +179,7 @@ def log_bytes(files: FileSystem, segments: Sequence[ScannedSegment]) -> int:
         return segments[-1].start - segments[0].start + max(0, last.size() - HEADER_BLOCK_BYTES)
 
 
-def walks(
+def walk_segment(
     file: File, start: int, end: End, buffer: memoryview
 ) -> Iterator[tuple[Walk, memoryview, int, WalkError | None]]:
     """Verify a segment's entries from `end` on, one buffer at a time, reusing the buffer.
@@ -195,14 +195,14 @@ def walks(
         read_count = read_into(file, buffer[:read_size], offset)
         if not read_count:
             return
-        walked = walk(buffer[:read_count], end)
-        bad = walked.bad
+        walk_result = walk(buffer[:read_count], end)
+        bad = walk_result.bad
         stopped = bad is not None and (not bad.needed or read_count < read_size)
         error = evolve(bad, at=offset + bad.at) if bad is not None and stopped else None
-        yield walked, buffer[:read_count], offset, error
+        yield walk_result, buffer[:read_count], offset, error
         if stopped:
             return
-        end = walked.end
+        end = walk_result.end
         read_size = max(SCAN_BYTES, bad.needed if bad is not None else 0)
 
 

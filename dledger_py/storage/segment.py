@@ -39,44 +39,44 @@ class Segments:
 
     _files: FileSystem
     directory: str
-    _befores: list[End]  # The end of the log before each segment, in order.
+    _preceding_ends: list[End]  # The end of the log before each segment, in order.
     _starts: list[int] = field(init=False)
-    _opened: OrderedDict[int, _OpenFile] = field(init=False, factory=OrderedDict)
+    _open_files: OrderedDict[int, _OpenFile] = field(init=False, factory=OrderedDict)
     _lock: threading.Lock = field(init=False, factory=threading.Lock)
 
     def __attrs_post_init__(self) -> None:
-        self._starts = [before.position for before in self._befores]
+        self._starts = [before.position for before in self._preceding_ends]
 
     # -- changing the list (writer only)
 
     @property
     def last(self) -> End:
         """The end of the log just before the last segment."""
-        return self._befores[-1]
+        return self._preceding_ends[-1]
 
     @property
     def first(self) -> End:
         """The end of the log just before the first segment: the last trimmed entry, or EMPTY."""
-        return self._befores[0]
+        return self._preceding_ends[0]
 
     def add(self, before: End) -> None:
         with self._lock:
             assert before.position > self._starts[-1]
-            self._befores.append(before)
+            self._preceding_ends.append(before)
             self._starts.append(before.position)
 
     def remove_last(self) -> None:
         """Drop the last segment from the list. The caller removes its file."""
         with self._lock:
             assert len(self._starts) > 1
-            self._befores.pop()
+            self._preceding_ends.pop()
             self._forget(self._starts.pop())
 
     def remove_first(self) -> str:
         """Drop the first segment from the list and return its path. The caller removes the file."""
         with self._lock:
             assert len(self._starts) > 1
-            del self._befores[0]
+            del self._preceding_ends[0]
             start = self._starts.pop(0)
             self._forget(start)
         return self.path(start)
@@ -84,7 +84,7 @@ class Segments:
     def boundaries(self) -> tuple[End, ...]:
         """Return the log's end before each segment except the first. Any thread may call this."""
         with self._lock:
-            return tuple(self._befores[1:])
+            return tuple(self._preceding_ends[1:])
 
     def floor(self, index: int) -> End:
         """Return the end of the log just before the segment that contains entry `index`.
@@ -92,8 +92,8 @@ class Segments:
         An index before the log selects the first segment, and an index after the log selects the
         last.
         """
-        at = bisect_left(self._befores, index, key=lambda before: before.index)
-        return self._befores[max(0, at - 1)]
+        at = bisect_left(self._preceding_ends, index, key=lambda before: before.index)
+        return self._preceding_ends[max(0, at - 1)]
 
     def start_of(self, position: int) -> int:
         """Return the start of the segment that contains `position`, or that would contain it."""
@@ -144,38 +144,38 @@ class Segments:
         return len(self._starts)
 
     def open_count(self) -> int:
-        return len(self._opened)
+        return len(self._open_files)
 
     def close(self) -> None:
         with self._lock:
-            for open_file in self._opened.values():
+            for open_file in self._open_files.values():
                 self._evict(open_file)
-            self._opened.clear()
+            self._open_files.clear()
 
     def _span(self, position: int) -> tuple[int, int | None]:
         """Return the start of the segment that contains `position`, and of the next one, if any."""
         with self._lock:
             at = bisect_right(self._starts, position)
             if not at:
-                raise self._trimmed(position)
+                raise self._missing_segment_error(position)
             return self._starts[at - 1], self._starts[at] if at < len(self._starts) else None
 
     def _acquire(self, start: int) -> _OpenFile:
         with self._lock:
-            open_file = self._opened.get(start)
+            open_file = self._open_files.get(start)
             if open_file is None:
                 # The segment may have been removed since `_span` was called. Its file may still
                 # exist, but caching a descriptor for it would keep the disk space allocated. The
                 # descriptor could also be used by mistake for a later segment with the same name.
                 if start not in self._starts:
-                    raise self._trimmed(start)
+                    raise self._missing_segment_error(start)
                 open_file = _OpenFile(self._files.open(self.path(start)))
-                self._opened[start] = open_file
-                if len(self._opened) > READ_FILES_MAX:
-                    _start, oldest = self._opened.popitem(last=False)
+                self._open_files[start] = open_file
+                if len(self._open_files) > READ_FILES_MAX:
+                    _start, oldest = self._open_files.popitem(last=False)
                     self._evict(oldest)
             else:
-                self._opened.move_to_end(start)
+                self._open_files.move_to_end(start)
             open_file.users += 1
             return open_file
 
@@ -185,11 +185,11 @@ class Segments:
             if open_file.evicted and not open_file.users:
                 open_file.file.close()
 
-    def _trimmed(self, position: int) -> FileNotFoundError:
+    def _missing_segment_error(self, position: int) -> FileNotFoundError:
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self.path(position))
 
     def _forget(self, start: int) -> None:
-        open_file = self._opened.pop(start, None)
+        open_file = self._open_files.pop(start, None)
         if open_file is not None:
             self._evict(open_file)
 

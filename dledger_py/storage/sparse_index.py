@@ -16,7 +16,7 @@ from attrs import define, field
 INDEX_INTERVAL_BYTES = 64 * 1024
 
 
-def _numbers() -> array[int]:
+def _new_array() -> array[int]:
     return array("Q")
 
 
@@ -24,8 +24,8 @@ def _numbers() -> array[int]:
 class SparseIndex:
     """Maps a sample of entry indices to positions. It is not thread-safe, so `Log` uses a lock."""
 
-    _indexes: array[int] = field(init=False, factory=_numbers)
-    _positions: array[int] = field(init=False, factory=_numbers)
+    _indexes: array[int] = field(init=False, factory=_new_array)
+    _positions: array[int] = field(init=False, factory=_new_array)
     # The next entry at or after this position is indexed.
     due_position: int = field(init=False, default=0)
 
