@@ -91,9 +91,9 @@ class IncomingLog:
     def take(self, raw: bytes) -> None:
         """Append log bytes that start at `wanted`.
 
-        **Durability**: the copy is synced after every `SYNC_BYTES` and by `finish`. **Raises**
-        BadBatch if the bytes do not continue the copy, in which case `wanted` moves back to the end
-        of the last complete entry. **Raises** OSError if I/O fails.
+        **Durability**: the copy is synced after every `SYNC_BYTES` and by `finish`.
+        **Raises** BadBatch if the bytes do not continue the copy, in which case `wanted`
+        moves back to the end of the last complete entry. **Raises** OSError if I/O fails.
         """
         log = self._recovered.log
         content = self._partial + raw

@@ -158,10 +158,10 @@ class SegmentRepair:
     def take(self, raw: bytes) -> None:
         """Append fetched log bytes that start at `wanted`.
 
-        **Raises** BadBatch if the bytes do not continue this log. `wanted` then moves back to the
-        end of the last complete entry, because the partial entry may have come from another member
-        and may be wrong. **Raises** ConflictingEntries if the fetched entries conflict with the
-        local entries that follow them, and OSError if I/O fails.
+        **Raises** BadBatch if the bytes do not continue this log. `wanted` then moves back
+        to the end of the last complete entry, because the partial entry may have come from
+        another member and may be wrong. **Raises** ConflictingEntries if the fetched
+        entries conflict with the local entries that follow them, and OSError if I/O fails.
         """
         assert self._new is not None
         assert not self.complete

@@ -3,8 +3,9 @@
 Invariants:
 - *The body is written first, and then the two copies of the header*, with a sync after each step. A
   crash before the header is durable leaves a file without a header, which the next startup removes.
-- *An older snapshot is removed only after the newer one and its name are durable.* `KEPT` snapshots
-  are retained, so that one bad file does not force a replay of the whole log.
+- *An older snapshot is removed only after the newer one and its name are durable.*
+  `KEPT` snapshots are retained, so that one bad file does not force a replay of the
+  whole log.
 - *Damage to a finished snapshot is corruption.* It is always reported and never silently skipped.
   The caller decides whether to use an older snapshot, which is possible if the log still reaches
   back to it.
