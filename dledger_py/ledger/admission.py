@@ -1,9 +1,9 @@
 """Decides which peer connections to accept, and stops a member that conflicts with its group.
 
 A member's settings or data directory may conflict with those of its group. Such a member stops
-until an operator resolves the conflict. A restart would fail in the same way, so the process exits
-with the code for invalid settings. If a restart could succeed and cause damage, a marker file in
-the data directory prevents it.
+until an operator resolves the conflict. Restarting does not help, so the process exits with the
+status for invalid settings. Where restarting would be unsafe, a marker file in the data directory
+blocks startup.
 
 See also: `duplicates`, `configured_peers` and `members`, which detect the conflicts.
 """
@@ -29,11 +29,11 @@ from dledger_py.storage.refusal import REFUSAL_NAME
 
 log = structlog.get_logger()
 
-NEW_GROUP_S: Final = 60.0
+NEW_GROUP_GRACE_S: Final = 60.0
 """How long a single-member group with a new data directory is considered new.
 
-If another member claims this member during that time, the group is assumed to have been started by
-mistake and not to be in use yet.
+During that time, a peer may connect whose settings list this member as part of a larger group. The
+single-member group is then assumed to be unused and to have been started by mistake.
 """
 
 _UNKNOWN_CHANNEL: Final = "asks for channel"  # Every release sends this exact text.
@@ -62,7 +62,7 @@ class Admission:
         if reason is None and (reason := members.directory_rejection(hello)):
             self.driver.found_unknown_directory(hello)
         if reason is None and (reason := members.contradiction(hello)):
-            self.contradicted(reason)
+            self.on_settings_conflict(reason)
         if reason is None and hello.channel == CHANNEL_FETCH and hello.sender not in members.names:
             reason = f"{hello.sender!r} requested the log, but is not a member of the group"
         if reason is not None:
@@ -81,9 +81,9 @@ class Admission:
             detail = f"{reason} ({peer} is connected to it)"
             self.driver.fail(already_running_error(config.node, config.data_dir, detail))
         elif is_settings_conflict(reason):
-            self.contradicted(reason)
+            self.on_settings_conflict(reason)
 
-    def contradicted(self, reason: str) -> None:
+    def on_settings_conflict(self, reason: str) -> None:
         """Handle a peer whose settings list different initial members.
 
         This member stops if its group is new. A member of an established group keeps running.
@@ -92,7 +92,9 @@ class Admission:
         config = members.config
         log.error("members.settings_differ", node=config.node, reason=reason)
         alone = members.names == (config.node,)
-        just_created = self.new_directory and trio.current_time() < self._started_at + NEW_GROUP_S
+        just_created = (
+            self.new_directory and trio.current_time() < self._started_at + NEW_GROUP_GRACE_S
+        )
         if members.is_new_group and (just_created or not alone):
             self.driver.fail(settings_differ(config.node, config.data_dir, reason, alone=alone))
 
@@ -109,12 +111,12 @@ def already_running_error(node: str, directory: str, detail: str) -> MemberRejec
         f"processes must not both vote as {node}. To turn this copy into a separate group, run: "
         f"dledger log rescue --accept-data-loss {directory}. If the other process uses the copy, "
         f"stop it, delete {directory}/{REFUSAL_NAME}, and start this member again",
-        lasting=True,
+        permanent=True,
     )
 
 
 def settings_differ(node: str, directory: str, detail: str, *, alone: bool) -> MemberRejected:
-    """Create the error for a member whose initial members differ from those of a peer.
+    """Create the error for a member whose list of initial members differs from a peer's list.
 
     `alone` means that this member has already started a single-member group.
     """
@@ -128,4 +130,4 @@ def settings_differ(node: str, directory: str, detail: str, *, alone: bool) -> M
             f"correct its settings and delete {directory}. To keep it separate, delete "
             f"{directory}/{REFUSAL_NAME} and correct the settings of the other members"
         )
-    return MemberRejected(message, lasting=alone)
+    return MemberRejected(message, permanent=alone)

@@ -64,8 +64,8 @@ _ROLE_NAMES: dict[raft.RoleName, RoleName] = {
 }
 
 
-STEP_DOWN_S = 2.0
-"""How long to wait for another member to take over. An up-to-date member needs milliseconds."""
+STEP_DOWN_TIMEOUT_S = 2.0
+"""How long to wait for another member to take over. A takeover usually takes milliseconds."""
 
 _TICK = raft.Tick()
 
@@ -103,7 +103,7 @@ class Driver:
         self._config = config
         self._core = core
         self._node = config.node
-        self._saved = (hard.term, hard.vote)
+        self._saved_term_and_vote = (hard.term, hard.vote)
         self._log = log
         self._tail = tail
         self._pending_proposals = pending_proposals
@@ -125,16 +125,16 @@ class Driver:
         self._committed = 0
         self._writes: list[Write] = []
         self._links_to_flush: dict[PeerLink, None] = {}
-        self._sent: raft.Message | None = None
-        self._sent_parts: Sequence[bytes | memoryview] = ()
+        self._last_message: raft.Message | None = None
+        self._last_message_parts: Sequence[bytes | memoryview] = ()
         self.view = RoleView(role="follower", term=hard.term, leader=None, ready=False)
         # The term and commit index of the first append that was received since startup.
         self._first_append: tuple[int, int] | None = None
         self._joining = True
         self.joined = trio.Event()
-        """An event that is set when `current` first becomes true."""
-        # The argument type is Any because each handler accepts only the effect type of its key.
-        self._performers: dict[type[raft.Effect], Callable[[Any], None]] = {
+        """An event that is set when this member has caught up after startup (see `current`)."""
+        # The argument type is Any because each handler accepts a different type of effect.
+        self._effect_handlers: dict[type[raft.Effect], Callable[[Any], None]] = {
             raft.Persist: self._persist,
             raft.Send: self._send,
             raft.Commit: self._commit,
@@ -185,11 +185,11 @@ class Driver:
 
     @property
     def current(self) -> bool:
-        """Whether this member has applied everything that was committed at its first leader
-        contact.
+        """Whether this member has caught up after startup.
 
-        A new leader knows the true commit index only after it has committed an entry from its own
-        term. This member must therefore also have applied an entry from that term.
+        The member must have applied every entry that was committed when it first heard from a
+        leader. A new leader knows the true commit index only after it has committed an entry from
+        its own term. This member must therefore also have applied an entry from that term.
         """
         if self.view.role == "leader":
             return self.view.ready
@@ -341,7 +341,7 @@ class Driver:
                 self._check_joined()
 
     def found(self, hello: Hello) -> None:
-        """Handle a new connection from a peer: record its details and connect back to it."""
+        """Record the metadata of a peer that has just connected, and connect back to that peer."""
         self._members.record_hello(hello)
         self._links.set_members(self._members.others())
         if hello.address:
@@ -357,7 +357,7 @@ class Driver:
 
         The local configuration may be out of date. If no leader is known, close the connections
         from the other members, so that they reconnect and send the latest configuration in their
-        hellos. This is done once for each unknown id.
+        hellos. The connections are closed only once for each unknown id.
         """
         unknown_peer = (hello.sender, hello.directory_id)
         if self._core.leader is None and unknown_peer != self._unknown_directory:
@@ -404,14 +404,14 @@ class Driver:
         if self._failure is not None:
             events.clear()
             return
-        performers = self._performers
+        handlers = self._effect_handlers
         self._processing = True
         try:
             while True:
                 while events:
                     self._event, self._body = events.popleft()
                     for effect in self._core.step(self._event):
-                        performers[type(effect)](effect)
+                        handlers[type(effect)](effect)
                 if self._core.configuration is not self._configuration:
                     self._use_configuration()
                 if self._links_to_flush or self._writes:
@@ -449,18 +449,18 @@ class Driver:
         """Update the members and their connections after the configuration has changed."""
         self._configuration = self._core.configuration
         index = self._core.log.configuration_index
-        for announced in self._members.use(self._configuration, index):
-            self._acceptor.close_connection(self._config.group, announced)
+        for added_member in self._members.use(self._configuration, index):
+            self._acceptor.close_connection(self._config.group, added_member)
         self._links.set_members(self._members.others())
         self._update_electability()
         self._on_members()
 
     async def step_down(self) -> None:
-        """Give up the leadership, and wait up to `STEP_DOWN_S` for the role to change."""
+        """Give up the leadership, and wait up to `STEP_DOWN_TIMEOUT_S` for the role to change."""
         stepped_down = self._stepped_down = trio.Event()
         self.post(raft.ElectableChanged(electable=False))
         if self.view.role == "leader":
-            with trio.move_on_after(STEP_DOWN_S):
+            with trio.move_on_after(STEP_DOWN_TIMEOUT_S):
                 await stepped_down.wait()
 
     # ---- effects
@@ -474,11 +474,11 @@ class Driver:
                 self._tail.truncate(effect.first)
             batch = self._encode(effect.entries)
             self._tail.extend(effect.entries, batch)
-        hard = None
-        if (effect.term, effect.vote) != self._saved:
-            self._saved = (effect.term, effect.vote)
-            hard = (effect.term, effect.vote, self._applier.target)
-        self._writes.append(Write(effect.write, hard, truncation, batch))
+        hard_state = None
+        if (effect.term, effect.vote) != self._saved_term_and_vote:
+            self._saved_term_and_vote = (effect.term, effect.vote)
+            hard_state = (effect.term, effect.vote, self._applier.target)
+        self._writes.append(Write(effect.write, hard_state, truncation, batch))
 
     def _encode(self, entries: tuple[raft.Entry, ...]) -> Batch:
         """Return the entries as a batch for the log writer.
@@ -497,13 +497,13 @@ class Driver:
 
     def _send(self, effect: raft.Send) -> None:
         message = effect.message
-        if message is not self._sent:  # Encode an append only once for all followers.
+        if message is not self._last_message:  # Encode an append only once for all followers.
             body = self._body_of(message) if type(message) is raft.AppendEntries else ()
-            self._sent = message
-            self._sent_parts = (encode_head(message, sum(map(len, body))), *body)
+            self._last_message = message
+            self._last_message_parts = (encode_head(message, sum(map(len, body))), *body)
         link = self._links.get(effect.to)
         if link is not None:  # The link may have been removed in the meantime.
-            link.send(self._sent_parts)
+            link.send(self._last_message_parts)
             self._links_to_flush[link] = None
 
     def _body_of(self, message: raft.AppendEntries) -> Sequence[bytes | memoryview]:
@@ -572,7 +572,7 @@ class Driver:
         try:
             self._entry_reader.tell_nowait(request)
         except (trio.WouldBlock, ActorDown):
-            return False  # The reader is overloaded after peer changes, or is stopping.
+            return False  # The reader is stopping, or its mailbox is full.
         return True
 
     def _fell_behind(self, effect: raft.FellBehind) -> None:
@@ -612,11 +612,11 @@ class Driver:
             self._update_view(RoleView(role="leader", term=term, leader=self._node, ready=True))
 
     def _update_view(self, view: RoleView) -> None:
-        before = self.view
-        if view == before:
+        previous_view = self.view
+        if view == previous_view:
             return
         self.view = view
-        if before.role == "leader" != view.role:
+        if previous_view.role == "leader" != view.role:
             self._stepped_down.set()
         if view.ready:
             self.joined.set()

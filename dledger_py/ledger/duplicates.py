@@ -4,11 +4,12 @@ Both processes have the name, the log and the votes that the member had when the
 both were accepted, they could vote for two different leaders in one term, and could acknowledge
 entries that only one of them has.
 
-A restarted member initially looks the same. It connects from a new process while its old connection
-may still appear to be open, for example after a power failure. To distinguish the two cases, the
-listener closes the older connection. If the older process is alive, it reconnects immediately with
-the same incarnation and remains the member, and the newer process is rejected. If it does not
-reconnect within `RECONNECT_TIMEOUT_S`, it is dead or unreachable, and the newer process takes over.
+At first, a restarted member looks like a duplicate. It connects from a new process while its old
+connection may still appear to be open, for example after a power failure. To distinguish the two
+cases, the listener closes the older connection. If the older process is alive, it reconnects
+immediately with the same incarnation (a random id chosen at startup), and the newer process is
+rejected. If the older process does not reconnect within `RECONNECT_TIMEOUT_S`, it is dead or
+unreachable, and the newer process takes over.
 
 Invariants:
 - A process is rejected only if the older process has reconnected *after* the check started and has
@@ -36,24 +37,25 @@ after a long-lived connection has closed.
 """
 
 QUICK_RECONNECT_TIMEOUT_S: Final = 0.05
-"""How long to wait for a process to reconnect if its connection has just closed by itself.
+"""How long to wait for a process to reconnect if the listener did not close its connection.
 
 A live process reconnects within a few milliseconds.
 """
 
 CLOSE_WAIT_S: Final = 0.1
-"""How long to wait for the older connection to close by itself before the listener closes it.
+"""How long the listener waits for the older connection to end before closing it.
 
 When a killed process is restarted, the listener may not have read the end of the old stream yet.
 """
 
-STAYS_OPEN_S: Final = 0.2
+LIVENESS_PERIOD_S: Final = 0.2
 """How long a connection must stay open to prove that its process is still alive."""
 
 _DUPLICATE_PREFIX: Final = "another process is "
 """The prefix of the rejection reason that is sent to a duplicate process.
 
-It is part of the protocol, because a member stops when it receives it.
+The prefix is part of the protocol, because a member stops when it receives a reason with this
+prefix.
 """
 
 PeerKey = tuple[str, str]
@@ -100,8 +102,8 @@ class PeerConnections:
     """Tracks the current incoming connection of each member."""
 
     _current: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
-    _former: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
-    """For each member, the last connection that closed by itself."""
+    _previous: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
+    """For each member, the last connection that ended without being replaced."""
     _checks: dict[PeerKey, _LivenessCheck] = field(factory=dict, init=False)
     _refused: dict[PeerKey, tuple[Process, Process]] = field(factory=dict, init=False)
     """For each member, the process that was kept and the last duplicate that was rejected."""
@@ -120,7 +122,7 @@ class PeerConnections:
         connection.ended_at = trio.current_time()
         was_current = self._current.get(key) is connection
         if was_current:
-            self._former[key] = self._current.pop(key)
+            self._previous[key] = self._current.pop(key)
         return was_current
 
     def clear(self) -> None:
@@ -140,7 +142,7 @@ class PeerConnections:
                 f"several processes claim to be {key[1]!r}, and a check for duplicates is in "
                 "progress"
             )
-        older = self._current.get(key) or self._just_ended(key)
+        older = self._current.get(key) or self._recently_ended_connection(key)
         if older is None or older.process == newer.process:
             return None
         if self._refused.get(key) != (older.process, newer.process):
@@ -157,12 +159,13 @@ class PeerConnections:
             older.scope.cancel()
         self._current[key] = connection
 
-    def _just_ended(self, key: PeerKey) -> PeerConnection | None:
-        former = self._former.get(key)
-        recent = (
-            former is not None and trio.current_time() < former.ended_at + QUICK_RECONNECT_TIMEOUT_S
+    def _recently_ended_connection(self, key: PeerKey) -> PeerConnection | None:
+        previous = self._previous.get(key)
+        is_recent = (
+            previous is not None
+            and trio.current_time() < previous.ended_at + QUICK_RECONNECT_TIMEOUT_S
         )
-        return former if recent else None
+        return previous if is_recent else None
 
     async def _check_liveness(
         self, key: PeerKey, older: PeerConnection, newer: Process
@@ -183,7 +186,7 @@ class PeerConnections:
             del self._checks[key]
         if not check.reconnected.is_set():
             return None
-        await trio.sleep(STAYS_OPEN_S)
+        await trio.sleep(LIVENESS_PERIOD_S)
         current = self._current.get(key)
         return (
             current.process

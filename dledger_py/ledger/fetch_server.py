@@ -45,7 +45,10 @@ from dledger_py.storage.snapshots import NO_SNAPSHOT
 log = structlog.get_logger()
 
 FETCHERS_MAX = 2
-"""The maximum number of concurrent fetches. More would only share the same rate and use memory."""
+"""The maximum number of concurrent fetches.
+
+All fetches share one rate limit, so allowing more would use more memory without adding throughput.
+"""
 
 IDLE_S = 30.0
 """The timeout after which a connection is closed if the peer sends no request or reads no data."""
@@ -75,11 +78,11 @@ class FetchServer:
     _driver: Driver
     _config: LedgerConfig
     _host: Host
-    _pace: FetchRateLimiter = field(init=False)
+    _rate_limiter: FetchRateLimiter = field(init=False)
     _fetchers: int = field(default=0, init=False)
 
-    @_pace.default
-    def _configured_pace(self) -> FetchRateLimiter:
+    @_rate_limiter.default
+    def _default_rate_limiter(self) -> FetchRateLimiter:
         return FetchRateLimiter(self._config.fetch_max_bytes_per_s)
 
     async def serve(self, hello: Hello, stream: FrameStream) -> None:
@@ -102,7 +105,7 @@ class FetchServer:
                 if request is None:
                     break
                 head, body = encode_fetch_response(await self._respond(decode_request(*request)))
-                await self._pace.wait(len(body))
+                await self._rate_limiter.wait(len(body))
                 with trio.move_on_after(IDLE_S) as timeout:
                     await stream.send(head, body)
                 if timeout.cancelled_caught:
@@ -126,8 +129,8 @@ class FetchServer:
         except LookupError as error:
             return Unavailable(reason=str(error))
         except (Corrupt, OSError) as error:
-            # Other readers of this entry will stop or repair this member. The fetching member tries
-            # another peer.
+            # The fetching member will try another peer. This member is stopped or repaired when
+            # another component reads the damaged entry.
             log.warning("fetch.read_failed", reason=str(error))
             return Unavailable(reason=f"the requested data could not be read: {error}")
 

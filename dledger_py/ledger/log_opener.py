@@ -28,8 +28,8 @@ from dledger_py.storage import (
     RecoveryResult,
     WrongIdentity,
     is_marked_for_replacement,
+    read_refusal_file,
     recover,
-    refusal_note,
     want_installation,
 )
 
@@ -44,7 +44,7 @@ class LogOpener:
     files: FileSystem
     host: Host
     on_delay: Callable[[], None]
-    """Called before data is fetched from other members, which may take a long time."""
+    """A callback that runs before data is fetched from other members, which can be slow."""
 
     async def open(self) -> RecoveryResult:
         """Lock the data directory, and return its recovered and intact contents.
@@ -56,9 +56,9 @@ class LogOpener:
         """
         node, directory = self.config.node, self.config.data_dir
         try:
-            refusal = await self.host.run_in_thread(refusal_note, self.files, directory)
+            refusal = await self.host.run_in_thread(read_refusal_file, self.files, directory)
             if refusal is not None:
-                raise MemberRejected(refusal, lasting=False)
+                raise MemberRejected(refusal, permanent=False)
             recovered = await self._recover()
         except (Corrupt, WrongIdentity, DirectoryInUse, OSError) as error:
             raise FailStop(f"the data directory of {node} cannot be opened: {error}") from error
@@ -121,14 +121,14 @@ class LogOpener:
             terms=local_log.terms,
             previous_term=local_log.start.term,
         )
-        newest = recovered.configurations[-1][1] if recovered.configurations else None
-        others = FetchSources.of(self.config, recovered.directory_id.number, newest)
+        latest_configuration = recovered.configurations[-1][1] if recovered.configurations else None
+        others = FetchSources.of(self.config, recovered.directory_id.number, latest_configuration)
         await self.host.run_in_thread(recovered.close)
         self.on_delay()
         await self._new_installer(identity, others, view).run()
 
     def _new_installer(
-        self, identity: Identity, others: FetchSources, replaced: LogView | int
+        self, identity: Identity, others: FetchSources, local_log: LogView | int
     ) -> LogInstaller:
         return LogInstaller(
             config=self.config,
@@ -136,5 +136,5 @@ class LogOpener:
             files=self.files,
             host=self.host,
             others=others,
-            of=replaced,
+            local_log=local_log,
         )

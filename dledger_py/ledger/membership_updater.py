@@ -1,9 +1,9 @@
-"""Records the members' details in the log and promotes learners, while this member is the leader.
+"""Records member metadata in the log and promotes learners, while this member is the leader.
 
-Changes are made one at a time, and rejected changes are retried. A learner is promoted once its
-data directory id is in the log (see `members`) and it has caught up, unless it is a permanent
-learner. In a new group, the details of all initial members are recorded in one entry. Members that
-do not connect within `INITIAL_MEMBERS_S` are recorded later.
+Changes are made one at a time, and rejected changes are retried. Unless a learner is permanent, it
+is promoted once it has caught up and its data directory id is in the log (see `members`). In a new
+group, the metadata of all initial members is recorded in one entry. Members that do not connect
+within `INITIAL_MEMBERS_TIMEOUT_S` are recorded later.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ POLL_INTERVAL_S: Final = 0.1
 
 _NEVER: Final = float("inf")
 
-INITIAL_MEMBERS_S: Final = 5.0
+INITIAL_MEMBERS_TIMEOUT_S: Final = 5.0
 """How long the first leader of a group waits for the initial members to connect."""
 
 
@@ -42,7 +42,7 @@ class MembershipUpdater(SupervisedTask):
     _leader_since: float = field(default=_NEVER, init=False)
 
     def wake(self) -> None:
-        """Wake the task, because the role, the configuration or a member's details have changed."""
+        """Wake the task after a change to the role, the configuration or a member's metadata."""
         self._changed.set()
 
     async def work(self) -> None:
@@ -68,24 +68,26 @@ class MembershipUpdater(SupervisedTask):
                 log.info("members.changed", **_log_fields(change))
 
     def _must_poll(self) -> bool:
-        """Check whether the task must poll, because a change may become due without an event."""
+        """Check whether the task must poll, because no event signals that a change is ready."""
         members = self.members
         return bool(members.learners) or bool(members.outdated_details())
 
-    def _may_describe(self) -> bool:
+    def _may_record_metadata(self) -> bool:
         members = self.members
-        deadline = self._leader_since + INITIAL_MEMBERS_S
+        deadline = self._leader_since + INITIAL_MEMBERS_TIMEOUT_S
         return members.completed or members.all_voters_connected or trio.current_time() >= deadline
 
     def _next_change(self) -> Describe | Promote | None:
         if self.members.changing:
             return None
         outdated = self.members.outdated_details()
-        if outdated and self._may_describe():
+        if outdated and self._may_record_metadata():
             return Describe(details=tuple((node, encode(details)) for node, details in outdated))
         for name in self.members.learners:
-            known = self.members.directory_id_of(name) and not self.members.stays_learner(name)
-            if known and self.driver.is_caught_up(name):
+            may_promote = self.members.directory_id_of(name) and not self.members.stays_learner(
+                name
+            )
+            if may_promote and self.driver.is_caught_up(name):
                 return Promote(node=NodeId(name))
         return None
 

@@ -57,11 +57,11 @@ UNIDENTIFIED_MAX = 64
 Identified connections need no limit, because there is only one for each member of a group.
 """
 
-REPEATED_S = 60.0
-"""The period in which repeated rejections of a machine for one reason are logged at DEBUG level."""
+REJECTION_LOG_INTERVAL_S = 60.0
+"""How long repeats of a rejection (same machine and reason) are logged only at DEBUG level."""
 
-REFUSALS_KEPT = 64
-"""The number of logged rejections to remember. When it is reached, all of them are forgotten."""
+REJECTION_HISTORY_MAX = 64
+"""The number of logged rejections to remember. The history is cleared when it reaches this size."""
 
 
 class Receiver(Protocol):
@@ -92,7 +92,7 @@ class RequestServer:
 
 
 @frozen
-class _Identified:
+class _IdentifiedConnection:
     """A connection that has sent a valid hello."""
 
     sock: Socket
@@ -105,7 +105,7 @@ class _Identified:
 
 
 @frozen(eq=False)
-class _Unidentified:
+class _UnidentifiedConnection:
     """A connection that has not sent its hello yet."""
 
     remote: str
@@ -135,7 +135,7 @@ class PeerListener:
         self._buffer = memoryview(mmap(-1, RECEIVE_BYTES, MAP_PRIVATE))  # allocated lazily
         self._connections = PeerConnections()
         self._request_scopes: dict[trio.CancelScope, str] = {}  # The values are group names.
-        self._unidentified: list[_Unidentified] = []  # oldest first
+        self._unidentified: list[_UnidentifiedConnection] = []  # oldest first
         # The time at which each (machine, reason) pair was last logged.
         self._refusals: dict[tuple[str, str], float] = {}
 
@@ -153,7 +153,7 @@ class PeerListener:
             self._connections.clear()
 
     def close_group(self, group: str) -> None:
-        """Close all connections of `group`. Its receiver gets no further calls, not even `lost`."""
+        """Close all connections of `group`, without calling any further `Receiver` method."""
         self._connections.close_group(group)
         for scope, scope_group in self._request_scopes.items():
             if scope_group == group:
@@ -181,16 +181,18 @@ class PeerListener:
                 self._log_refusal(str(address), "too many connections")
                 sock.close()
                 continue
-            accepted = _Unidentified(str(address), trio.current_time(), trio.CancelScope())
-            self._unidentified.append(accepted)
-            nursery.start_soon(self._serve, sock, accepted)
+            connection = _UnidentifiedConnection(
+                str(address), trio.current_time(), trio.CancelScope()
+            )
+            self._unidentified.append(connection)
+            nursery.start_soon(self._serve, sock, connection)
 
     def _make_room(self, remote: str) -> bool:
-        """Close one unidentified connection to make room for a new one, and return whether it did.
+        """Close one unidentified connection to make room for a new connection, if possible.
 
-        The oldest connection from the machine with the most connections is closed. It is kept if
-        the new connection comes from the same machine and the old one may be about to send its
-        hello.
+        The connection to close is the oldest one from the machine with the most connections. If it
+        was accepted only recently, its hello may be about to arrive. In that case, if the new
+        connection comes from the same machine, close nothing and return False.
         """
         counts = Counter(_machine(waiting.remote) for waiting in self._unidentified)
         ((machine, _),) = counts.most_common(1)
@@ -203,17 +205,17 @@ class PeerListener:
         oldest.scope.cancel()
         return True
 
-    async def _serve(self, sock: Socket, accepted: _Unidentified) -> None:
-        identified: _Identified | None = None
-        remote = accepted.remote
+    async def _serve(self, sock: Socket, connection: _UnidentifiedConnection) -> None:
+        identified: _IdentifiedConnection | None = None
+        remote = connection.remote
         try:
             try:
                 prepare(sock)
-                with accepted.scope:
+                with connection.scope:
                     identified = await self._wait_hello(sock)
             finally:
-                if not accepted.scope.cancel_called:
-                    self._unidentified.remove(accepted)
+                if not connection.scope.cancel_called:
+                    self._unidentified.remove(connection)
             if identified is not None:
                 await self._read(identified, remote)
         except PeerFrameError as error:
@@ -238,15 +240,15 @@ class PeerListener:
         machine = _machine(remote)
         now = trio.current_time()
         logged_at = self._refusals.get((machine, reason))
-        if logged_at is not None and now < logged_at + REPEATED_S:
+        if logged_at is not None and now < logged_at + REJECTION_LOG_INTERVAL_S:
             log.debug("peer.refused", remote=remote, reason=reason)
             return
-        if len(self._refusals) >= REFUSALS_KEPT:
+        if len(self._refusals) >= REJECTION_HISTORY_MAX:
             self._refusals.clear()
         self._refusals[machine, reason] = now
         log.warning("peer.refused", remote=remote, reason=reason)
 
-    async def _wait_hello(self, sock: Socket) -> _Identified | None:
+    async def _wait_hello(self, sock: Socket) -> _IdentifiedConnection | None:
         """Wait for the hello. Return None if the peer closes the connection first."""
         reader = FrameReader()
         frames: list[tuple[bytes, bytes]] = []
@@ -259,12 +261,12 @@ class PeerListener:
             while self._receive(sock, reader, frames):
                 if frames:
                     hello = decode_hello(*frames.pop(0))
-                    return _Identified(sock, reader, hello, frames, names)
+                    return _IdentifiedConnection(sock, reader, hello, frames, names)
                 await self._host.wait_readable(sock)
             return None
         raise PeerFrameError(f"the peer did not send a hello within {HELLO_TIMEOUT_S:g} s")
 
-    async def _read(self, identified: _Identified, remote: str) -> None:
+    async def _read(self, identified: _IdentifiedConnection, remote: str) -> None:
         """If the hello is accepted, read from the connection until it closes or is replaced."""
         sock, hello, names = identified.sock, identified.hello, identified.names
         reader, frames = identified.reader, identified.frames
@@ -283,7 +285,7 @@ class PeerListener:
             return
         peer = hello.sender
         key = (hello.group, peer)
-        # This task serves only one group.
+        # This task serves only one group, so all of its log events can carry the group name.
         structlog.contextvars.bind_contextvars(group=hello.group)
         connection = PeerConnection(Process(hello.incarnation, _machine(remote)), hello)
         if (reason := await self._connections.refusal(key, connection)) is not None:

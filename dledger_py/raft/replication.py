@@ -14,7 +14,7 @@ See also: follower_log.py for the follower's side, and rules.py for the handling
 from typing import TYPE_CHECKING
 
 from dledger_py.raft import far_behind
-from dledger_py.raft.progress import SERVED, FollowerProgress, ProgressState
+from dledger_py.raft.progress import REPLICATING_STATES, FollowerProgress, ProgressState
 from dledger_py.raft.roles import Leader
 from dledger_py.raft.types import (
     AppendEntries,
@@ -62,7 +62,7 @@ def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
     """Send entries that were read from disk, if they are still needed and still in the log."""
     progress = leader.followers.get(event.peer)
     if progress is None or not progress.reading or event.first != progress.reading:
-        # The read started before the follower was probed, and a newer read may be in progress.
+        # The read started before the follower was probed, so its result is obsolete.
         return
     progress.reading = 0
     entries = event.entries
@@ -80,14 +80,14 @@ def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
 
 
 def send_heartbeats(raft: "Raft", leader: Leader) -> None:
-    """Send a heartbeat to each follower that is idle or has an outdated commit index."""
+    """Send a heartbeat to each follower that is due for one or has an outdated commit index."""
     for progress in leader.followers.values():
         heartbeat_due = raft.now - progress.sent_at >= raft.config.heartbeat_ticks
         if heartbeat_due:
             send_heartbeat(raft, leader, progress)
             if progress.state is ProgressState.CATCHING_UP:
                 send_more(raft, leader, progress)
-        elif progress.commit_sent < raft.commit and progress.state in SERVED:
+        elif progress.commit_sent < raft.commit and progress.state in REPLICATING_STATES:
             send_heartbeat(raft, leader, progress)
 
 
@@ -112,7 +112,7 @@ def send_heartbeat(raft: "Raft", leader: Leader, progress: FollowerProgress) -> 
 def has_room(raft: "Raft", progress: FollowerProgress) -> bool:
     """Check whether the follower's window has room for another append with entries."""
     return (
-        progress.state in SERVED
+        progress.state in REPLICATING_STATES
         and not progress.reading
         and len(progress.in_flight) < progress.window
         and progress.in_flight_bytes < raft.config.window_bytes
@@ -155,9 +155,7 @@ def new_append(
 
 
 def send(raft: "Raft", progress: FollowerProgress, message: AppendEntries | TooFarBehind) -> None:
-    """Send a message immediately, so that replication runs in parallel with the leader's disk
-    write.
-    """
+    """Send a message immediately, without waiting for the leader's own disk write."""
     progress.sent_at = raft.now
     if type(message) is AppendEntries:
         progress.commit_sent = message.commit

@@ -77,7 +77,7 @@ from dledger_py.storage.scan import (
     find_segments,
     log_bytes,
     read_at,
-    walks,
+    walk_segment,
 )
 from dledger_py.storage.snapshot_format import (
     HEADER_BLOCK_BYTES,
@@ -93,18 +93,19 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-ATTEMPTS: Final = 5
-"""The number of attempts to make when files are trimmed during the copy. A running member trims one
-old file for each new file that it creates.
+ATTEMPTS_MAX: Final = 5
+"""The maximum number of attempts to copy a log whose files are being trimmed.
+
+A running member trims one old file for each new file that it creates.
 """
 
 
 class NotBackedUp(Exception):
-    """Refused: nothing was copied, or the copy is not a valid backup."""
+    """The backup was refused. Nothing was copied, or the copy is not a valid backup."""
 
 
 class NotEmpty(Exception):
-    """Refused: the target directory is not empty. Nothing was changed."""
+    """The operation was refused because the target directory is not empty. Nothing was changed."""
 
 
 @frozen(kw_only=True)
@@ -257,10 +258,10 @@ def _difference(
         return "it is missing"
     digest, size = sha256(), 0
     try:
-        while piece := file.pread(SCAN_BYTES, size):
-            digest.update(piece)
-            size += len(piece)
-            progress.advance(len(piece))
+        while chunk := file.pread(SCAN_BYTES, size):
+            digest.update(chunk)
+            size += len(chunk)
+            progress.advance(len(chunk))
     except OSError as error:
         return f"reading from the disk failed: {error}"
     finally:
@@ -281,10 +282,10 @@ class _Target:
     _digest: _Hash = field(init=False, factory=sha256)
     _size: int = field(init=False, default=0)
 
-    def write(self, piece: bytes | memoryview) -> None:
-        self._file.pwrite(piece, self._size)
-        self._digest.update(piece)
-        self._size += len(piece)
+    def write(self, chunk: bytes | memoryview) -> None:
+        self._file.pwrite(chunk, self._size)
+        self._digest.update(chunk)
+        self._size += len(chunk)
 
     def finish(self) -> BackupFile:
         """Sync and close the file. The caller must sync the directory."""
@@ -309,21 +310,23 @@ class _BackupJob:
     _configuration: bytes | None = field(init=False, default=None)
 
     def run(self, keep_waiting: Callable[[], bool], *, whole: bool) -> BackupResult:
-        written = self._retry_if_trimmed(self._last_written)
-        while (committed := self._retry_if_trimmed(self._committed)) < written and self._running:
+        written_index = self._retry_if_trimmed(self._last_written_index)
+        while (
+            committed := self._retry_if_trimmed(self._commit_index)
+        ) < written_index and self._running:
             if not keep_waiting():
                 break
         if not (committed or whole):
             raise NotBackedUp(f"{self._directory}: no entry is known to be committed")
         self._begin()
-        limit = max(committed, written) if whole else committed
+        limit = max(committed, written_index) if whole else committed
         manifest = self._retry_if_trimmed(lambda: self._copy(limit, committed))
         self._finish(manifest)
-        return BackupResult(manifest=manifest, left_out=max(0, written - manifest.end.index))
+        return BackupResult(manifest=manifest, left_out=max(0, written_index - manifest.end.index))
 
     def _retry_if_trimmed(self, operation: Callable[[], T]) -> T:
         """Call `operation`, and retry if the running member trims a file that was just listed."""
-        for _attempt in range(ATTEMPTS):
+        for _attempt in range(ATTEMPTS_MAX):
             try:
                 return operation()
             except FileNotFoundError:
@@ -335,24 +338,24 @@ class _BackupJob:
 
     # -- finding the last entry to copy
 
-    def _last_written(self) -> int:
+    def _last_written_index(self) -> int:
         """Return the index of the last intact entry that is currently on disk."""
-        found = self._segments()
-        file = self._files.open(found[-1].path)
-        end = found[-1].header.before
+        segments = self._segments()
+        file = self._files.open(segments[-1].path)
+        end = segments[-1].header.before
         try:
             buffer = memoryview(bytearray(SCAN_BYTES))
-            for walked, _view, _offset, _bad in walks(file, end.position, end, buffer):
-                end = walked.end
+            for walk_result, _view, _offset, _bad in walk_segment(file, end.position, end, buffer):
+                end = walk_result.end
         finally:
             file.close()
         return end.index
 
-    def _committed(self) -> int:
+    def _commit_index(self) -> int:
         return max(self._hard_record().state.commit, self._newest_snapshot(None))
 
     def _hard_record(self) -> HardRecord:
-        for _attempt in range(ATTEMPTS):
+        for _attempt in range(ATTEMPTS_MAX):
             try:
                 return read_hard_state(self._files, self._directory)
             except Corrupt:
@@ -382,19 +385,19 @@ class _BackupJob:
 
     def _segments(self) -> list[ScannedSegment]:
         names = self._files.list(self._directory)
-        found = find_segments(self._files, self._directory, names)
-        if self._running and found and isinstance(found[-1], Corrupt):
-            del found[-1]  # The segment is still being created and has no entries.
-        good = []
-        for segment in found:
+        scanned_segments = find_segments(self._files, self._directory, names)
+        if self._running and scanned_segments and isinstance(scanned_segments[-1], Corrupt):
+            del scanned_segments[-1]  # The segment is still being created and has no entries.
+        segments = []
+        for segment in scanned_segments:
             if isinstance(segment, Corrupt):
                 raise segment
-            good.append(segment)
-        if not good:
+            segments.append(segment)
+        if not segments:
             raise NoLog(
                 f"{self._directory}: the directory contains no log ({segment_name(0)} is missing)"
             )
-        return good
+        return segments
 
     # -- copying
 
@@ -408,15 +411,15 @@ class _BackupJob:
         snapshot = self._newest_snapshot(limit)
         if snapshot:
             self._copy_snapshot(f"{SNAPSHOTS_NAME}/{snapshot_name(snapshot)}")
-        found = self._segments()
-        self._progress.begin("copying", log_bytes(self._files, found))
-        start = end = found[0].header.before
-        for segment in found:
-            if segment is not found[0] and segment.header.before.index >= limit:
+        segments = self._segments()
+        self._progress.begin("copying", log_bytes(self._files, segments))
+        start = end = segments[0].header.before
+        for segment in segments:
+            if segment is not segments[0] and segment.header.before.index >= limit:
                 break
             check_continues(segment, end)
-            end = self._copy_segment(segment, limit, starts_log=segment is found[0])
-            if end.index < limit and segment is found[-1]:
+            end = self._copy_segment(segment, limit, starts_log=segment is segments[0])
+            if end.index < limit and segment is segments[-1]:
                 reason = f"the log ends with entry {end.index}, but {limit} is committed"
                 raise Corrupt(segment.path, 0, reason)
         if start.index:
@@ -445,22 +448,24 @@ class _BackupJob:
         file = self._files.open(segment.path)
         try:
             buffer = memoryview(bytearray(SCAN_BYTES))
-            for walked, view, _offset, bad in walks(file, segment.start, before, buffer):
-                size, end = _up_to(limit, walked, view, end)
+            for walk_result, view, _offset, bad in walk_segment(
+                file, segment.start, before, buffer
+            ):
+                size, end = _up_to(limit, walk_result, view, end)
                 target.write(view[:size])
                 self._progress.advance(size)
-                self._note_configurations(walked, view, size)
+                self._record_configurations(walk_result, view, size)
                 if end.index == limit:
                     break
                 if bad is not None and segment.has_successor:
                     raise Corrupt(segment.path, bad.at, bad.reason)
         finally:
             file.close()
-        self._done(target)
+        self._finish_file(target)
         return end
 
-    def _note_configurations(self, walked: Walk, view: memoryview, size: int) -> None:
-        for _index, _term, kind, start, stop in walked.entries:
+    def _record_configurations(self, walk_result: Walk, view: memoryview, size: int) -> None:
+        for _index, _term, kind, start, stop in walk_result.entries:
             if kind == KIND_CONFIG and stop <= size:
                 self._configuration = bytes(view[start + ENTRY_HEADER_BYTES : stop])
 
@@ -474,11 +479,11 @@ class _BackupJob:
             target.write(block)
             self._progress.begin("copying the snapshot", header.body_bytes)
             at = crc = 0
-            while piece := read_at(
+            while chunk := read_at(
                 file, min(SCAN_BYTES, header.body_bytes - at), HEADER_BLOCK_BYTES + at
             ):
-                target.write(piece)
-                at, crc = at + len(piece), crc32c(piece, crc)
+                target.write(chunk)
+                at, crc = at + len(chunk), crc32c(chunk, crc)
                 self._progress.update(at)
         finally:
             file.close()
@@ -488,13 +493,13 @@ class _BackupJob:
                 HEADER_BLOCK_BYTES,
                 "the length or CRC of the snapshot body does not match its header",
             )
-        self._done(target)
+        self._finish_file(target)
 
     def _copy_start_configuration(self) -> None:
         index, payload = read_start_configuration(self._files, self._directory)
         target = self._create(configuration_name(index))
         target.write(encode_configuration(index, payload))
-        self._done(target)
+        self._finish_file(target)
         if self._configuration is None:
             self._configuration = payload
 
@@ -509,7 +514,7 @@ class _BackupJob:
     def _create(self, name: str) -> _Target:
         return _Target(name, self._files.create(f"{self._to}/{name}"))
 
-    def _done(self, target: _Target) -> None:
+    def _finish_file(self, target: _Target) -> None:
         file = target.finish()
         self._copied.append(file)
         self._on_file(file)
@@ -537,7 +542,7 @@ class _BackupJob:
 
 
 def _header_block(header: SegmentHeader, *, starts_log: bool) -> bytes:
-    """Return the header block of an empty segment, so that the result never varies over time."""
+    """Return the header block as it would be for an empty segment, so that it is deterministic."""
     before = header.before
     watermark = Watermark(0, before.position, before.index, before.term)
     block = bytearray(encode_header_block(header, watermark))
@@ -548,9 +553,9 @@ def _header_block(header: SegmentHeader, *, starts_log: bool) -> bytes:
     return bytes(block)
 
 
-def _up_to(limit: int, walked: Walk, view: memoryview, before: End) -> tuple[int, End]:
-    """Return the size of the walked entries up to index `limit`, and the log's end after them."""
-    if walked.end.index <= limit:
-        return walked.at, walked.end
-    index, term, _kind, start, stop = walked.entries[limit - before.index - 1]
+def _up_to(limit: int, walk_result: Walk, view: memoryview, before: End) -> tuple[int, End]:
+    """Return the total size of the verified entries up to index `limit`, and their end."""
+    if walk_result.end.index <= limit:
+        return walk_result.at, walk_result.end
+    index, term, _kind, start, stop = walk_result.entries[limit - before.index - 1]
     return stop, End(index, term, before.position + stop, entry_crc(view[start:stop]))

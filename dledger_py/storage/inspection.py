@@ -1,11 +1,12 @@
 """Inspects a stopped member's directory and explains any damage that it finds.
 
 Inspection changes nothing, and reaches the same conclusion as the next startup (`recovery`),
-because both use `scan`. Damage is what startup would reject, and a torn tail is what startup would
-remove. Startup stops at the first damage. `inspect` continues with the following segments, using
-each segment's own header as the starting point, so that an operator can see the full extent.
+because both use `scan`. A problem is reported as damage if it would make startup fail, and as a
+torn tail if startup would remove the affected bytes. Startup stops at the first damage. `inspect`
+continues with the following segments, using each segment's header as the starting point, so that an
+operator can see the full extent of the damage.
 
-Memory use is bounded: one buffer in total, and one summary and a few findings per segment.
+Memory use is bounded by one read buffer, plus one summary and a few findings per segment.
 
 See also: `dledger_py.cli.log_commands` displays the results.
 """
@@ -58,17 +59,17 @@ from dledger_py.storage.scan import (
     newest_watermark,
     read_at,
     scan_segment,
-    walks,
+    walk_segment,
 )
 
 
 class NoLog(Exception):
-    """Refused: the directory does not exist or contains no log."""
+    """The directory does not exist or contains no log."""
 
 
 class Severity(Enum):
     NOTE = "note"  # The next startup fixes this without losing data.
-    TORN = "torn tail"  # The next startup removes this. It was never acknowledged as durable.
+    TORN = "torn tail"  # The next startup removes these unacknowledged bytes.
     DAMAGE = "damage"  # The next startup fails.
 
 
@@ -87,7 +88,7 @@ class Finding:
 
 @frozen(kw_only=True)
 class SegmentSummary:
-    """One segment file. The end values refer to the readable entries at the start of the file."""
+    """A summary of one segment file. It describes only the entries before any damage."""
 
     file: str
     size_bytes: int
@@ -163,14 +164,14 @@ def dump(
 ) -> Iterator[DumpedEntry]:
     """Yield the verified entries of a stopped member, from `first_index` to the end of the log.
 
-    **Raises** Corrupt at the first unreadable entry. Use `inspect` to find out whether that is
-    damage or a torn tail. It also raises the same errors as `inspect`.
+    **Raises** Corrupt at the first unreadable entry. Use `inspect` to find out whether the cause is
+    damage or a torn tail. This function also raises the same errors as `inspect`.
     """
     with _locked_directory(files, directory) as names:
-        found = find_segments(files, directory, names)
+        segments = find_segments(files, directory, names)
         before: End | None = None
-        for at, segment in enumerate(found):
-            following = found[at + 1] if at + 1 < len(found) else None
+        for at, segment in enumerate(segments):
+            following = segments[at + 1] if at + 1 < len(segments) else None
             if isinstance(segment, Corrupt):
                 if following is None and _may_be_unfinished(files, segment):
                     return
@@ -217,9 +218,9 @@ def _entries(
 ) -> Iterator[tuple[DumpedEntry, End]]:
     buffer = memoryview(bytearray(SCAN_BYTES))
     end = segment.header.before
-    for walked, view, _offset, bad in walks(file, segment.start, end, buffer):
+    for walk_result, view, _offset, bad in walk_segment(file, segment.start, end, buffer):
         position = end.position
-        for index, term, kind, start, stop in walked.entries:
+        for index, term, kind, start, stop in walk_result.entries:
             crc = ENTRY_HEADER.unpack_from(view, start)[8]
             body = start + ENTRY_HEADER_BYTES
             entry = DumpedEntry(
@@ -232,7 +233,7 @@ def _entries(
                 preview=bytes(view[body : min(stop, body + preview_bytes)]),
             )
             yield entry, End(index, term, position + stop, crc)
-        end = walked.end
+        end = walk_result.end
         if bad is not None and not is_zero(file, bad.at):
             raise Corrupt(
                 file.path, bad.at, bad.reason, "Run `dledger log verify` for an explanation"
@@ -240,7 +241,7 @@ def _entries(
 
 
 def _may_be_unfinished(files: FileSystem, damage: Corrupt) -> bool:
-    """Check whether the last file's unreadable header may be due to a crash while creating it."""
+    """Check whether a crash during file creation could explain the last file's bad header."""
     if damage.advice == ADVICE_UPGRADE:
         return False
     file = files.open(damage.file)
@@ -263,30 +264,34 @@ class _Inspector:
     _configuration: bytes | None = field(init=False, default=None)
 
     def run(self) -> Inspection:
-        found = find_segments(self._files, self._directory, self._names)
-        unfinished_segment = self._unfinished_segment(found)
+        segments = find_segments(self._files, self._directory, self._names)
+        unfinished_segment = self._unfinished_segment(segments)
         if unfinished_segment is not None:
-            del found[-1]
-        readable = [segment for segment in found if isinstance(segment, ScannedSegment)]
-        record = self._hard_state(anything=bool(found), unfinished_segment=unfinished_segment)
+            del segments[-1]
+        readable = [segment for segment in segments if isinstance(segment, ScannedSegment)]
+        record = self._hard_state(
+            has_segments=bool(segments), unfinished_segment=unfinished_segment
+        )
         identity = record.identity if record is not None else None
         if identity is None and readable:
             identity = readable[0].header.identity
-        self._trimmed(readable)
+        self._check_trimmed_files(readable)
         self._progress.begin("verifying", log_bytes(self._files, readable))
-        claims = (watermark for segment in readable for watermark in segment.watermarks)
-        watermark = max(claims, key=lambda watermark: watermark.seq, default=Watermark(0, 0, 0, 0))
+        watermarks = (watermark for segment in readable for watermark in segment.watermarks)
+        watermark = max(
+            watermarks, key=lambda watermark: watermark.seq, default=Watermark(0, 0, 0, 0)
+        )
         commit = record.state.commit if record is not None else 0
-        starts_late = bool(readable) and readable[0].start_marks > 0
-        end: End | None = readable[0].header.before if starts_late else EMPTY
-        for segment in found:
+        is_trimmed = bool(readable) and readable[0].start_marks > 0
+        end: End | None = readable[0].header.before if is_trimmed else EMPTY
+        for segment in segments:
             if isinstance(segment, Corrupt):
-                self._damaged(segment, None)
+                self._report_damage(segment, None)
                 end = None
                 continue
-            is_last = segment is found[-1]
-            self._identity_of(segment, identity)
-            end = self._segment(
+            is_last = segment is segments[-1]
+            self._check_identity(segment, identity)
+            end = self._check_segment(
                 segment, end, watermark, None if not is_last else (commit, unfinished_segment)
             )
         return Inspection(
@@ -300,33 +305,34 @@ class _Inspector:
 
     # -- one segment
 
-    def _segment(
+    def _check_segment(
         self,
         segment: ScannedSegment,
         before: End | None,
         watermark: Watermark,
         last: tuple[int, int | None] | None,
     ) -> End | None:
-        """Check one segment, and return its end, or None if that is unknown.
+        """Check one segment, and return its end, or None if the end is unknown.
 
-        For the last segment, `last` is the commit hint and the start of any unfinished segment.
+        For the last segment, `last` contains the saved commit index and the start position of any
+        unfinished segment.
         """
         findings_before = len(self._findings)
         if before is not None:
             try:
                 check_continues(segment, before)
             except Corrupt as error:
-                self._damaged(error, segment.header.before.index + 1)
+                self._report_damage(error, segment.header.before.index + 1)
         scan = LogScan(watermark, segment.header.before)
         file = self._files.open(segment.path)
         try:
             size = file.size()
-            whole = self._survey(file, segment, scan, last)
+            is_intact = self._scan_entries(file, segment, scan, last)
         finally:
             file.close()
         if scan.configurations:
             self._configuration = scan.configurations[-1][1]
-        self._header_notes(segment, is_last=last is not None)
+        self._check_header(segment, is_last=last is not None)
         self._summaries.append(
             SegmentSummary(
                 file=segment.path,
@@ -343,9 +349,9 @@ class _Inspector:
                 findings=tuple(self._findings[findings_before:]),
             )
         )
-        return scan.end if whole else None
+        return scan.end if is_intact else None
 
-    def _survey(
+    def _scan_entries(
         self,
         file: File,
         segment: ScannedSegment,
@@ -362,13 +368,13 @@ class _Inspector:
             if last is not None:
                 check_end(segment, scan, *last)
         except Corrupt as error:
-            self._damaged(error, scan.end.index + 1)
+            self._report_damage(error, scan.end.index + 1)
             return False
         if bad is not None and not is_zero(file, bad.at):
-            self._torn(file, bad, scan.end)
+            self._report_torn_tail(file, bad, scan.end)
         return True
 
-    def _torn(self, file: File, bad: WalkError, end: End) -> None:
+    def _report_torn_tail(self, file: File, bad: WalkError, end: End) -> None:
         self._findings.append(
             Finding(
                 severity=Severity.TORN,
@@ -385,73 +391,79 @@ class _Inspector:
             )
         )
 
-    def _header_notes(self, segment: ScannedSegment, *, is_last: bool) -> None:
+    def _check_header(self, segment: ScannedSegment, *, is_last: bool) -> None:
         if len(segment.watermarks) < len(WATERMARK_OFFSETS):
             reason = "one of the two durable watermarks is unreadable"
-            self._note(segment.path, WATERMARK_OFFSETS[0], reason, "the other watermark is used")
+            self._report_note(
+                segment.path, WATERMARK_OFFSETS[0], reason, "the other watermark is used"
+            )
         if 0 < segment.start_marks < len(START_OFFSETS):
             reason = "one of the two copies of the start mark is unreadable"
-            self._note(segment.path, START_OFFSETS[0], reason, "the next startup rewrites both")
+            self._report_note(
+                segment.path, START_OFFSETS[0], reason, "the next startup rewrites both"
+            )
         if not is_last and not segment.has_successor:
             reason = "the segment has a successor but no successor mark"
             meaning = (
                 "a crash occurred while a file was being added or removed; the next startup "
                 "restores the mark"
             )
-            self._note(segment.path, SUCCESSOR_OFFSET, reason, meaning)
+            self._report_note(segment.path, SUCCESSOR_OFFSET, reason, meaning)
 
-    def _identity_of(self, segment: ScannedSegment, identity: Identity | None) -> None:
-        own = segment.header.identity
-        if own != identity:
+    def _check_identity(self, segment: ScannedSegment, identity: Identity | None) -> None:
+        segment_identity = segment.header.identity
+        if segment_identity != identity:
             reason = (
-                f"the segment belongs to {own}, but the hard state or the first segment belongs "
-                f"to {identity}"
+                f"the segment belongs to {segment_identity}, but the hard state or the first "
+                f"segment belongs to {identity}"
             )
-            self._damaged(Corrupt(segment.path, 40, reason), None)
+            self._report_damage(Corrupt(segment.path, 40, reason), None)
 
     # -- the hard state and other files
 
-    def _unfinished_segment(self, found: list[ScannedSegment | Corrupt]) -> int | None:
-        """Return the start position of a last file that was never used, if there is one."""
-        last = found[-1] if found else None
+    def _unfinished_segment(self, segments: list[ScannedSegment | Corrupt]) -> int | None:
+        """Return the start position of the last file if its creation was interrupted, or None."""
+        last = segments[-1] if segments else None
         if not isinstance(last, Corrupt) or not _may_be_unfinished(self._files, last):
             return None
         start = segment_start(last.file.rpartition("/")[2])
-        if len(found) == 1 and start:
-            found[0] = missing_predecessor(last.file)
+        if len(segments) == 1 and start:
+            segments[0] = missing_predecessor(last.file)
             return None
         meaning = "a crash occurred while the file was being created; the next startup removes it"
-        self._note(last.file, last.offset, last.reason, meaning)
+        self._report_note(last.file, last.offset, last.reason, meaning)
         return start
 
-    def _hard_state(self, *, anything: bool, unfinished_segment: int | None) -> HardRecord | None:
+    def _hard_state(
+        self, *, has_segments: bool, unfinished_segment: int | None
+    ) -> HardRecord | None:
         path = f"{self._directory}/{HARD_STATE_NAME}"
         if HARD_STATE_NAME not in self._names:
-            if anything:
+            if has_segments:
                 reason = "the directory has a log, but the file with the term and vote is missing"
-                self._damaged(Corrupt(path, 0, reason), None)
+                self._report_damage(Corrupt(path, 0, reason), None)
             return None
         try:
             record = read_hard_state(self._files, self._directory)
         except Corrupt as error:
-            if anything or error.advice == ADVICE_UPGRADE:
-                self._damaged(error, None)
+            if has_segments or error.advice == ADVICE_UPGRADE:
+                self._report_damage(error, None)
             else:
                 meaning = (
                     "a crash occurred while the directory was being created; the next startup "
                     "initialises it again"
                 )
-                self._note(path, error.offset, error.reason, meaning)
+                self._report_note(path, error.offset, error.reason, meaning)
             return None
-        if not anything and record.state != INITIAL_HARD_STATE:
+        if not has_segments and record.state != INITIAL_HARD_STATE:
             reason = (
                 f"the hard state has term {record.state.term}, but the log has no readable segment"
             )
-            self._damaged(Corrupt(path, 0, reason), None)
-        self._hard_copies(path)
+            self._report_damage(Corrupt(path, 0, reason), None)
+        self._check_hard_state_copies(path)
         return record
 
-    def _hard_copies(self, path: str) -> None:
+    def _check_hard_state_copies(self, path: str) -> None:
         file = self._files.open(path)
         try:
             copies = count_hard_copies(read_at(file, HARD_FILE_BYTES, 0), path)
@@ -461,9 +473,11 @@ class _Inspector:
             reason = (
                 f"only {copies} of {2 * len(HARD_COPIES)} copies of the term and vote are readable"
             )
-            self._note(path, 0, reason, "each slot still has one; the next saves rewrite them")
+            self._report_note(
+                path, 0, reason, "each slot still has one; the next saves rewrite them"
+            )
 
-    def _trimmed(self, readable: list[ScannedSegment]) -> None:
+    def _check_trimmed_files(self, readable: list[ScannedSegment]) -> None:
         """Report the files that an interrupted trim left before the first segment."""
         first = readable[0].start if readable and readable[0].start_marks else 0
         for name in self._names:
@@ -474,9 +488,9 @@ class _Inspector:
                     f"{first}"
                 )
                 meaning = "the file was trimmed deliberately; the next startup removes it"
-                self._note(f"{self._directory}/{name}", 0, reason, meaning)
+                self._report_note(f"{self._directory}/{name}", 0, reason, meaning)
 
-    def _note(self, file: str, offset: int, reason: str, meaning: str) -> None:
+    def _report_note(self, file: str, offset: int, reason: str, meaning: str) -> None:
         self._findings.append(
             Finding(
                 severity=Severity.NOTE,
@@ -489,8 +503,8 @@ class _Inspector:
             )
         )
 
-    def _damaged(self, error: Corrupt, index: int | None) -> None:
-        newer = error.advice == ADVICE_UPGRADE
+    def _report_damage(self, error: Corrupt, index: int | None) -> None:
+        from_newer_version = error.advice == ADVICE_UPGRADE
         self._findings.append(
             Finding(
                 severity=Severity.DAMAGE,
@@ -500,7 +514,7 @@ class _Inspector:
                 reason=error.reason,
                 meaning=(
                     "the file was written by a newer version, so this version refuses to start"
-                    if newer
+                    if from_newer_version
                     else "this is corruption, not the result of a crash: data that was durable "
                     "has changed, so the member refuses to start rather than lose entries "
                     "that other members rely on"

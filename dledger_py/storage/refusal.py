@@ -1,12 +1,13 @@
 """The `refused` file, which prevents a member from starting on its data directory.
 
 The file is written when the broker group has permanently rejected the member. Either another
-process is running as this member, or the member has formed a group alone that it should share with
-others. If it started again, the other members might mistake it for the legitimate member at a time
-when they cannot tell the difference.
+process is running as this member, or the member has bootstrapped a single-member group although it
+belongs to a larger group. If the rejected member started again, the other members might be unable
+to distinguish it from the legitimate member.
 
-The file contains the reason and the remedy, in UTF-8. An operator deletes it. A rescue also deletes
-it, because a rescue turns the directory into a new group.
+The file contains the reason and the remedy, in UTF-8. An operator deletes the file after resolving
+the conflict. `dledger log rescue` also deletes it, because that command turns the directory into a
+new group.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ REFUSAL_NAME: Final = "refused"
 REASON_MAX_BYTES: Final = 4096
 
 
-def note_refusal(files: FileSystem, directory: str, reason: str) -> None:
+def write_refusal_file(files: FileSystem, directory: str, reason: str) -> None:
     """Durably write the `refused` file with this reason. **Raises** OSError if I/O fails."""
     replace_file(files, directory, REFUSAL_NAME, reason.encode()[:REASON_MAX_BYTES])
 
 
-def refusal_note(files: FileSystem, directory: str) -> str | None:
+def read_refusal_file(files: FileSystem, directory: str) -> str | None:
     """Return the reason from the `refused` file, or None. **Raises** OSError if I/O fails."""
     try:
         file = files.open(f"{directory}/{REFUSAL_NAME}")
@@ -36,7 +37,7 @@ def refusal_note(files: FileSystem, directory: str) -> str | None:
         file.close()
 
 
-def drop_refusal_note(files: FileSystem, directory: str) -> None:
+def remove_refusal_file(files: FileSystem, directory: str) -> None:
     """Durably remove the `refused` file, if it exists. **Raises** OSError if I/O fails."""
     if REFUSAL_NAME in files.list(directory):
         files.remove(f"{directory}/{REFUSAL_NAME}")

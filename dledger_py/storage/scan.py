@@ -49,7 +49,7 @@ class ScannedSegment:
     header: SegmentHeader
     watermarks: list[Watermark]
     has_successor: bool
-    # The number of readable copies of the start mark, which marks a trimmed log's start.
+    # The number of readable copies of the start mark (see `retention`).
     start_marks: int
 
     @property
@@ -88,21 +88,21 @@ def find_segments(
     files: FileSystem, directory: str, names: Sequence[str]
 ) -> list[ScannedSegment | Corrupt]:
     """Return the segments of a log in order, omitting those before a start mark."""
-    found: list[ScannedSegment | Corrupt] = []
+    segments: list[ScannedSegment | Corrupt] = []
     starts = segment_starts(names)
     for start in reversed(starts):
         file = files.open(f"{directory}/{segment_name(start)}")
         try:
             segment = read_header_block(file, start)
         except Corrupt as error:
-            found.append(error)
+            segments.append(error)
         else:
-            found.append(segment)
+            segments.append(segment)
             if segment.start_marks:
                 break
         finally:
             file.close()
-    return found[::-1]
+    return segments[::-1]
 
 
 @define(eq=False)
@@ -120,7 +120,7 @@ class LogScan:
     terms: list[tuple[int, int]] = field(factory=list)
     configurations: list[tuple[int, bytes]] = field(factory=list)
 
-    def take_summary(self, summary: Summary) -> None:
+    def add_summary(self, summary: Summary) -> None:
         """Add a segment from its summary, instead of scanning its entries."""
         first = (summary.before.index + 1, summary.before.position)
         self.sparse_index.extend(first, summary.index_entries)
@@ -135,9 +135,9 @@ class LogScan:
         """Summarise the entries that were scanned after `before`."""
         return summarise(before, self.end, self.sparse_index, self.terms, self.configurations)
 
-    def take(self, walked: Walk, view: memoryview, path: str, offset: int) -> None:
-        entries, before = walked.entries, self.end
-        self.end = walked.end
+    def add_entries(self, walk_result: Walk, view: memoryview, path: str, offset: int) -> None:
+        entries, before = walk_result.entries, self.end
+        self.end = walk_result.end
         if not entries:
             return
         starts = [entry[3] for entry in entries]
@@ -146,11 +146,11 @@ class LogScan:
                 payload = bytes(view[start + ENTRY_HEADER_BYTES : stop])
                 self.configurations.append((index, payload))
         self.sparse_index.note(before.index + 1, before.position, starts)
-        if not self.terms or self.terms[-1][1] != walked.end.term:
+        if not self.terms or self.terms[-1][1] != walk_result.end.term:
             for index, term, _kind, _start, _stop in entries:
                 if not self.terms or self.terms[-1][1] != term:
                     self.terms.append((index, term))
-        if before.index < self.watermark.index <= walked.end.index:
+        if before.index < self.watermark.index <= walk_result.end.index:
             _index, term, _kind, start, stop = entries[self.watermark.index - before.index - 1]
             if (term, before.position + stop) != (self.watermark.term, self.watermark.position):
                 reason = (
@@ -164,9 +164,9 @@ def scan_segment(
     file: File, start: int, scan: LogScan, buffer: memoryview, progress: ProgressReporter = SILENT
 ) -> None:
     """Walk all entries of a segment. If the walk stops early, `scan.bad` gives the reason."""
-    for walked, view, offset, bad in walks(file, start, scan.end, buffer):
-        scan.take(walked, view, file.path, offset)
-        progress.advance(walked.at)
+    for walk_result, view, offset, bad in walk_segment(file, start, scan.end, buffer):
+        scan.add_entries(walk_result, view, file.path, offset)
+        progress.advance(walk_result.at)
         if bad is not None:
             scan.bad = bad
 
@@ -179,31 +179,31 @@ def log_bytes(files: FileSystem, segments: Sequence[ScannedSegment]) -> int:
         return segments[-1].start - segments[0].start + max(0, last.size() - HEADER_BLOCK_BYTES)
 
 
-def walks(
+def walk_segment(
     file: File, start: int, end: End, buffer: memoryview
 ) -> Iterator[tuple[Walk, memoryview, int, WalkError | None]]:
-    """Walk a segment from `end` on, one buffer at a time, reusing the buffer.
+    """Verify a segment's entries from `end` on, one buffer at a time, reusing the buffer.
 
-    Yield the walk, the buffer that contains its entries, the buffer's offset in the file, and the
-    problem that stopped the walk before the end of the file, if any.
+    Yield a tuple for each buffer: the result of `walk`, the buffer itself, its offset in the file,
+    and the error that stopped the scan early, if any.
     """
-    wanted = len(buffer)
+    read_size = len(buffer)
     while True:
         offset = HEADER_BLOCK_BYTES + end.position - start
-        if wanted > len(buffer):
-            buffer = memoryview(bytearray(wanted))
-        got = read_into(file, buffer[:wanted], offset)
-        if not got:
+        if read_size > len(buffer):
+            buffer = memoryview(bytearray(read_size))
+        read_count = read_into(file, buffer[:read_size], offset)
+        if not read_count:
             return
-        walked = walk(buffer[:got], end)
-        bad = walked.bad
-        stopped = bad is not None and (not bad.needed or got < wanted)
-        reported = evolve(bad, at=offset + bad.at) if bad is not None and stopped else None
-        yield walked, buffer[:got], offset, reported
+        walk_result = walk(buffer[:read_count], end)
+        bad = walk_result.bad
+        stopped = bad is not None and (not bad.needed or read_count < read_size)
+        error = evolve(bad, at=offset + bad.at) if bad is not None and stopped else None
+        yield walk_result, buffer[:read_count], offset, error
         if stopped:
             return
-        end = walked.end
-        wanted = max(SCAN_BYTES, bad.needed if bad is not None else 0)
+        end = walk_result.end
+        read_size = max(SCAN_BYTES, bad.needed if bad is not None else 0)
 
 
 def check_continues(segment: ScannedSegment, end: End) -> None:
