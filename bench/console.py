@@ -26,7 +26,7 @@ from typing import Final
 import trio
 
 from bench.peers.measure import rss_mb, sample_usage, usage_between
-from bench.peers.workloads import built_generator
+from bench.peers.workloads import build_generator
 from bench.scale import Bench
 from dledger_py.admin import groups
 from dledger_py.cluster.local import LocalCluster
@@ -63,7 +63,7 @@ def main() -> None:
 
 
 async def _run(cluster: LocalCluster, options: argparse.Namespace) -> None:
-    bench = Bench(cluster=cluster, generator=built_generator())
+    bench = Bench(cluster=cluster, generator=build_generator())
     async with cluster.running():
         await _fill(bench, options.topics)
         command = [sys.executable, "-m", "dledger_py.console", "--listen", "0"]

@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from bench.peers.measure import cpu_seconds
-from bench.peers.workloads import built_generator
+from bench.peers.workloads import build_generator
 from dledger_py.cluster.local import LocalCluster
 
 ROUNDS: Final = 5
@@ -22,7 +22,7 @@ TOPIC: Final = "Forwarding"
 
 
 async def main() -> None:
-    generator = built_generator()
+    generator = build_generator()
     with tempfile.TemporaryDirectory() as folder:
         async with LocalCluster(folder).running() as cluster:
             node = await cluster.wait_leader()

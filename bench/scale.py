@@ -34,7 +34,7 @@ from attrs import define, field, frozen
 
 from bench.peers.measure import rss_mb, sample_usage, start_sample, usage_between
 from bench.peers.peer import PeerMissing
-from bench.peers.workloads import built_generator
+from bench.peers.workloads import build_generator
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.ledger import snapshotter
@@ -137,7 +137,7 @@ class Bench:
     def has_snapshots(self) -> bool:
         """Check whether every node has written a snapshot."""
         folders = (self.cluster.directory / name for name in self.cluster.members)
-        return all(any((folder / snapshotter.FOLDER).iterdir()) for folder in folders)
+        return all(any((folder / snapshotter.SNAPSHOTS_DIRECTORY).iterdir()) for folder in folders)
 
     @property
     def pids(self) -> Sequence[int]:
@@ -338,7 +338,7 @@ def main() -> int:
     options = parser.parse_args()
     logs.configure(level="error")
     try:
-        generator = built_generator()
+        generator = build_generator()
     except PeerMissing as error:
         print(f"bench-scale: {error}", file=sys.stderr)
         return 2

@@ -17,7 +17,7 @@ import structlog
 import trio
 
 from dledger_py.broker.app import Broker
-from dledger_py.broker.monitoring.lag import REUSED_MS_PER_QUEUE
+from dledger_py.broker.monitoring.lag import CACHE_MS_PER_QUEUE
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.monitoring.endpoint import Endpoint
@@ -102,7 +102,7 @@ async def measure(count: int, folder: Path) -> None:
         steps, totals_ms = Steps(), []
         trio.lowlevel.add_instrument(steps)
         for _ in range(SCRAPES):
-            await trio.sleep(count * QUEUES * REUSED_MS_PER_QUEUE / 1000)
+            await trio.sleep(count * QUEUES * CACHE_MS_PER_QUEUE / 1000)
             began_s = time.thread_time()
             _status, pieces = await endpoint.respond("/metrics")
             await trio.lowlevel.checkpoint()

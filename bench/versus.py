@@ -36,7 +36,7 @@ from attrs import evolve, field, frozen
 
 from bench.peers.measure import cpu_seconds, rss_mb
 from bench.peers.peer import PeerMissing
-from bench.peers.workloads import built_generator
+from bench.peers.workloads import build_generator
 from bench.signing import add_publisher, enforcing_settings
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.client.credentials import Credentials
@@ -196,7 +196,7 @@ def main() -> int:
     """Run the comparison and return the exit code."""
     options = _options()
     try:
-        generator = built_generator()
+        generator = build_generator()
     except PeerMissing as error:
         print(error, file=sys.stderr)
         return 1

@@ -34,7 +34,7 @@ from dledger_py.remoting.wire.frame import Frame
 
 log = structlog.get_logger()
 
-STEP_S: Final = 0.25
+DRAIN_STEP_S: Final = 0.25
 """The duration of each of the first two steps. Their sum is less than any client's retry delay."""
 
 OUTSTANDING_REQUESTS_TIMEOUT_S: Final = 1.0  # The time limit for the third step.
@@ -42,7 +42,7 @@ IDLE_CHECK_INTERVAL_S: Final = (
     0.02  # How often to check for connections that became idle without a response.
 )
 
-ISOLATED_S: Final = (2, 6, 15, 30)
+ISOLATION_DRAIN_TIMES_S: Final = (2, 6, 15, 30)
 """The times at which an isolated member drains its clients, in seconds since it lost contact.
 
 The member drains several times, because some load balancers are slow to notice that its probes
@@ -113,7 +113,7 @@ class ClientListener:
             await trio.sleep(1)
             is_isolated = broker.view().leader is None and broker.ledger.alone
             isolated_s = isolated_s + 1 if is_isolated else 0
-            if isolated_s in ISOLATED_S:
+            if isolated_s in ISOLATION_DRAIN_TIMES_S:
                 log.info("broker.clients_sent_away", reason="no other member is reachable")
                 await self._drain()
                 broker.server.closes_after_responses = False
@@ -121,7 +121,7 @@ class ClientListener:
 
     async def _drain(self) -> None:
         broker, server = self.broker, self.broker.server
-        step_s = STEP_S if broker.config.stable_address else 0.0
+        step_s = DRAIN_STEP_S if broker.config.stable_address else 0.0
         server.use_routes(evolve(broker.routes, admit=self._admit_while_draining, bulk=None))
         self._end_long_polls()
         with trio.move_on_after(step_s):

@@ -58,7 +58,7 @@ from dledger_py.remoting.router import ResponseWriter, Routes
 from dledger_py.remoting.server import Server
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import pack_host
-from dledger_py.runtime.addresses import advertised_address_of
+from dledger_py.runtime.addresses import resolve_advertised_address
 from dledger_py.runtime.client_tls import ClientTls
 
 log = structlog.get_logger()
@@ -198,7 +198,7 @@ class BrokerContext:
         """
         view = self.ledger.view
         loader = self.deduplication_loader
-        if not view.ready or (self.clock.chosen and (loader is None or loader.loaded)):
+        if not view.ready or (self.clock.initialised and (loader is None or loader.loaded)):
             return view
         return evolve(view, ready=False)
 
@@ -308,6 +308,6 @@ def address_of(host: str) -> str:
     This function blocks on DNS. **Raises** FailStop if the name cannot be resolved.
     """
     try:
-        return advertised_address_of(host).ip
+        return resolve_advertised_address(host).ip
     except OSError as error:
         raise FailStop(f"the advertised host {host!r} cannot be resolved: {error}") from error

@@ -26,7 +26,7 @@ from dledger_py.broker.state.effects import (
     TrimQueues,
     UsersChanged,
 )
-from dledger_py.broker.state.timer_wheel import WAITING_TOPICS
+from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.ledger.machine import Applied, Committed
 
 
@@ -62,7 +62,7 @@ class EffectPerformer:
                 broker.long_polls.wake(topic, effect.queue_id, codes)
             if has_waiting_pops:
                 broker.held_pops.arrived(topic, effect.queue_id)
-            if topic in WAITING_TOPICS:
+            if topic in DELAY_TOPICS:
                 self.deliveries.indexed(topic, effect.queue_id)
 
     def _perform(self, effect: object) -> None:

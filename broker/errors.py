@@ -36,7 +36,7 @@ class OutcomeUnknown(Refused):
         super().__init__(OUTCOME_UNKNOWN)
 
 
-class MessagesGone(Refused):
+class MessagesTrimmed(Refused):
     """Retention has just trimmed the requested messages from the start of the log."""
 
     code = ResponseCode.SYSTEM_ERROR
@@ -232,7 +232,7 @@ class ClientUnknown(Refused):
     fields: ClassVar[Mapping[str, str]] = {CLIENT_UNKNOWN: "true"}
 
 
-class ClientSilent(Refused):
+class ClientTimedOut(Refused):
     """The client did not respond in time. It may still have executed the request."""
 
     code = ResponseCode.CONSUME_MSG_TIMEOUT
@@ -241,7 +241,7 @@ class ClientSilent(Refused):
         super().__init__(f"client <{client_id}> did not respond in time")
 
 
-class ClientGone(Refused):
+class ClientUnreachable(Refused):
     """The client was unreachable, or disconnected before it responded.
 
     It may still have executed the request.

@@ -16,9 +16,9 @@ UNIT = struct.Struct(">qiq")
 """A consume queue unit, which contains one message's log position, size and tags code."""
 assert UNIT.size == 20
 
-UNIT_PLACE = struct.Struct(">qi8x")
+UNIT_LOCATION = struct.Struct(">qi8x")
 """A view of a unit that reads only the position and the size."""
-assert UNIT_PLACE.size == UNIT.size
+assert UNIT_LOCATION.size == UNIT.size
 
 UNIT_TAGS_CODE = struct.Struct(">12xq")
 """A view of a unit that reads only the tags code."""

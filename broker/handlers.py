@@ -16,7 +16,7 @@ from dledger_py.broker.admin.resets import ResetHandler
 from dledger_py.broker.admin.runtime_table import RuntimeTable
 from dledger_py.broker.admin.settings import SettingsHandler
 from dledger_py.broker.admin.topics import TopicHandler
-from dledger_py.broker.admin.unsupported import with_refusals
+from dledger_py.broker.admin.unsupported import with_unsupported_routes
 from dledger_py.broker.admin.users import UserHandler
 from dledger_py.broker.admin.whole_group import for_whole_group
 from dledger_py.broker.consume.assignments import AssignmentHandler
@@ -67,7 +67,7 @@ def request_handlers(
     topic_checks = TopicChecks(broker)
     cache = broker.deduplication_cache
     duplicates = DuplicateLookup(broker, cache) if cache is not None else None
-    all_routes = with_refusals(
+    all_routes = with_unsupported_routes(
         routes(
             (
                 FastSends(broker, duplicates),

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from attrs import define, field
 
 from dledger_py.access.guard import AccessDenied, RequestIdentity
-from dledger_py.access.permissions import SUB, Actions, Need, on_topic
+from dledger_py.access.permissions import SUB, Actions, Permission, on_topic
 from dledger_py.access.policies import EVERY_TOPIC
 from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
@@ -40,7 +40,7 @@ class RetryWithheld(NotPermitted):
     other topics and retry this one.
     """
 
-    def __init__(self, record: Record, missing_permission: Need) -> None:
+    def __init__(self, record: Record, missing_permission: Permission) -> None:
         super().__init__(
             f"the retry at offset {record.queue_offset} of {record.topic} needs Sub on "
             f"{missing_permission[0]!r}; grant that permission, or reset the group's offset in "
@@ -57,7 +57,7 @@ class MessageAccess:
     requester: RequestIdentity
     actions: Actions
     _original_topics: OriginalTopics = field(init=False)
-    _decisions: dict[Need, bool] = field(factory=dict, init=False)
+    _decisions: dict[Permission, bool] = field(factory=dict, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._original_topics = OriginalTopics(self.broker)
@@ -75,7 +75,7 @@ class MessageAccess:
         requester = broker.guard.restricted_requester(context)
         return None if requester is None else cls(broker, context, requester, actions)
 
-    def missing(self, record: Record) -> Need | None:
+    def missing(self, record: Record) -> Permission | None:
         """Return a permission that the user needs for this message but lacks, or else None.
 
         **Raises** Refused if this member is still loading the policies.
@@ -100,7 +100,7 @@ class MessageAccess:
     def covers_every_topic(self) -> bool:
         return not self.broker.guard.enforces or self.requester.may((EVERY_TOPIC, self.actions))
 
-    def _allows(self, need: Need) -> bool:
+    def _allows(self, need: Permission) -> bool:
         if need not in self._decisions:
             try:
                 if not self.requester.may(need):
@@ -113,7 +113,7 @@ class MessageAccess:
         return self._decisions[need]
 
 
-def needs_of_record(broker: BrokerContext, record: Record, actions: Actions) -> list[Need]:
+def needs_of_record(broker: BrokerContext, record: Record, actions: Actions) -> list[Permission]:
     """Return the permissions that a message needs beyond those of the topic that stores it."""
     return _needs(sorted(OriginalTopics(broker).of_record(record)), actions)
 
@@ -190,7 +190,7 @@ def matches(message_filter: MessageFilter, properties: Properties) -> bool:
     return message_filter is None or (tags_code(tag) if tag else 0) in message_filter
 
 
-def _needs(topics: Iterable[str], actions: Actions) -> list[Need]:
+def _needs(topics: Iterable[str], actions: Actions) -> list[Permission]:
     return [
         (EVERY_TOPIC, actions) if topic == UNKNOWN else on_topic(topic, actions) for topic in topics
     ]

@@ -36,11 +36,11 @@ from dledger_py.broker.components import Components
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.leadership.handover import handover_child
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.settings.group_identity import record_founders
+from dledger_py.broker.settings.group_identity import record_initial_members
 from dledger_py.broker.settings.start_checks import (
     check_start,
     open_metrics_port,
-    reason_against_proxy,
+    proxy_settings_error,
     wait_for_names,
 )
 from dledger_py.broker.store.descriptors import reserve_for_members
@@ -59,7 +59,7 @@ from dledger_py.runtime.port_checks import CannotListen
 log = structlog.get_logger()
 
 REOPENINGS_MAX: Final = 5
-REOPENINGS_S: Final = 600
+REOPENING_WINDOW_S: Final = 600
 """The period within which a process may reopen its ledgers for repair `REOPENINGS_MAX` times.
 
 If more attempts are needed, reopening is evidently not fixing the problem, and the process exits.
@@ -170,7 +170,7 @@ async def live(
         except Reopen as error:
             if (
                 len(reopened_at) == REOPENINGS_MAX
-                and reopened_at[0] > trio.current_time() - REOPENINGS_S
+                and reopened_at[0] > trio.current_time() - REOPENING_WINDOW_S
             ):
                 raise
             reopened_at.append(trio.current_time())
@@ -246,7 +246,7 @@ async def _start_proxy(config: BrokerConfig, nursery: trio.Nursery) -> None:
     """Start the gRPC proxy outside the node, because it is a client of the whole cluster."""
     if (proxy := config.proxy_config()) is None:
         return
-    if reason := reason_against_proxy(config):
+    if reason := proxy_settings_error(config):
         log.warning("proxy.not_started", reason=reason)
         return
     try:
@@ -260,7 +260,7 @@ async def _start_proxy(config: BrokerConfig, nursery: trio.Nursery) -> None:
 def _create_data_directory(config: BrokerConfig) -> None:
     try:
         config.data_dir.mkdir(parents=True, exist_ok=True)
-        record_founders(config)
+        record_initial_members(config)
     except OSError as error:
         raise FailStop(f"the data directory cannot be created: {error}") from error
 

@@ -51,7 +51,7 @@ class Ticker(SupervisedTask):
         """Sample the rates, check the disk and expire clients. This runs once per second."""
         broker = self.broker
         broker.rates.logged_bytes.total = broker.ledger.log.end_position
-        for steps, _ in enumerate(broker.rates.sampling(now_s), 1):
+        for steps, _ in enumerate(broker.rates.sample_steps(now_s), 1):
             if steps % METERS_PER_SLICE == 0:
                 await trio.lowlevel.checkpoint()
         broker.rates.set_date(time.localtime(broker.now_ms() // 1000)[:3])

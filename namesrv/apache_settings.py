@@ -17,7 +17,7 @@ from dledger_py.runtime.property_settings import (
     Properties,
     PropertyFormat,
     flag,
-    instead,
+    ignore_keys,
     number,
     path,
 )
@@ -46,7 +46,7 @@ COMBINED: Final[Mapping[str, str]] = {
 }
 
 INSTEAD: Final = (
-    instead(
+    ignore_keys(
         "broker groups elect their own leaders and do not use a controller",
         *(
             "(enable)?[cC]ontroller.*",
@@ -57,12 +57,12 @@ INSTEAD: Final = (
         ),
         *("notifyBrokerRoleChanged", "scanInactiveMaster.+", "processReadEvent"),
     ),
-    instead(
+    ignore_keys(
         "one event loop serves all requests; there are no thread pools or queues to size",
         *(".+ThreadPool(Nums|QueueCapacity)", "unRegisterBrokerQueueCapacity", "server.+"),
         *("client.+", "writeBuffer.+", "useEpoll.+", "enableShutdown.+", "shutdownWait.+"),
     ),
-    instead(
+    ignore_keys(
         "this name server does not have this feature, or needs no setting for it",
         *("rocketmqHome", "configStorePath", "configBlackList", "productEnvName", "clusterTest"),
         *("notifyMinBrokerIdChanged", "waitSecondsForService", "metrics?[A-Z].+"),
@@ -75,19 +75,19 @@ def _combine(properties: Properties) -> None:
     bind_host = properties.text("bindAddress", "0.0.0.0")
     if bind_host == "0.0.0.0":  # In Java, this address includes IPv6.
         bind_host = any_address(own_address())
-    properties.give("listen", f"{bind_host}:{port}", "listenPort")
+    properties.set_value("listen", f"{bind_host}:{port}", "listenPort")
     file = properties.read("kvConfigPath", path, "")
     if not file:
         return
     if Path(file).name != FILE_NAME:
         raise ValueError(f"kvConfigPath = {file!r}: the file must be named {FILE_NAME}")
-    properties.give("data_dir", str(Path(file).parent), "kvConfigPath")
+    properties.set_value("data_dir", str(Path(file).parent), "kvConfigPath")
 
 
 NAMESRV_CONF: Final = PropertyFormat(
     name="the namesrv.conf of a RocketMQ name server",
-    meanings=MEANINGS,
+    key_mappings=MEANINGS,
     combined=COMBINED,
     combine=_combine,
-    instead=INSTEAD,
+    ignored_keys=INSTEAD,
 )

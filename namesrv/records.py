@@ -115,7 +115,7 @@ class Registration:
 
 
 @frozen(kw_only=True)
-class Registered:
+class RegistrationResult:
     """The result of a registration.
 
     `accepted` is false if the broker id is held by a member with a newer data version.

@@ -36,10 +36,10 @@ from attrs import define, evolve, field
 from dledger_py.namesrv.records import (
     MASTER_ID,
     ConnectionId,
-    Registered,
     Registration,
     RegistrationOrigin,
     RegistrationRefused,
+    RegistrationResult,
     RemovedMember,
     RoutePolicy,
     RouteStatistics,
@@ -152,7 +152,7 @@ class RouteTable:
 
     def register(
         self, registration: Registration, *, connection: ConnectionId, now_ms: int
-    ) -> Registered:
+    ) -> RegistrationResult:
         """Add or update a member, unless its id is held by a member with a newer data version.
 
         **Raises** RegistrationRefused if the broker name belongs to another group or a table is
@@ -167,7 +167,7 @@ class RouteTable:
         if group and self._is_fenced(holder, registration):
             self._release_other_ids(group, registration)
             self._members.pop(key, None)
-            return Registered(accepted=False)
+            return RegistrationResult(accepted=False)
         self._check_admission(registration, group)
         self._leave_other_group(key, registration.broker_name)
         if group is None:
@@ -520,14 +520,16 @@ class RouteTable:
             data = _queue_data(name, config)
             queues[name] = evolve(data, perm=data.perm & ~PERM_WRITE) if is_acting_master else data
 
-    def _result(self, group: _Group, registration: Registration, *, is_new: bool) -> Registered:
+    def _result(
+        self, group: _Group, registration: Registration, *, is_new: bool
+    ) -> RegistrationResult:
         master = group.addresses.get(MASTER_ID)
         if registration.broker_id == MASTER_ID or master is None:
-            return Registered(is_new=is_new)
+            return RegistrationResult(is_new=is_new)
         member = self._members.get((registration.cluster, master))
         if member is None:
-            return Registered(is_new=is_new)
-        return Registered(
+            return RegistrationResult(is_new=is_new)
+        return RegistrationResult(
             is_new=is_new,
             master_address=master,
             ha_server_address=member.ha_server_address,

@@ -29,7 +29,7 @@ from bench.peers.rabbitmq import RabbitMQ
 from bench.peers.relay import Relay
 from bench.peers.rocketmq import RocketMQ
 from bench.peers.rounds import Plan, Rounds, Row
-from bench.peers.workloads import BY_NAME, WORKLOADS, built_generator
+from bench.peers.workloads import BY_NAME, WORKLOADS, build_generator
 from dledger_py import native
 from dledger_py.runtime import logs
 from dledger_py.runtime.interpreter import describe_interpreter
@@ -46,7 +46,7 @@ def main() -> int:
     options = _options()
     logs.configure(level="error")
     try:
-        generator = built_generator()
+        generator = build_generator()
     except PeerMissing as error:
         print(f"bench-peers: {error}", file=sys.stderr)
         return 2

@@ -18,7 +18,14 @@ from attrs import frozen
 
 from bench.peers.children import Children, open_children, run_tool
 from bench.peers.maven import fetch_jars
-from bench.peers.peer import NODES, READY_TIMEOUT_S, PeerFailed, Running, tool, wait_until
+from bench.peers.peer import (
+    NODES,
+    READY_TIMEOUT_S,
+    PeerFailed,
+    RunningCluster,
+    require_tool,
+    wait_until,
+)
 from dledger_py.cluster.ports import PortReservations
 
 VERSION = "4.4.0"
@@ -103,11 +110,11 @@ class Kafka:
 
     async def prepare(self) -> None:
         """Fetch the jars, unless they are already cached."""
-        tool("java", install="apt install default-jre-headless (17 or newer)")
+        require_tool("java", install="apt install default-jre-headless (17 or newer)")
         await fetch_jars(ARTIFACTS, self._jars, system="Kafka")
 
     @asynccontextmanager
-    async def running(self, scratch: Path) -> AsyncIterator[Running]:
+    async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
         """See `Peer.running`."""
         ports = PortReservations()
         try:
@@ -119,7 +126,7 @@ class Kafka:
                     responses = [await request_metadata(address) for address in addresses]
                     return all(len(response.brokers) == NODES for response in responses)
 
-                async def find_entry() -> str:
+                async def find_client_address() -> str:
                     # A topic's leader is the broker on which it was created.
                     return next(iter(addresses))
 
@@ -135,16 +142,16 @@ class Kafka:
                 await wait_until(
                     all_registered, what="kafka: waiting for three brokers", explain=children.tails
                 )
-                yield Running(
+                yield RunningCluster(
                     version=VERSION,
                     pids={address: children.pid(name) for address, name in addresses.items()},
                     names=addresses,
-                    find_entry=find_entry,
+                    find_client_address=find_client_address,
                     find_leader=find_leader,
                     kill=kill,
                     settings=self.settings | {"acks": "all", "jvm": " ".join(JVM_OPTIONS)},
-                    cold_sends=SEQUENTIAL_WARM_UP_SENDS,
-                    gap_extra_s=SESSION_TIMEOUT_S,
+                    sequential_warm_up_sends=SEQUENTIAL_WARM_UP_SENDS,
+                    leader_kill_extra_s=SESSION_TIMEOUT_S,
                 )
         finally:
             ports.close()

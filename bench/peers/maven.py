@@ -6,7 +6,7 @@ from pathlib import Path
 import trio
 
 from bench.peers.children import run_tool
-from bench.peers.peer import PeerFailed, PeerMissing, tool
+from bench.peers.peer import PeerFailed, PeerMissing, require_tool
 
 FETCH_TIMEOUT_S = 600.0
 
@@ -19,7 +19,7 @@ async def fetch_jars(artifacts: Iterable[str], directory: Path, *, system: str) 
     marker_file = directory / "complete"
     if marker_file.exists():
         return
-    mvn = tool("mvn", install=f"apt install maven (once, to fetch {system})")
+    mvn = require_tool("mvn", install=f"apt install maven (once, to fetch {system})")
     await trio.Path(directory).mkdir(parents=True, exist_ok=True)
     pom = directory / "pom.xml"
     pom.write_text(_pom(artifacts))

@@ -42,7 +42,7 @@ class UsageDelta:
 
     seconds: float
     server_cpu_s: float
-    foreign_share: float
+    background_cpu_share: float
     """The share of the machine's CPU capacity (0 to 1) that was used by programs other than the
     servers, the load generator and this process.
     """
@@ -78,7 +78,7 @@ def usage_between(before: Usage, after: Usage, *, load_s: float) -> UsageDelta:
     return UsageDelta(
         seconds=seconds,
         server_cpu_s=servers,
-        foreign_share=max(0.0, background_cpu_s / capacity) if capacity else 0.0,
+        background_cpu_share=max(0.0, background_cpu_s / capacity) if capacity else 0.0,
     )
 
 

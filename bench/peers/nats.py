@@ -16,7 +16,14 @@ import trio
 from attrs import frozen
 
 from bench.peers.children import Children, open_children, run_tool
-from bench.peers.peer import NODES, PeerFailed, PeerMissing, Running, tool, wait_until
+from bench.peers.peer import (
+    NODES,
+    PeerFailed,
+    PeerMissing,
+    RunningCluster,
+    require_tool,
+    wait_until,
+)
 from dledger_py.cluster.ports import PortReservations
 
 VERSION = "2.15.2"
@@ -71,7 +78,7 @@ class Nats:
         """Build the server, unless it is already cached."""
         if self._binary.exists():
             return
-        go = tool("go", install="install Go, 1.26 or newer")
+        go = require_tool("go", install="install Go, 1.26 or newer")
         self._binary.parent.mkdir(parents=True, exist_ok=True)
         env = {"GOBIN": str(self._binary.parent)}
         try:
@@ -80,7 +87,7 @@ class Nats:
             raise PeerMissing(f"nats-server could not be built: {error}") from error
 
     @asynccontextmanager
-    async def running(self, scratch: Path) -> AsyncIterator[Running]:
+    async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
         """See `Peer.running`."""
         version = await run_tool([str(self._binary), "--version"], timeout_s=REQUEST_TIMEOUT_S)
         ports = PortReservations()
@@ -97,7 +104,7 @@ class Nats:
                 await self._wait_ready(children, monitors)
                 addresses = {f"127.0.0.1:{port}": name for name, port in clients.items()}
 
-                async def find_entry() -> str:
+                async def find_client_address() -> str:
                     # Any server will do, because the client looks up the leader of its stream.
                     return next(iter(addresses))
 
@@ -108,11 +115,11 @@ class Nats:
                 async def kill(address: str) -> None:
                     await children.kill(addresses[address])
 
-                yield Running(
+                yield RunningCluster(
                     version=version.split()[-1],
                     pids={address: children.pid(name) for address, name in addresses.items()},
                     names=addresses,
-                    find_entry=find_entry,
+                    find_client_address=find_client_address,
                     find_leader=find_leader,
                     kill=kill,
                     settings={"sync_interval": self.sync, "replicas": str(NODES)},

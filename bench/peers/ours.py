@@ -8,7 +8,7 @@ from typing import Literal
 
 from attrs import frozen
 
-from bench.peers.peer import NODES, PeerFailed, Running
+from bench.peers.peer import NODES, PeerFailed, RunningCluster
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.local import LocalCluster
 
@@ -47,7 +47,7 @@ class Ours:
         """Do nothing, because this system needs no preparation."""
 
     @asynccontextmanager
-    async def running(self, scratch: Path) -> AsyncIterator[Running]:
+    async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
         """See `Peer.running`."""
         cluster = LocalCluster(scratch, nodes=NODES, flush=self.flush)
         try:
@@ -65,11 +65,11 @@ class Ours:
 
                 await find_leader()
 
-                yield Running(
+                yield RunningCluster(
                     version=importlib.metadata.version("dledger-py"),
                     names=nodes,
                     pids={address: _pid(cluster, node) for address, node in nodes.items()},
-                    find_entry=find_leader,
+                    find_client_address=find_leader,
                     find_leader=find_leader,
                     kill=kill,
                     settings={"flush": self.flush},

@@ -30,7 +30,7 @@ class PeerFailed(Exception):
 
 
 @frozen(kw_only=True)
-class Running:
+class RunningCluster:
     """A running cluster. Its servers are stopped when the block that created it exits."""
 
     version: str
@@ -38,7 +38,7 @@ class Running:
     """The name of each server, keyed by its client address."""
     pids: Mapping[str, int]
     """The process id of each server, keyed by its client address."""
-    find_entry: Callable[[], Awaitable[str]]
+    find_client_address: Callable[[], Awaitable[str]]
     """Returns the address that a client should use to create topics and send messages. Using this
     address avoids an extra hop between servers.
     """
@@ -48,13 +48,13 @@ class Running:
     """Kills the server at this address with SIGKILL."""
     settings: Mapping[str, str] = field(factory=dict)
     """The settings to record in the report."""
-    cold_sends: int = 0
+    sequential_warm_up_sends: int = 0
     """The number of sequential sends at the start of the warm-up. `--scale` does not affect it,
     because JIT compilation depends on the number of calls rather than on the elapsed time.
     """
     one_producer_only: bool = False
     """Whether the system only supports send workloads with one connection."""
-    gap_extra_s: float = 0.0
+    leader_kill_extra_s: float = 0.0
     """The time by which the leader-kill workload is extended. Some systems detect the failure so
     slowly that the workload would otherwise end before writes resume.
     """
@@ -101,14 +101,14 @@ class Peer(Protocol):
         **Raises** PeerMissing if a required tool is not installed.
         """
 
-    def running(self, scratch: Path) -> AbstractAsyncContextManager[Running]:
+    def running(self, scratch: Path) -> AbstractAsyncContextManager[RunningCluster]:
         """Run a new cluster with its data in `scratch`.
 
         **Raises** PeerFailed, with the last lines of the relevant log, if the cluster fails.
         """
 
 
-def tool(name: str, *, install: str) -> str:
+def require_tool(name: str, *, install: str) -> str:
     """Return the path of a program.
 
     **Raises** PeerMissing, with `install` as the instructions, if it is not on the PATH.

@@ -14,7 +14,7 @@ import trio
 from attrs import frozen
 
 from bench.peers.children import Children, open_children, run_tool
-from bench.peers.peer import NODES, PeerFailed, Running, tool, wait_until
+from bench.peers.peer import NODES, PeerFailed, RunningCluster, require_tool, wait_until
 from dledger_py.cluster.ports import PortReservations
 
 CTL_TIMEOUT_S = 60.0
@@ -47,10 +47,10 @@ class RabbitMQ:
     async def prepare(self) -> None:
         """Check that RabbitMQ is installed. It is not downloaded."""
         _script("rabbitmq-server")
-        tool("epmd", install="it comes with Erlang: apt install erlang-base")
+        require_tool("epmd", install="it comes with Erlang: apt install erlang-base")
 
     @asynccontextmanager
-    async def running(self, scratch: Path) -> AsyncIterator[Running]:
+    async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
         """See `Peer.running`."""
         ports = PortReservations()
         try:
@@ -71,7 +71,7 @@ class RabbitMQ:
                 version = await self._wait_ready(children, common_env)
                 addresses = {f"127.0.0.1:{port}": name for name, port in clients.items()}
 
-                async def find_entry() -> str:
+                async def find_client_address() -> str:
                     # A queue's leader is the node on which it was created.
                     return next(iter(addresses))
 
@@ -86,11 +86,11 @@ class RabbitMQ:
                 async def kill(address: str) -> None:
                     await children.kill(addresses[address])
 
-                yield Running(
+                yield RunningCluster(
                     version=version,
                     pids={address: children.pid(name) for address, name in addresses.items()},
                     names=addresses,
-                    find_entry=find_entry,
+                    find_client_address=find_client_address,
                     find_leader=find_leader,
                     kill=kill,
                     settings={"queues": "quorum", "replicas": str(NODES)},
@@ -123,7 +123,7 @@ def _script(name: str) -> str:
     debian = DEBIAN_SCRIPTS / name
     if debian.exists():
         return str(debian)
-    return tool(name, install=INSTALL_HINT)
+    return require_tool(name, install=INSTALL_HINT)
 
 
 def _write_common_config(scratch: Path, epmd: int, names: list[str]) -> dict[str, str]:

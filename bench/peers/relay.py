@@ -12,7 +12,7 @@ import trio
 from attrs import frozen
 
 from bench.peers.children import open_children, run_tool
-from bench.peers.peer import NODES, Running, wait_until
+from bench.peers.peer import NODES, RunningCluster, wait_until
 from bench.peers.workloads import GENERATOR
 from dledger_py.cluster.ports import PortReservations
 
@@ -44,7 +44,7 @@ class Relay:
         await run_tool(["make", "-C", str(GENERATOR), "relay"], timeout_s=60)
 
     @asynccontextmanager
-    async def running(self, scratch: Path) -> AsyncIterator[Running]:
+    async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
         """See `Peer.running`."""
         with closing(PortReservations()) as reservations:
             ports = [str(reservations.take_any()) for _ in range(NODES)]
@@ -66,11 +66,11 @@ class Relay:
                 async def kill(address: str) -> None:
                     await children.kill(names[address])
 
-                yield Running(
+                yield RunningCluster(
                     version="none",
                     names=names,
                     pids={address: children.pid(name) for address, name in names.items()},
-                    find_entry=find_leader,
+                    find_client_address=find_leader,
                     find_leader=find_leader,
                     kill=kill,
                     one_producer_only=True,

@@ -14,7 +14,7 @@ from attrs import frozen
 
 from bench.peers.children import Children, open_children
 from bench.peers.maven import fetch_jars
-from bench.peers.peer import NODES, PeerFailed, Running, tool, wait_until
+from bench.peers.peer import NODES, PeerFailed, RunningCluster, require_tool, wait_until
 from dledger_py.cluster.leaders import addresses_by_group
 from dledger_py.cluster.ports import PortReservations
 
@@ -60,12 +60,12 @@ class RocketMQ:
 
     async def prepare(self) -> None:
         """Fetch the jars, unless they are already cached."""
-        tool("java", install="apt install default-jre-headless (8 or newer)")
+        require_tool("java", install="apt install default-jre-headless (8 or newer)")
         artifacts = [f"org.apache.rocketmq:{module}:{VERSION}" for module in MODULES]
         await fetch_jars(artifacts, self._jars, system="RocketMQ")
 
     @asynccontextmanager
-    async def running(self, scratch: Path) -> AsyncIterator[Running]:
+    async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
         """See `Peer.running`."""
         ports = PortReservations()
         try:
@@ -95,15 +95,15 @@ class RocketMQ:
                     what="rocketmq: waiting for three brokers",
                     explain=children.tails,
                 )
-                yield Running(
+                yield RunningCluster(
                     version=VERSION,
                     pids={address: children.pid(name) for address, name in addresses.items()},
                     names=addresses,
-                    find_entry=find_leader,
+                    find_client_address=find_leader,
                     find_leader=find_leader,
                     kill=kill,
                     settings={"mode": "DLedger", "heap": " ".join(HEAP)},
-                    cold_sends=SEQUENTIAL_WARM_UP_SENDS,
+                    sequential_warm_up_sends=SEQUENTIAL_WARM_UP_SENDS,
                 )
         finally:
             ports.close()

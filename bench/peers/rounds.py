@@ -23,7 +23,7 @@ import trio
 from attrs import define, field, frozen
 
 from bench.peers.measure import Usage, rss_mb, sample_usage, start_sample, usage_between
-from bench.peers.peer import Peer, PeerFailed, PeerMissing, Running
+from bench.peers.peer import Peer, PeerFailed, PeerMissing, RunningCluster
 from bench.peers.workloads import Workload, e2e_args, send_args
 
 Row = dict[str, Any]
@@ -35,7 +35,7 @@ WARM_UP_MESSAGES = 5_000
 """The number of messages per generator run during the warm-up."""
 
 SEQUENTIAL_WARM_UP_MESSAGES = 1_000
-"""The number of messages per generator run during `Running.cold_sends`."""
+"""The number of messages per generator run during `RunningCluster.sequential_warm_up_sends`."""
 
 WARM_UP_ATTEMPTS_MAX = 10
 """The maximum number of warm-up attempts. RocketMQ rejects requests that are queued for 200 ms,
@@ -156,7 +156,7 @@ class _Cluster:
 
     plan: Plan
     peer: Peer
-    running: Running
+    running: RunningCluster
     counts: dict[tuple[str, str], int]
     """The message counts, keyed by system and workload. All rounds use the same counts."""
 
@@ -166,7 +166,7 @@ class _Cluster:
             sequential, topic="WarmUp", topics=1, count=SEQUENTIAL_WARM_UP_MESSAGES, warm=0
         )
         try:
-            for _ in range(0, self.running.cold_sends, SEQUENTIAL_WARM_UP_MESSAGES):
+            for _ in range(0, self.running.sequential_warm_up_sends, SEQUENTIAL_WARM_UP_MESSAGES):
                 await self._run_generator(args)
         except LoadFailed as error:
             # The next phase retries, and fails if the problem persists.
@@ -232,7 +232,7 @@ class _Cluster:
         leader = await self.running.find_leader(topic)
         others = [address for address in self.running.pids if address != leader]
         args = ["gap", "--topic", topic, "--in-flight", str(workload.in_flight)]
-        seconds = workload.seconds + self.running.gap_extra_s
+        seconds = workload.seconds + self.running.leader_kill_extra_s
         args += ["--seconds", f"{seconds:g}"]
         command = self._command(args, ",".join([leader, *others]))
         pipe = subprocess.PIPE
@@ -274,7 +274,7 @@ class _Cluster:
         row["server_us"] = difference.server_cpu_s * per_message
         row["client_us"] = row["client_cpu_s"] * 1e6 / row["count"]
         row["rss_mb"] = max(rss_mb(pid) for pid in self.running.pids.values())
-        row["foreign_cpu"] = difference.foreign_share
+        row["foreign_cpu"] = difference.background_cpu_share
         return row
 
     def _sample_usage(self) -> Usage:
@@ -284,7 +284,7 @@ class _Cluster:
             raise PeerFailed(f"{self.peer.name}: a server has exited: {error}") from error
 
     async def _run_generator(self, args: list[str]) -> Row:
-        command = self._command(args, await self.running.find_entry())
+        command = self._command(args, await self.running.find_client_address())
         with trio.move_on_after(LOAD_TIMEOUT_S):
             process = await trio.run_process(
                 command, capture_stdout=True, capture_stderr=True, check=False

@@ -11,7 +11,7 @@ from typing import Final, Literal
 
 from attrs import frozen
 
-from bench.peers.peer import tool
+from bench.peers.peer import require_tool
 
 GENERATOR: Final = Path(__file__).resolve().parents[1] / "generator"
 
@@ -123,12 +123,12 @@ def e2e_args(workload: Workload, *, topic: str, seconds: float) -> list[str]:
     return [*args, "--warm", str(workload.rate)]
 
 
-def built_generator() -> Path:
+def build_generator() -> Path:
     """Build the load generator if necessary, and return its path.
 
     **Raises** PeerMissing if cc or make is not installed.
     """
-    tool("cc", install="apt install gcc")
-    make = tool("make", install="apt install make")
+    require_tool("cc", install="apt install gcc")
+    make = require_tool("make", install="apt install make")
     subprocess.run([make, "--quiet", "-C", str(GENERATOR)], check=True)
     return GENERATOR / "load"

@@ -133,9 +133,9 @@ class StatusHandler:
             case "TOPIC_PUT_SIZE":
                 return broker.rates.put_bytes_by_topic.recent(key)
             case "GROUP_GET_NUMS":
-                return broker.rates.got_by_group.recent(_topic_and_group(key))
+                return broker.rates.delivered_by_group.recent(_topic_and_group(key))
             case "GROUP_GET_SIZE":
-                return broker.rates.got_bytes_by_group.recent(_topic_and_group(key))
+                return broker.rates.delivered_bytes_by_group.recent(_topic_and_group(key))
             case "SNDBCK_PUT_NUMS":
                 return broker.rates.sent_back_by_group.recent(_topic_and_group(key))
             case "BROKER_PUT_NUMS" if key == broker.config.cluster_name:

@@ -93,7 +93,7 @@ class QueueStatisticsHandler:
         for topic, queue_id in self._queues_of(group, request.topic, request.topic_list):
             table[self._queue(topic, queue_id)] = await self._progress(group, topic, queue_id)
             if queue_id == 0:
-                tps += broker.rates.got_by_group.of((topic, group)).per_second(TPS_WINDOW_S)
+                tps += broker.rates.delivered_by_group.of((topic, group)).per_second(TPS_WINDOW_S)
         return Response(body=encode_body(ConsumeStats(offset_table=table, consume_tps=tps)))
 
     @handles(GetAllOffsets)
@@ -271,7 +271,7 @@ class QueueStatisticsHandler:
             self._queue(topic.name, queue_id): await self._progress(group, topic.name, queue_id)
             for queue_id in self._queue_ids(topic.name, topic.write_queues, group)
         }
-        tps = self.broker.rates.got_by_group.of((topic.name, group)).per_second(TPS_WINDOW_S)
+        tps = self.broker.rates.delivered_by_group.of((topic.name, group)).per_second(TPS_WINDOW_S)
         return ConsumeStats(offset_table=table, consume_tps=tps)
 
     async def _progress(self, group: str, topic: str, queue_id: int) -> QueueProgress:
@@ -326,7 +326,7 @@ class QueueStatisticsHandler:
         """
         state, queues = self.broker.state, self.broker.queues
         queue_ids = list(range(count))
-        for queue_id in state.queues.written(topic):
+        for queue_id in state.queues.queue_ids(topic):
             if queue_id >= count:
                 committed_offset = state.offsets.get(group, topic, queue_id) if group else None
                 first = max(committed_offset or 0, queues.min_offset(topic, queue_id))

@@ -15,9 +15,9 @@ from dledger_py.broker.clients.client_calls import ClientCalls, relayed_response
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
-    ClientGone,
-    ClientSilent,
+    ClientTimedOut,
     ClientUnknown,
+    ClientUnreachable,
     InvalidParameter,
     NotOnline,
     TooManyCalls,
@@ -120,7 +120,7 @@ class RelayHandler:
                     return
                 remaining_bytes -= len(frame.body)
                 consumer_status = decode_body(ConsumerStatus, frame.body)
-            except (ClientSilent, ClientGone, TooManyCalls, MalformedBody):
+            except (ClientTimedOut, ClientUnreachable, TooManyCalls, MalformedBody):
                 return
             table[client.client_id] = dict(consumer_status.message_queue_table)
 

@@ -15,9 +15,9 @@ from dledger_py.remoting.commands.maintenance import (
     Epoch,
     Epochs,
     FollowerStatus,
-    FollowingStatus,
     GetEpochs,
     GetReplicationStatus,
+    ReplicationClientStatus,
     ReplicationStatus,
 )
 from dledger_py.remoting.router import RequestContext, Response, handles
@@ -112,7 +112,7 @@ class ReplicationStatusHandler:
         last_contact_ms = broker.now_ms() if leader is not None else 0
         return ReplicationStatus(
             master=False,
-            ha_client_runtime_info=FollowingStatus(
+            ha_client_runtime_info=ReplicationClientStatus(
                 master_addr=(broker.client_address_of(leader) or leader)
                 if leader is not None
                 else "",

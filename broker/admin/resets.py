@@ -31,7 +31,7 @@ from dledger_py.remoting.commands.resets import (
     OffsetsByQueue,
     ResetClientOffsets,
     ResetOffsets,
-    offsets_for,
+    encode_reset_offsets,
 )
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
@@ -39,7 +39,7 @@ from dledger_py.remoting.wire.codes import VERSION_3_0_7
 
 QUEUES_PER_SLICE: Final = 32  # Queues searched before yielding to other requests; about 5 ms.
 
-COPIED_MAX: Final = 16_384
+OFFSETS_PER_ENTRY_MAX: Final = 16_384
 """The maximum number of copied offsets in one log entry.
 
 With names of the maximum length, such an entry has 7 MB. A consumer group can have far more
@@ -127,9 +127,10 @@ class ResetHandler:
             copies = tuple(self._copies(request))
             entries = [
                 commands.CommitOffsets(
-                    stamped_ms=broker.now_ms(), commits=copies[start : start + COPIED_MAX]
+                    stamped_ms=broker.now_ms(),
+                    commits=copies[start : start + OFFSETS_PER_ENTRY_MAX],
                 )
-                for start in range(0, len(copies) or 1, COPIED_MAX)
+                for start in range(0, len(copies) or 1, OFFSETS_PER_ENTRY_MAX)
             ]
             broker.proposer.propose_and_complete(entries, deferred)
 
@@ -257,7 +258,7 @@ class ResetHandler:
             group=request.group, topic=request.topic, timestamp=request.timestamp
         )
         for client in group.clients.values():
-            client.connection.request(push, offsets_for(client.language, table))
+            client.connection.request(push, encode_reset_offsets(client.language, table))
         search.deferred.respond(self._respond(search))
 
     # --- copies ----------------------------------------------------------------------------------

@@ -48,7 +48,7 @@ class RuntimeTable:
         statistics = broker.ledger.statistics()
         pending_proposals = statistics.proposals_waiting if statistics is not None else 0
         usage = shutil.disk_usage(broker.ledger.config.data_dir)
-        used_ratio = used_text(usage)
+        used_ratio = format_disk_usage(usage)
         table = {
             "brokerVersionDesc": VERSION_TEXT,
             "brokerVersion": str(OUR_VERSION),
@@ -100,7 +100,7 @@ class RuntimeTable:
             f"scheduleMessageOffset_{queue_id + 1}": (
                 f"{state.moves.cursor(topic, queue_id)},{state.queues.next_offset(topic, queue_id)}"
             )
-            for queue_id in state.queues.written(topic)
+            for queue_id in state.queues.queue_ids(topic)
         }
 
     def _raft(self) -> dict[str, str]:
@@ -175,13 +175,13 @@ class RuntimeTable:
             "popCheckpoints": str(pops.count),
             "popsWaiting": str(self.broker.held_pops.waiting),
             "popRetried": str(redelivery_statistics.retried),
-            "popGivenUp": str(redelivery_statistics.given_up),
+            "popGivenUp": str(redelivery_statistics.dead_lettered),
         }
 
     def _rates(self) -> dict[str, str]:
         broker = self.broker
         rates, totals = broker.rates, broker.state.queues.totals()
-        delivery_rates = rates.got.text()
+        delivery_rates = rates.delivered.text()
         table = {
             "putTps": rates.put.text(),
             "getFoundTps": rates.pulls_found.text(),
@@ -205,7 +205,7 @@ class RuntimeTable:
         # As in RocketMQ, these totals count from the start of the process.
         for kind, meter, baselines in (
             ("Put", rates.put, rates.stored_baselines),
-            ("Get", rates.got, rates.delivered_baselines),
+            ("Get", rates.delivered, rates.delivered_baselines),
         ):
             table[f"msg{kind}TotalYesterdayMorning"] = str(baselines.yesterday)
             table[f"msg{kind}TotalTodayMorning"] = str(baselines.today)
@@ -213,7 +213,7 @@ class RuntimeTable:
         return table
 
 
-def used_text(usage: shutil._ntuple_diskusage) -> str:
+def format_disk_usage(usage: shutil._ntuple_diskusage) -> str:
     """Format the used fraction of the disk space that is available to the broker."""
     return f"{usage.used / max(1, usage.used + usage.free):.4f}"
 

@@ -15,7 +15,7 @@ from attrs import define, field
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
-from dledger_py.broker.settings.apache_view import shown_settings
+from dledger_py.broker.settings.apache_view import rocketmq_settings
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import (
     GetBrokerConfig,
@@ -42,7 +42,7 @@ class SettingsHandler:
         self, request: GetBrokerConfig, context: RequestContext
     ) -> Response[GetBrokerConfigReply]:
         """Return the settings as `key=value` lines."""
-        settings = shown_settings(self.broker.config, leads=self.broker.leadership.leads)
+        settings = rocketmq_settings(self.broker.config, leads=self.broker.leadership.leads)
         text = "".join(f"{key}={value}\n" for key, value in settings.items())
         version = encode_body(DataVersion()).decode()
         header = GetBrokerConfigReply(version=version, now_ms=self.broker.now_ms())

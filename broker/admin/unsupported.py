@@ -89,7 +89,7 @@ UNSUPPORTED: Final[Mapping[int, UnsupportedRequest]] = {
 }
 
 
-def with_refusals(routes: Routes) -> Routes:
+def with_unsupported_routes(routes: Routes) -> Routes:
     """Return `routes` with an additional route that rejects each unsupported code.
 
     **Raises** TypeError if one of these codes already has a handler.

@@ -26,7 +26,7 @@ from attrs import define
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import CLIENT_UNKNOWN, ClientGone, ClientSilent, TooManyCalls
+from dledger_py.broker.errors import CLIENT_UNKNOWN, ClientTimedOut, ClientUnreachable, TooManyCalls
 from dledger_py.remoting.router import RequestContext, Response
 from dledger_py.remoting.wire.frame import Frame, render_fields
 from dledger_py.remoting.wire.schema import Request
@@ -84,7 +84,11 @@ class ClientCalls:
             client.connection.forget(request_id)
         if response is not None:
             return response
-        raise ClientGone(client.client_id) if responded.is_set() else ClientSilent(client.client_id)
+        raise (
+            ClientUnreachable(client.client_id)
+            if responded.is_set()
+            else ClientTimedOut(client.client_id)
+        )
 
     async def forward_to_members(self, context: RequestContext) -> Response[Any] | None:
         """Forward a request to the other members, in case one of them knows the client.

@@ -42,14 +42,14 @@ from dledger_py.remoting.commands.heartbeats import (
 )
 from dledger_py.remoting.router import Connection
 
-SILENCE_MS: Final = 120_000  # As in Java. Clients send four heartbeats in this time.
-RETURN_MS: Final = 40_000
+HEARTBEAT_TIMEOUT_MS: Final = 120_000  # As in Java. Clients send four heartbeats in this time.
+RECONNECT_GRACE_MS: Final = 40_000
 """How long to wait for a client that lost its connection. Its next heartbeat is due within 30 s."""
 CLIENTS_MAX: Final = 100_000
 """The maximum number of clients per member. It bounds memory use if a client invents many ids."""
-KEPT_BYTES_MAX: Final = 64 * 1024 * 1024
+SUBSCRIPTION_BYTES_MAX: Final = 64 * 1024 * 1024
 """The memory limit for subscriptions. It is enough for 100,000 groups with one topic each."""
-DISCONNECTED_BYTES_MAX: Final = KEPT_BYTES_MAX // 4
+DISCONNECTED_BYTES_MAX: Final = SUBSCRIPTION_BYTES_MAX // 4
 """The memory limit for the subscriptions of groups whose consumers have all disconnected."""
 
 OVERLAP_MS: Final = 1_000
@@ -328,7 +328,8 @@ class ClientTable:
     ) -> HeartbeatChanges:
         """Record a heartbeat.
 
-        New clients beyond `CLIENTS_MAX` and subscriptions beyond `KEPT_BYTES_MAX` are not recorded.
+        New clients beyond `CLIENTS_MAX` and subscriptions beyond `SUBSCRIPTION_BYTES_MAX` are not
+        recorded.
         """
         changed_groups: list[ConsumerGroup] = []
         id_conflicts: list[ClientIdConflict] = []
@@ -338,10 +339,13 @@ class ClientTable:
             group = self._consumers.get(data.group_name) or ConsumerGroup(data.group_name)
             existing_client = group.known(client)
             old_size_bytes = group.size
-            if self._bytes - old_size_bytes + size_of(data.subscription_data_set) > KEPT_BYTES_MAX:
+            if (
+                self._bytes - old_size_bytes + size_of(data.subscription_data_set)
+                > SUBSCRIPTION_BYTES_MAX
+            ):
                 limit_error = (
                     "no room for more subscriptions: the limit for all groups is "
-                    f"{KEPT_BYTES_MAX} bytes"
+                    f"{SUBSCRIPTION_BYTES_MAX} bytes"
                 )
                 continue
             if existing_client is None and self._clients >= CLIENTS_MAX:
@@ -454,10 +458,10 @@ class ClientTable:
     def expire(self, now_ms: int) -> tuple[ConsumerGroup, ...]:
         """Remove clients whose heartbeats have timed out, and return the groups that they left."""
         for name, disconnected in list(self._disconnected.items()):
-            if now_ms - disconnected.heartbeat_ms > SILENCE_MS:
+            if now_ms - disconnected.heartbeat_ms > HEARTBEAT_TIMEOUT_MS:
                 self._forget_disconnected(name)
         return self._remove(
-            lambda client: now_ms - client.heartbeat_ms > SILENCE_MS,
+            lambda client: now_ms - client.heartbeat_ms > HEARTBEAT_TIMEOUT_MS,
             [*self._consumers],
             [*self._producers],
         )

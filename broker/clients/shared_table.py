@@ -9,15 +9,15 @@ Invariants:
 - A member shares its own entries and all uncertain entries. A member that has just started
   therefore also learns about the clients of a member that is down.
 - An uncertain entry remains until the client sends another heartbeat, the client unregisters, or
-  `RETURN_MS` has passed. The entry is kept even if the client's old connection closes, because a
-  load balancer drops the connections of any member that does not respond.
+  `RECONNECT_GRACE_MS` has passed. The entry is kept even if the client's old connection closes,
+  because a load balancer drops the connections of any member that does not respond.
 """
 
 from typing import Final, NamedTuple
 
 from attrs import define, evolve, field
 
-from dledger_py.broker.clients.client_table import RETURN_MS, SILENCE_MS, size_of
+from dledger_py.broker.clients.client_table import HEARTBEAT_TIMEOUT_MS, RECONNECT_GRACE_MS, size_of
 from dledger_py.remoting.commands.shared_clients import Presence, SharedClient, SharedClients
 
 TABLE_BYTES_MAX: Final = 256 * 1024 * 1024
@@ -79,7 +79,9 @@ class SharedTable:
 
     def record_heartbeat(self, client: SharedClient, now_ms: int) -> bool:
         """Record a heartbeat or an unregistration. Return False if the table is full."""
-        lifetime_ms = SILENCE_MS if client.presence is Presence.CONNECTED else RETURN_MS
+        lifetime_ms = (
+            HEARTBEAT_TIMEOUT_MS if client.presence is Presence.CONNECTED else RECONNECT_GRACE_MS
+        )
         entry = SharedEntry(
             client=client, member=None, heard_ms=now_ms, expires_ms=now_ms + lifetime_ms
         )
@@ -90,7 +92,7 @@ class SharedTable:
         entry = self._entries.get(identity)
         if entry is not None and entry.client.connection == connection and entry.is_present:
             client = evolve(entry.client, presence=Presence.DISCONNECTED, consumer=None)
-            self._put(evolve(entry, client=client, expires_ms=now_ms + RETURN_MS))
+            self._put(evolve(entry, client=client, expires_ms=now_ms + RECONNECT_GRACE_MS))
 
     def changes(self, after: int, now_ms: int) -> SharedClients:
         """Return one page of the shareable entries that changed after position `after`."""
@@ -117,7 +119,7 @@ class SharedTable:
             client=client,
             member=member,
             heard_ms=now_ms - client.age_ms,
-            expires_ms=now_ms + min(client.left_ms, SILENCE_MS),
+            expires_ms=now_ms + min(client.left_ms, HEARTBEAT_TIMEOUT_MS),
         )
         existing = self._entries.get(identity_of(client))
         if client.left_ms <= 0 or (existing is not None and not _replaces(entry, existing)):
@@ -133,7 +135,7 @@ class SharedTable:
         ]
         for entry in entries:
             client = evolve(entry.client, presence=Presence.UNCERTAIN)
-            expires_ms = min(entry.expires_ms, now_ms + RETURN_MS)
+            expires_ms = min(entry.expires_ms, now_ms + RECONNECT_GRACE_MS)
             self._put(evolve(entry, client=client, expires_ms=expires_ms))
         return [identity_of(entry.client) for entry in entries]
 

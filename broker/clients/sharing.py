@@ -44,7 +44,7 @@ from dledger_py.remoting.commands.shared_clients import (
 )
 from dledger_py.remoting.router import Connection, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.schema import Decode, spellings
+from dledger_py.remoting.wire.schema import Decode, request_variants
 
 log = structlog.get_logger()
 
@@ -336,4 +336,4 @@ def _heartbeat(shared_client: SharedClient) -> HeartbeatData:
 
 @cache
 def _decoder(code: int) -> Decode:
-    return next(spelling.decode for spelling in spellings() if spelling.code == code)
+    return next(spelling.decode for spelling in request_variants() if spelling.code == code)

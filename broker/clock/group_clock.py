@@ -1,7 +1,7 @@
 """Computes the group time, which a member uses to timestamp entries and to schedule work.
 
 The group time is the machine's uptime plus an offset, so setting the wall clock does not affect it.
-The offset changes only in `review`, and only by as much as is needed to agree with the wall
+The offset changes only in `synchronise`, and only by as much as is needed to agree with the wall
 clocks of a majority.
 
 For example, if a majority reports that it is at least 10:00, and a majority reports that it is at
@@ -30,12 +30,12 @@ SKEW_MAX_MS: Final = 5_000
 the error of NTP, and well below the 30 s safety margin of a queue lock.
 """
 
-GROUP_PATIENCE_MS: Final = 3_000
+GROUP_STEP_DELAY_MS: Final = 3_000
 """How long a large difference from the majority must persist before the clock is stepped. A single
 round of readings is not enough, because two members may briefly be wrong at once.
 """
 
-SINGLE_NODE_PATIENCE_MS: Final = 300_000
+SINGLE_NODE_STEP_DELAY_MS: Final = 300_000
 """How long a single node ignores a jump of its wall clock. The node cannot distinguish a fault from
 a correction, so it assumes that a fault would have been fixed within this time.
 """
@@ -63,7 +63,7 @@ class GroupClock:
     """One member's copy of the group time. Its initial value is the member's wall clock."""
 
     host: Host
-    chosen: bool = field(default=False, init=False)
+    initialised: bool = field(default=False, init=False)
     """Whether the initial time has been set. A leader does not serve clients until then."""
     agreed: bool = field(default=False, init=False)
     """Whether this clock has ever been synchronised with the wall clocks of a majority."""
@@ -139,7 +139,7 @@ class GroupClock:
             timestamp_ms if timestamp_ms <= self.now_ms() + SKEW_MAX_MS else self._corrected_at_ms
         )
 
-    def review(self, readings: Sequence[ClockReading], voters: int) -> int:
+    def synchronise(self, readings: Sequence[ClockReading], voters: int) -> int:
         """Adjust the time to the wall clocks of the voters that responded in one round.
 
         Return the size of the step in milliseconds, which is usually 0.
@@ -153,7 +153,7 @@ class GroupClock:
         self._majority_offset_ns = lower_ns
         # If the clock was initialised without a majority, entries may already have timestamps from
         # it, so the step does not count as confirmed.
-        confirmed = voters > 1 and (self.agreed or not self.chosen)
+        confirmed = voters > 1 and (self.agreed or not self.initialised)
         target_ns = _clamp(self._offset_ns, lower_ns, upper_ns)
         if voters > 1 and not self.agreed:
             target_ns = _clamp(
@@ -164,9 +164,9 @@ class GroupClock:
         else:
             target_ns = self._offset_ns
         step_ms = self._move_to(target_ns, confirmed=confirmed)
-        if not self.chosen or step_ms < -SKEW_MAX_MS:
+        if not self.initialised or step_ms < -SKEW_MAX_MS:
             self._corrected_at_ms = self.now_ms()
-        self.chosen = True
+        self.initialised = True
         return step_ms
 
     def initialise_without_majority(self) -> None:
@@ -175,10 +175,10 @@ class GroupClock:
         No data expires by age until the clocks of a majority have been read.
         """
         self._move_to(max(self._offset_ns, self.read_wall().wall_min_ns), confirmed=False)
-        self._corrected_at_ms, self.chosen = self.now_ms(), True
+        self._corrected_at_ms, self.initialised = self.now_ms(), True
 
     def restore(self, saved: SavedTime) -> None:
-        """Restore the time that the previous process saved. Call this before `review`."""
+        """Restore the time that the previous process saved. Call this before `synchronise`."""
         self._restored, self._steps = True, list(saved.steps)
         uptime_ns = self.host.uptime_ns()
         saved_offset_ns = (saved.time_ms - saved.uptime_ms) * NS_PER_MS
@@ -190,7 +190,7 @@ class GroupClock:
         else:  # The length of the downtime is unknown.
             self._offset_ns = saved.time_ms * NS_PER_MS - uptime_ns
 
-    def to_save(self) -> SavedTime:
+    def saved_state(self) -> SavedTime:
         """Return the state that the next process passes to `restore`."""
         return SavedTime(
             time_ms=self.now_ms(),
@@ -211,7 +211,7 @@ class GroupClock:
             if reading.agreed_ns is not None:
                 self.agreed = True
                 return reading.agreed_ns
-        if self.chosen:
+        if self.initialised:
             return self._offset_ns
         # The wall clocks disagree. Using the slower one ensures that no message is delivered early.
         # But messages timestamped by a slow clock would expire early, so use that clock only if it
@@ -228,7 +228,7 @@ class GroupClock:
         uptime_ns = self.host.uptime_ns()
         if self._skewed_since_ns is None:
             self._skewed_since_ns = uptime_ns
-        delay_ms = GROUP_PATIENCE_MS if voters > 1 else SINGLE_NODE_PATIENCE_MS
+        delay_ms = GROUP_STEP_DELAY_MS if voters > 1 else SINGLE_NODE_STEP_DELAY_MS
         if uptime_ns - self._skewed_since_ns < delay_ms * NS_PER_MS:
             return False
         self._skewed_since_ns = None
@@ -239,7 +239,7 @@ class GroupClock:
 
         This happens when NTP corrects the wall clock after a boot with a wrong hardware clock.
         """
-        if not self._steps or self.now_ms() - self._steps[-1].to_ms > SINGLE_NODE_PATIENCE_MS:
+        if not self._steps or self.now_ms() - self._steps[-1].to_ms > SINGLE_NODE_STEP_DELAY_MS:
             return False
         return 0 < -step_ns <= self._steps[-1].size_ms * NS_PER_MS + _SKEW_MAX_NS
 

@@ -22,7 +22,7 @@ from dledger_py.ledger.errors import LedgerError
 
 log = structlog.get_logger()
 
-ROUND_S: Final = 1.0
+ROUND_INTERVAL_S: Final = 1.0
 
 INITIAL_ROUND_INTERVAL_S: Final = 0.1
 """The pause between rounds until the clock is initialised. It is short because a new leader cannot
@@ -56,7 +56,7 @@ class ClockMonitor(SupervisedTask):
 
     def role_changed(self) -> None:
         """Start the next round immediately if the clock has not been initialised yet."""
-        if not self.broker.clock.chosen:
+        if not self.broker.clock.initialised:
             self._wakeup.set()
 
     def is_wrong(self, member: str) -> bool:
@@ -67,18 +67,20 @@ class ClockMonitor(SupervisedTask):
     async def work(self) -> None:
         broker, clock = self.broker, self.broker.clock
         files, directory = broker.environment.files, str(broker.config.data_dir)
-        if not clock.chosen and (saved := await broker.run_in_thread(self._last_known_time)):
+        if not clock.initialised and (saved := await broker.run_in_thread(self._last_known_time)):
             clock.restore(saved)
         try:
             while True:
                 self._wakeup = trio.Event()
                 await self._run_round()
                 await self._hand_over_if_wrong()
-                if clock.chosen and trio.current_time() >= self._save_at:
+                if clock.initialised and trio.current_time() >= self._save_at:
                     self._save_at = trio.current_time() + SAVE_INTERVAL_S
-                    save = partial(save_time, files, directory, clock.to_save())
+                    save = partial(save_time, files, directory, clock.saved_state())
                     await broker.run_in_thread(save, abandon_on_cancel=True)
-                with trio.move_on_after(ROUND_S if clock.chosen else INITIAL_ROUND_INTERVAL_S):
+                with trio.move_on_after(
+                    ROUND_INTERVAL_S if clock.initialised else INITIAL_ROUND_INTERVAL_S
+                ):
                     await self._wakeup.wait()
         finally:
             for peer in self._peers.values():
@@ -100,15 +102,17 @@ class ClockMonitor(SupervisedTask):
         await self._read_peers()
         voters = broker.ledger.members.voters
         readings = self._readings | {broker.config.node: clock.read_wall()}
-        was_initialised = clock.chosen
-        step_ms = clock.review([readings[name] for name in voters if name in readings], len(voters))
+        was_initialised = clock.initialised
+        step_ms = clock.synchronise(
+            [readings[name] for name in voters if name in readings], len(voters)
+        )
         earlier_releases = sum(peer.unsupported for peer in self._peers.values())
-        if not clock.chosen and (
+        if not clock.initialised and (
             2 * earlier_releases >= len(voters) or self._has_been_leader_for(RESPONSE_TIMEOUT_S)
         ):
             log.warning("clock.not_compared", voters=len(voters), earlier_releases=earlier_releases)
             clock.initialise_without_majority()
-        if not was_initialised and clock.chosen:
+        if not was_initialised and clock.initialised:
             self.on_initialised()
         elif abs(step_ms) > SKEW_MAX_MS:
             self._save_at = 0.0

@@ -29,7 +29,7 @@ from dledger_py.client.consume.rebalance import allocate_evenly
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.assignments import (
     Assignment,
-    AssignmentQuestion,
+    AssignmentQuery,
     Assignments,
     GetRequestModes,
     QueryAssignment,
@@ -56,7 +56,7 @@ class AssignmentHandler:
     @handles(QueryAssignment)
     async def assignment(self, request: QueryAssignment, context: RequestContext) -> Response[None]:
         """Return the queues of a topic that are assigned to the client."""
-        query = decode_body(AssignmentQuestion, context.frame.body)
+        query = decode_body(AssignmentQuery, context.frame.body)
         mode = self.broker.state.request_modes.get(query.topic, query.consumer_group) or _UNSET
         queues = await self.topic_queues.of(query.topic)
         assigned_queues = None if queues is None else self._assigned_queues(query, queues, mode)
@@ -106,7 +106,7 @@ class AssignmentHandler:
         return Response(body=encode_body(RequestModes(message_request_mode_map=table)))
 
     def _assigned_queues(
-        self, query: AssignmentQuestion, queues: Sequence[Queue], mode: Mode
+        self, query: AssignmentQuery, queues: Sequence[Queue], mode: Mode
     ) -> Sequence[Queue] | None:
         """Return the client's queues, or None if they cannot be determined."""
         if query.message_model is MessageModel.BROADCASTING:
@@ -119,7 +119,7 @@ class AssignmentHandler:
             return None
         consumers = sorted(group.clients)
         if mode.mode == POP:
-            return shared_by_pop(
+            return assign_pop_queues(
                 queues, consumers, query.client_id, mode.pop_share_queues, strategy
             )
         return strategy(queues, consumers, query.client_id)
@@ -128,7 +128,7 @@ class AssignmentHandler:
 AllocationStrategy = Callable[[Sequence[Queue], Sequence[str], str], Sequence[Queue]]
 
 
-def shared_by_pop(
+def assign_pop_queues(
     queues: Sequence[Queue],
     consumers: Sequence[str],
     consumer: str,

@@ -19,12 +19,7 @@ from dledger_py.broker.state.commands import locks as commands
 from dledger_py.broker.state.locks import Queue
 from dledger_py.broker.state.replies import Owned, Reply
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.locks import (
-    LockQueues,
-    QueuesLocked,
-    QueuesOfClient,
-    UnlockQueues,
-)
+from dledger_py.remoting.commands.locks import LockedQueues, LockQueues, QueueLockBody, UnlockQueues
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
@@ -63,7 +58,7 @@ class LockHandler:
                 MessageQueue(topic=topic, broker_name=broker.config.broker_name, queue_id=queue_id)
                 for topic, queue_id in reply.queues
             )
-            deferred.respond(Response(body=encode_body(QueuesLocked(queues=owned_queues))))
+            deferred.respond(Response(body=encode_body(LockedQueues(queues=owned_queues))))
 
         command = commands.LockQueues(
             stamped_ms=broker.now_ms(),
@@ -91,8 +86,8 @@ class LockHandler:
         )
         return broker.proposer.propose_and_respond([command], context)
 
-    def _parse_request(self, context: RequestContext) -> QueuesOfClient:
-        body = decode_body(QueuesOfClient, context.frame.body)
+    def _parse_request(self, context: RequestContext) -> QueueLockBody:
+        body = decode_body(QueueLockBody, context.frame.body)
         if not 0 < len(body.client_id) <= CLIENT_ID_CHARACTERS_MAX:
             raise InvalidParameter(
                 f"clientId must have 1 to {CLIENT_ID_CHARACTERS_MAX} characters, but it has "
@@ -104,7 +99,7 @@ class LockHandler:
             )
         return body
 
-    def _local_queues(self, body: QueuesOfClient) -> tuple[Queue, ...]:
+    def _local_queues(self, body: QueueLockBody) -> tuple[Queue, ...]:
         return tuple(
             (queue.topic, queue.queue_id)
             for queue in body.mq_set

@@ -29,7 +29,7 @@ from dledger_py.remoting.commands.clients import NotifyConsumersChanged
 from dledger_py.remoting.commands.heartbeats import ConsumeType
 from dledger_py.remoting.router import Connection, RequestContext
 
-OTHER_CONSUMER: Final = "restarting-lost-pulls"
+PLACEHOLDER_CONSUMER_ID: Final = "restarting-lost-pulls"
 """The placeholder id that is sent as the only entry in the consumer list during a restart."""
 
 OMISSION_DURATION_S: Final = (
@@ -104,7 +104,9 @@ class LostPulls(SupervisedTask):
             self._nursery.start_soon(_restart, context.connection, group, consumer)
 
     def is_left_out(self, connection: Connection, group: str) -> bool:
-        """Check whether this connection currently gets `OTHER_CONSUMER` as its consumer list."""
+        """Check whether this connection currently gets `PLACEHOLDER_CONSUMER_ID` as its consumer
+        list.
+        """
         consumer: _Consumer | None = connection.attributes.get(_CONSUMERS_KEY, {}).get(group)
         return consumer is not None and consumer.is_left_out
 

@@ -35,7 +35,7 @@ from attrs import define
 from dledger_py.access.permissions import SUB
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
-from dledger_py.broker.consume.retry_filters import own_retries
+from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume_checks import (
     MessageFilter,
     check_readable,
@@ -372,7 +372,7 @@ class PullHandler:
         access = MessageAccess.of(broker, context, request.topic, SUB)
         until_ms = broker.monotonic_ms() + FILTERING_MS_MAX
         is_own_topic = is_retry_topic_of(request.topic, request.consumer_group)
-        retry_filter = own_retries(broker.state, request.consumer_group, request.topic)
+        retry_filter = own_retries_filter(broker.state, request.consumer_group, request.topic)
         parts: list[bytes] = []
         end, next_offset = 0, pull.offset
         for record in decode_records(fetched.body):
@@ -497,7 +497,9 @@ class PullHandler:
             ensure_group(self.broker, request.consumer_group)
         check_readable(self.broker.state, request.topic, request.queue_id, verb="pulling")
         if request.topic.startswith(RETRY_PREFIX) and (
-            retry_filter := own_retries(self.broker.state, request.consumer_group, request.topic)
+            retry_filter := own_retries_filter(
+                self.broker.state, request.consumer_group, request.topic
+            )
         ):
             return retry_filter
         if request.sys_flag & CARRIES_SUBSCRIPTION:

@@ -19,7 +19,7 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.remoting.wire import properties as props
 
 
-def own_retries(state: ReplicatedState, group: str, stored_in: str) -> SqlFilter | None:
+def own_retries_filter(state: ReplicatedState, group: str, stored_in: str) -> SqlFilter | None:
     """Return the filter that a consumer group needs for one of its retry topics, or None."""
     if stored_in == names.retry_topic_name(group):
         prefixes = (group[:index] for index, letter in enumerate(group) if letter == "_")

@@ -23,8 +23,8 @@ from attrs import define, evolve, frozen
 from dledger_py.access.permissions import SUB, on_consumed_topic
 from dledger_py.broker.consume.retry_policies import stored_policy_of
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.delay.delayed_records import delayed_record_content
 from dledger_py.broker.delay.requested_delays import custom_level_delay_ms
-from dledger_py.broker.delay.waiting_records import waiting_content
 from dledger_py.broker.errors import GroupNotFound, NotPermitted
 from dledger_py.broker.message_access import require_original_topics
 from dledger_py.broker.original_topics import origin_digest, retried_topic
@@ -35,7 +35,7 @@ from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, Ens
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
-from dledger_py.broker.state.timer_wheel import WaitingQueue, at_level, until
+from dledger_py.broker.state.timer_wheel import DelayQueue, queue_for_level, queue_for_time
 from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, retry_topic
 from dledger_py.broker.store.message_lookup import candidate_at, confirmed
 from dledger_py.remoting.commands.send_back import SendBack
@@ -61,11 +61,11 @@ class _RetryDelay:
     level: int = 0
     custom_ms: int = 0
 
-    def queue(self, now_ms: int) -> WaitingQueue | None:
+    def queue(self, now_ms: int) -> DelayQueue | None:
         """Return the queue in which the retry waits, or None if it is not delayed."""
         if self.custom_ms:
-            return until(now_ms + self.custom_ms, now_ms)
-        return at_level(self.level, now_ms) if self.level else None
+            return queue_for_time(now_ms + self.custom_ms, now_ms)
+        return queue_for_level(self.level, now_ms) if self.level else None
 
 
 NO_DELAY: Final = _RetryDelay()
@@ -215,7 +215,9 @@ class SendBackHandler:
             )
             if delay.custom_ms:
                 property_map[props.TIMER_OUT_MS] = str(now_ms + delay.custom_ms)
-            content = waiting_content(property_map, record.body, self.broker.state.feature_level)
+            content = delayed_record_content(
+                property_map, record.body, self.broker.state.feature_level
+            )
         if delay_queue is not None and content is not None:
             queue, code = (delay_queue.topic, delay_queue.queue_id), delay_queue.due_ms
             properties, record = content.properties, evolve(record, body=content.body)

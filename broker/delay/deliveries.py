@@ -30,9 +30,9 @@ from typing import Final
 import structlog
 from attrs import define, field, frozen
 
-from dledger_py.broker.delay.waiting_records import unpacked
-from dledger_py.broker.errors import MessagesGone
-from dledger_py.broker.formats import UNIT, UNIT_PLACE
+from dledger_py.broker.delay.delayed_records import unpacked
+from dledger_py.broker.errors import MessagesTrimmed
+from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.state.commands.delays import encode_move
@@ -41,10 +41,10 @@ from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.timer_wheel import (
-    WAITING_TOPICS,
+    DELAY_TOPICS,
     is_exact_slot,
     longest_wait_ms,
-    until,
+    queue_for_time,
 )
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_records, tags_code
@@ -69,7 +69,7 @@ class DeliveryStatistics:
     """Delivery metrics, counted since this process started."""
 
     delivered: int
-    moved_on: int
+    rescheduled: int
     dropped: int
     waiting_queues: int
 
@@ -89,16 +89,16 @@ class Deliveries(Scheduler[Queue]):
     """Schedules each delay queue for the due time of its first message."""
 
     delivered: int = field(default=0, init=False)
-    moved_on: int = field(default=0, init=False)
+    rescheduled: int = field(default=0, init=False)
     dropped: int = field(default=0, init=False)
     _unproposed_offsets: dict[Queue, int] = field(factory=dict, init=False)
     """For each queue with a move in flight, the first offset that has not been proposed yet."""
     _paused_until_ms: int = field(default=0, init=False)
 
     def all_keys(self) -> Iterable[Queue]:
-        queue_ids = self.broker.state.queues.written
+        queue_ids = self.broker.state.queues.queue_ids
         return [
-            (topic, queue_id) for topic in sorted(WAITING_TOPICS) for queue_id in queue_ids(topic)
+            (topic, queue_id) for topic in sorted(DELAY_TOPICS) for queue_id in queue_ids(topic)
         ]
 
     def due_ms(self, key: Queue) -> int | None:
@@ -117,19 +117,19 @@ class Deliveries(Scheduler[Queue]):
         """Return the log position of the oldest delayed message, or None if there is none."""
         broker = self.broker
         positions = []
-        for topic in WAITING_TOPICS:
-            for queue_id in broker.state.queues.written(topic):
+        for topic in DELAY_TOPICS:
+            for queue_id in broker.state.queues.queue_ids(topic):
                 cursor = broker.state.moves.cursor(topic, queue_id)
                 unit = broker.queues.range(topic, queue_id, cursor, 1)
                 if unit:
-                    positions.append(UNIT_PLACE.unpack(unit)[0])
+                    positions.append(UNIT_LOCATION.unpack(unit)[0])
         return min(positions, default=None)
 
     def statistics(self) -> DeliveryStatistics:
         """Return the counters that are exported as metrics."""
         return DeliveryStatistics(
             delivered=self.delivered,
-            moved_on=self.moved_on,
+            rescheduled=self.rescheduled,
             dropped=self.dropped,
             waiting_queues=len(self.due),
         )
@@ -213,7 +213,7 @@ class Deliveries(Scheduler[Queue]):
                 bytes_max=1 << 62,
                 nowait=nowait,
             )
-        except MessagesGone:
+        except MessagesTrimmed:
             log.exception("deliveries.gone", queue=due.queue, offset=due.first_offset)
             return []
         return decode_records(fetched.body)
@@ -238,12 +238,12 @@ class Deliveries(Scheduler[Queue]):
             latest_ms=max(copies.times_ms, default=0),
             recalls_seen=broker.state.moves.recalls_count,
         )
-        copy_count, moved_on = len(copies.messages), copies.moved_on
+        copy_count, rescheduled = len(copies.messages), copies.rescheduled
 
         def complete(outcome: object) -> None:
             if not isinstance(outcome, Declined):
-                self.delivered += copy_count - moved_on
-                self.moved_on += moved_on
+                self.delivered += copy_count - rescheduled
+                self.rescheduled += rescheduled
                 self.dropped += due.next_offset - due.first_offset - copy_count
             self._finish(due.queue)
 
@@ -267,7 +267,7 @@ class _MoveBuilder:
     machine: ReplicatedState
     now_ms: int
     messages: list[Message] = field(factory=list)
-    moved_on: int = 0
+    rescheduled: int = 0
     times_ms: list[int] = field(factory=list)
     """The explicit delivery times of the messages that this move delivers."""
 
@@ -296,8 +296,8 @@ class _MoveBuilder:
         ):
             return
         if deliver_ms is not None and int(deliver_ms) > self.now_ms:
-            delay_queue = until(int(deliver_ms), self.now_ms)
-            self.moved_on += 1
+            delay_queue = queue_for_time(int(deliver_ms), self.now_ms)
+            self.rescheduled += 1
             self._put(
                 record,
                 delay_queue.topic,

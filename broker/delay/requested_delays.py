@@ -27,9 +27,9 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import (
     DELAY_MAX_MS,
     LEVELS_MS,
-    WaitingQueue,
-    at_level,
-    until,
+    DelayQueue,
+    queue_for_level,
+    queue_for_time,
 )
 from dledger_py.remoting.wire import properties as props
 
@@ -40,7 +40,7 @@ TIMER_PROPERTIES: Final = (
 )
 """Each row has a property name, its unit in milliseconds, and whether it is an absolute time."""
 
-NUMBER = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
+INTEGER_PATTERN = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
 _LEVEL = re.compile(r"[+]?[0-9]{1,9}", re.ASCII)
 
 HANDLE_VERSION: Final = "v1"
@@ -51,7 +51,7 @@ HANDLE_CHARACTERS_MAX: Final = 2048
 class Delay:
     """Describes where and how long a delayed message waits."""
 
-    waiting: WaitingQueue
+    waiting: DelayQueue
     added: Mapping[str, str]
     """The properties to add to the message to record the requested delay."""
     deliver_ms: int | None
@@ -73,17 +73,21 @@ def parse_delay(
         level = min(level, len(levels_ms))
         custom_ms = custom_level_delay_ms(level, levels_ms)
         if not custom_ms:
-            return Delay(waiting=at_level(level, now_ms), added=added_properties, deliver_ms=None)
+            return Delay(
+                waiting=queue_for_level(level, now_ms), added=added_properties, deliver_ms=None
+            )
         deliver_ms = now_ms + custom_ms
         added_properties[props.TIMER_OUT_MS] = str(deliver_ms)
         return Delay(
-            waiting=until(deliver_ms, now_ms), added=added_properties, deliver_ms=deliver_ms
+            waiting=queue_for_time(deliver_ms, now_ms),
+            added=added_properties,
+            deliver_ms=deliver_ms,
         )
     for key, unit_ms, is_absolute in TIMER_PROPERTIES:
         text = properties.get(key)
         if text is None:
             continue
-        if not NUMBER.fullmatch(text):
+        if not INTEGER_PATTERN.fullmatch(text):
             raise IllegalMessage(f"property {key} must be an integer, not {text[:40]!r}")
         deliver_ms = int(text) * unit_ms + (0 if is_absolute else now_ms)
         if deliver_ms - now_ms > DELAY_MAX_MS:
@@ -94,7 +98,7 @@ def parse_delay(
         if deliver_ms <= now_ms:
             return None
         return Delay(
-            waiting=until(deliver_ms, now_ms),
+            waiting=queue_for_time(deliver_ms, now_ms),
             added={props.TIMER_OUT_MS: str(deliver_ms)},
             deliver_ms=deliver_ms,
         )
@@ -182,7 +186,7 @@ def decode_handle(text: str) -> RecallHandle:
         words = base64.b64decode(text.encode(), altchars=b"-_", validate=True).decode().split(" ")
     except (binascii.Error, ValueError) as error:
         raise IllegalOperation(f"invalid recall handle {text[:60]!r}: {error}") from error
-    if len(words) < 5 or words[0] != HANDLE_VERSION or not NUMBER.fullmatch(words[3]):
+    if len(words) < 5 or words[0] != HANDLE_VERSION or not INTEGER_PATTERN.fullmatch(words[3]):
         raise IllegalOperation(
             f"invalid recall handle {text[:60]!r}; use the handle that the send returned"
         )

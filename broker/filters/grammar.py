@@ -19,7 +19,7 @@ from dledger_py.broker.filters.errors import FilterError
 if TYPE_CHECKING:
     from lark import Lark, Token
 
-WORDS: Final = frozenset(
+KEYWORDS: Final = frozenset(
     ("AND", "OR", "NOT", "IS", "NULL", "IN", "BETWEEN", "CONTAINS", "STARTSWITH", "ENDSWITH")
 ) | {"TRUE", "FALSE"}
 
@@ -109,7 +109,7 @@ def _parser(transformer: Any) -> "Lark":
 
 def _classify_keyword(token: "Token") -> "Token":
     upper = token.upper()
-    return token.update(type=upper) if upper in WORDS else token
+    return token.update(type=upper) if upper in KEYWORDS else token
 
 
 def _unexpected_token_error(text: str, token: "Token") -> FilterError:

@@ -27,7 +27,7 @@ from dledger_py.broker.clients.group_creation import ensure_groups, may_exist, m
 from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.shared_table import ClientIdentity
 from dledger_py.broker.clients.sharing import ClientSharing
-from dledger_py.broker.consume.lost_pulls import OTHER_CONSUMER
+from dledger_py.broker.consume.lost_pulls import PLACEHOLDER_CONSUMER_ID
 from dledger_py.broker.consume_checks import filter_of, is_by_tag
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.heartbeats.limits import body_size_error, heartbeat_error
@@ -205,7 +205,9 @@ class HeartbeatHandler:
     def consumer_ids(self, request: GetConsumerIds, context: RequestContext) -> Response[Any]:
         """Return the ids of a group's consumers, which clients use to divide up the queues."""
         if self.broker.lost_pulls.is_left_out(context.connection, request.consumer_group):
-            return Response(body=encode_body(ConsumerIds(consumer_id_list=(OTHER_CONSUMER,))))
+            return Response(
+                body=encode_body(ConsumerIds(consumer_id_list=(PLACEHOLDER_CONSUMER_ID,)))
+            )
         group = self.broker.client_table.consumer_group(request.consumer_group)
         if group is None:
             raise Refused(f"no consumer for this group, {request.consumer_group}")

@@ -65,7 +65,7 @@ PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 RESPONSE_TIMEOUT_S: Final = 3.0  # Measured from arrival. It equals the clients' send timeout.
 # How long to wait for a deposed leader, which responds to all pending requests immediately.
 DEPOSED_GRACE_S: Final = 0.05
-DIAL_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
+DIAL_TIMEOUT_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
 RECONNECT_DELAY_S: Final = (
     0.05  # The pause after the leader was unreachable or rejected the request.
 )
@@ -182,7 +182,7 @@ class Leadership:
             return None
         connection = None
         try:
-            with trio.move_on_after(DIAL_S):
+            with trio.move_on_after(DIAL_TIMEOUT_S):
                 connection = await self._connection(member)
             if connection is None:
                 return None
@@ -345,7 +345,7 @@ class Leadership:
             try:
                 with (
                     self._while_leading(leader),
-                    trio.move_on_at(max(deadline, write.received_at + DIAL_S)),
+                    trio.move_on_at(max(deadline, write.received_at + DIAL_TIMEOUT_S)),
                 ):
                     connection = await self._connection(leader)
             except Unreachable:

@@ -8,12 +8,12 @@ following conditions have been true throughout a waiting period:
 - The preferred member is a voter, is connected, and has a correct clock.
 - The preferred member's log is close to the commit index.
 
-The waiting period is short in a new group, and is `LOST_PAUSE_S` after the preferred member has
+The waiting period is short in a new group, and is `FAILURE_PAUSE_S` after the preferred member has
 lost leadership. It quadruples whenever a transfer fails or the preferred member soon loses
 leadership again. A member with a bad disk, which still looks healthy to the leader, is therefore
 tried less and less often. The period is reset once the preferred member has been the leader for
-`STEADY_S`. (DLedger has no back-off, so it repeatedly transfers leadership to a faulty preferred
-member; see DLedger's issue 287.)
+`BACKOFF_RESET_S`. (DLedger has no back-off, so it repeatedly transfers leadership to a faulty
+preferred member; see DLedger's issue 287.)
 
 The leader does not know whether another member will reject leadership because its disk is nearly
 full. Such a transfer fails and blocks writes for an election timeout, which is why the waiting
@@ -43,7 +43,7 @@ CHECK_INTERVAL_S: Final = 0.5
 INITIAL_PAUSE_S: Final = 1.0
 """The waiting period if the preferred member has not lost leadership before."""
 
-LOST_PAUSE_S: Final = 5.0
+FAILURE_PAUSE_S: Final = 5.0
 """The waiting period after the preferred member's first failure, enough for a few elections."""
 
 PAUSE_FACTOR: Final = 4
@@ -55,7 +55,7 @@ EXPONENT_MAX: Final = 5
 PAUSE_MAX_S: Final = 600.0
 """The longest waiting period. Each failed transfer blocks writes for an election timeout."""
 
-STEADY_S: Final = 600.0
+BACKOFF_RESET_S: Final = 600.0
 """How long the preferred member must stay the leader for its failures to be forgotten."""
 
 LAG_ENTRIES_MAX: Final = 256
@@ -72,7 +72,7 @@ class Observation:
     leader: str | None
     leads: bool
     """Whether this member is the leader and is ready."""
-    in_step: bool
+    can_take_over: bool
     """Whether the preferred member appears able to take over immediately."""
 
 
@@ -92,7 +92,7 @@ class HandoverPolicy:
         if not self.failures:
             return INITIAL_PAUSE_S
         factor: int = PAUSE_FACTOR ** min(self.failures - 1, EXPONENT_MAX)
-        return min(LOST_PAUSE_S * factor, PAUSE_MAX_S)
+        return min(FAILURE_PAUSE_S * factor, PAUSE_MAX_S)
 
     def update(self, observation: Observation, now_s: float) -> bool:
         """Record an observation, and return True if leadership should be transferred.
@@ -100,7 +100,7 @@ class HandoverPolicy:
         Call this on every role change, and periodically in between.
         """
         self._track_leader(observation.leader, now_s)
-        if not (observation.leads and observation.in_step):
+        if not (observation.leads and observation.can_take_over):
             self._ready_since = None
             return False
         if self._ready_since is None:
@@ -116,14 +116,14 @@ class HandoverPolicy:
         if leader is None or leader == self._leader:
             return  # Leadership counts as lost only once another member has it.
         if self._leader == self.preferred:
-            if now_s - self._leader_since >= STEADY_S:
+            if now_s - self._leader_since >= BACKOFF_RESET_S:
                 self.failures = 0
             self.failures += 1
         self._leader = leader
         self._leader_since = now_s
 
 
-def in_step(statistics: LedgerStatistics, preferred: str, *, silence_ticks_max: int) -> bool:
+def can_take_over(statistics: LedgerStatistics, preferred: str, *, silence_ticks_max: int) -> bool:
     """Check, on the leader, whether the preferred member is connected and nearly up to date."""
     raft = statistics.raft
     if preferred not in raft.voters or raft.transferring_to is not None:
@@ -182,7 +182,9 @@ class PreferredLeader(SupervisedTask):
         return Observation(
             leader=view.leader,
             leads=leads,
-            in_step=statistics is not None
+            can_take_over=statistics is not None
             and not self.clocks.is_wrong(self.policy.preferred)
-            and in_step(statistics, self.policy.preferred, silence_ticks_max=silence_ticks_max),
+            and can_take_over(
+                statistics, self.policy.preferred, silence_ticks_max=silence_ticks_max
+            ),
         )

@@ -18,7 +18,7 @@ class ClockEvents:
     def check(self) -> None:
         """Report an event if this member's wall clock has become wrong or has recovered."""
         clock, node = self.broker.clock, self.broker.config.node
-        if not clock.chosen or clock.is_wrong() == self._wrong:
+        if not clock.initialised or clock.is_wrong() == self._wrong:
             return
         self._wrong, skew_ms = not self._wrong, clock.skew_ms()
         if self._wrong:

@@ -31,7 +31,7 @@ LEVELS: Final = {
     "consumer.resumed": logging.INFO,
 }
 
-KEPT_MAX: Final = 100
+EVENTS_PER_KEY_MAX: Final = 100
 """The number of events kept per event key, such as `leader.elected`.
 
 The limit is per key so that events about many stuck consumers cannot displace those about
@@ -68,7 +68,7 @@ class Events:
             term=broker.ledger.view.term,
         )
         self.counts[key] += 1
-        self._events_by_key.setdefault(key, deque(maxlen=KEPT_MAX)).append(
+        self._events_by_key.setdefault(key, deque(maxlen=EVENTS_PER_KEY_MAX)).append(
             (self.counts.total(), event)
         )
 

@@ -25,7 +25,7 @@ from dledger_py.remoting.commands.heartbeats import MessageModel
 OTHER: Final = "(other)"
 """The label for all names beyond `metrics.names_max`. It is not a valid topic or group name."""
 
-REUSED_MS_PER_QUEUE: Final = 0.1
+CACHE_MS_PER_QUEUE: Final = 0.1
 """How long the results of a survey are cached, in milliseconds for each queue that it covered.
 
 This is about twenty times the time needed to measure a queue, which limits the share of event loop
@@ -94,7 +94,7 @@ class LagSurvey:
             elif broker.monotonic_ms() >= self._cached_until_ms:
                 self._queues_seen = 0
                 await self._survey()
-                cache_ms = int(self._queues_seen * REUSED_MS_PER_QUEUE)
+                cache_ms = int(self._queues_seen * CACHE_MS_PER_QUEUE)
                 self._cached_until_ms = broker.monotonic_ms() + cache_ms
 
     async def _survey(self) -> None:

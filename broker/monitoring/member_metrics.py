@@ -177,7 +177,7 @@ def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatisti
     gauge(
         "dledger_name_servers_registered",
         "The number of name servers with which this member is registered.",
-        registrar.knowing,
+        registrar.with_routes,
     )
 
 

@@ -13,11 +13,11 @@ from attrs import define, field
 
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import MessagesGone
+from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.monitoring.lag import OTHER, Lag
 from dledger_py.broker.produce.message_types import ATTRIBUTE, NORMAL
 from dledger_py.broker.state import names
-from dledger_py.broker.state.timer_wheel import WAITING_TOPICS
+from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.broker.statistics.rates import Tally
 from dledger_py.broker.statistics.totals import Totals
 from dledger_py.monitoring.samples import STEPS_MAX, Pacer, Samples
@@ -78,8 +78,8 @@ class NameMetrics:
     async def add_groups(self) -> None:
         rates = self.broker.rates
         for name, help_text, tally in (
-            ("rocketmq_messages_out_total", "Messages delivered.", rates.got_by_group),
-            ("rocketmq_throughput_out_total", "Bytes delivered.", rates.got_bytes_by_group),
+            ("rocketmq_messages_out_total", "Messages delivered.", rates.delivered_by_group),
+            ("rocketmq_throughput_out_total", "Bytes delivered.", rates.delivered_bytes_by_group),
             (
                 "rocketmq_send_to_dlq_messages_total",
                 "Messages sent to the dead-letter queue.",
@@ -188,7 +188,7 @@ class NameMetrics:
     async def _age_ms(self, topic: str, queue_id: int, offset: int) -> int:
         await self._pacer.step(READ_STEPS)
         broker, stored_ms = self.broker, None
-        with suppress(MessagesGone):
+        with suppress(MessagesTrimmed):
             offset = max(offset, broker.queues.min_offset(topic, queue_id))
             stored_ms = await broker.stored_times.of(topic, queue_id, offset)
         return 0 if stored_ms is None else max(0, broker.now_ms() - stored_ms)
@@ -209,7 +209,7 @@ class NameMetrics:
         return str(system or group.startswith(names.SYSTEM_GROUP_PREFIX)).lower()
 
     def _type_of(self, topic: str) -> str:
-        if topic in WAITING_TOPICS:
+        if topic in DELAY_TOPICS:
             return "delay"
         config = self.broker.state.topics.get(topic)
         return dict(config.attributes if config else ()).get(ATTRIBUTE, NORMAL).lower()

@@ -72,8 +72,8 @@ def _members(broker: BrokerContext, ledger: LedgerStatistics) -> list[MemberRepo
             address=broker.client_address_of(name) or name,
             membership=roles.get(name, ""),
             leads=name == view.leader,
-            in_touch=up.get(name, False),
+            is_active=up.get(name, False),
         )
         for name in dict.fromkeys((config.node, *roles))
     )
-    return [evolve(own, in_touch=True, leads=own.leads and view.ready), *others]
+    return [evolve(own, is_active=True, leads=own.leads and view.ready), *others]

@@ -30,7 +30,7 @@ from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import Ack, HandleChange
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
-from dledger_py.broker.state.pops import MESSAGES_MAX, count_of, runs_of
+from dledger_py.broker.state.pops import MESSAGES_MAX, count_offsets, offsets_to_runs
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.pop import (
@@ -106,7 +106,7 @@ class AckHandler:
         for row in rows:
             for ack in self._acks_of(row):
                 acks.append(ack)
-                messages += count_of(ack[-1])
+                messages += count_offsets(ack[-1])
             if messages > BATCH_MAX:
                 raise InvalidParameter(
                     f"the acknowledgement batch has more than {BATCH_MAX} messages; split it "
@@ -255,7 +255,7 @@ class AckHandler:
                 row.queue_id,
                 row.first_offset,
                 row.pop_ms,
-                runs_of(chunk),
+                offsets_to_runs(chunk),
             )
 
 

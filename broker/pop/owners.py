@@ -2,8 +2,8 @@
 
 - If the consumer unregisters, its messages are released immediately, because a consumer finishes or
   abandons its work before it unregisters.
-- If its connection closes, its messages are released after `RETURN_MS`, unless the client has
-  reconnected by then.
+- If its connection closes, its messages are released after `RECONNECT_GRACE_MS`, unless the client
+  has reconnected by then.
 
 Only the leader tracks owners, and only for consumers that send heartbeats and pops over the same
 connection. A proxy pops for many consumers over one connection and sends no heartbeats for them, so
@@ -24,7 +24,7 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from dledger_py.broker.clients.client_table import CLOSE_CALLBACK_KEY, RETURN_MS
+from dledger_py.broker.clients.client_table import CLOSE_CALLBACK_KEY, RECONNECT_GRACE_MS
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.commands.pops import (
@@ -94,7 +94,7 @@ class PopOwners:
 
         This must be called before the connection's clients are removed from the client table.
         """
-        due_ms = self.broker.monotonic_ms() + RETURN_MS
+        due_ms = self.broker.monotonic_ms() + RECONNECT_GRACE_MS
         for key in self._owned.keys_with(0, connection.id):
             pops = self._owned.pop(key).pops
             group = self.broker.client_table.consumer_group(key[1])

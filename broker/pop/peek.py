@@ -19,7 +19,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.pop.queues import COUNTED_QUEUES_MAX, PopQueues
 from dledger_py.broker.pop.responses import PopResponse
-from dledger_py.broker.pop.selection import Full, Selected
+from dledger_py.broker.pop.selection import Full, SelectedMessages
 from dledger_py.broker.store.message_reader import BYTES_MAX
 from dledger_py.remoting.commands.pop import (
     Notification,
@@ -113,10 +113,10 @@ class PeekHandler:
         self.broker.cold_reads.read(read, on_read, deferred.refuse)
         return deferred
 
-    def _next(self, request: PeekMessage) -> tuple[list[Selected], int]:
+    def _next(self, request: PeekMessage) -> tuple[list[SelectedMessages], int]:
         """Return the messages that a pop would claim, and the number that would remain."""
         messages_left, bytes_left = max(1, request.max_msg_nums), BYTES_MAX
-        parts: list[Selected] = []
+        parts: list[SelectedMessages] = []
         remaining = 0
         for query in islice(self.pop_queues.queries(request, None), COUNTED_QUEUES_MAX):
             remaining += self.pop_queues.selection.count_left(query)
@@ -126,7 +126,7 @@ class PeekHandler:
                 part = self.pop_queues.selection.select(query, messages_left, bytes_left)
             except (Full, BlockingIOError):  # Filtering a shared retry topic may need the disk.
                 continue
-            if isinstance(part, Selected) and part.chosen:
+            if isinstance(part, SelectedMessages) and part.chosen:
                 parts.append(part)
                 messages_left -= len(part.chosen)
                 bytes_left -= part.size

@@ -31,7 +31,13 @@ from dledger_py.broker.pop.batch import ErrorCallback, Outcomes, PopCallback
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
-from dledger_py.broker.pop.selection import RECHECK_MS, Blocked, Full, QueueQuery, Selected
+from dledger_py.broker.pop.selection import (
+    RECHECK_MS,
+    Full,
+    QueueBlocked,
+    QueueQuery,
+    SelectedMessages,
+)
 from dledger_py.broker.state.commands.pops import Pop
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.store.message_reader import BYTES_MAX
@@ -258,7 +264,7 @@ class PopHandler:
             self.pop_queues.queries(pop.request, pop.message_filter), self._messages_total()
         )
         pop.search = None
-        parts: list[Selected] = []
+        parts: list[SelectedMessages] = []
         requested_count = max(1, pop.request.max_msg_nums)
         messages_left, bytes_left = requested_count, BYTES_MAX
         until_ms = self.broker.monotonic_ms() + SEARCH_MS_MAX
@@ -273,7 +279,7 @@ class PopHandler:
                     self._read_then_search(pop, query)
                     return None
                 break
-            if isinstance(part, Blocked):
+            if isinstance(part, QueueBlocked):
                 search.blocked_ms.append(part.until_ms)
             elif part is not None and not (
                 part.follows_failure and messages_left < requested_count
@@ -321,7 +327,7 @@ class PopHandler:
     def _messages_total(self) -> int:
         return self.broker.state.queues.messages_total
 
-    def _claim_selected(self, pop: _Pop, parts: Sequence[Selected]) -> None:
+    def _claim_selected(self, pop: _Pop, parts: Sequence[SelectedMessages]) -> None:
         """Propose a pop of the selected messages, and respond once it is applied."""
 
         def on_result(stamped_ms: int, outcomes: Outcomes) -> None:
@@ -355,7 +361,7 @@ class PopHandler:
     def _propose(
         self,
         request: PopMessage,
-        parts: Sequence[Selected],
+        parts: Sequence[SelectedMessages],
         on_result: PopCallback,
         on_error: ErrorCallback,
     ) -> None:

@@ -11,7 +11,7 @@ from attrs import define, field
 
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume.long_polls import ANY_QUEUE
-from dledger_py.broker.consume.retry_filters import own_retries
+from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume_checks import (
     MessageFilter,
     check_readable,
@@ -142,7 +142,7 @@ class PopQueues:
         origin, retries = Origin.TOPIC, []
         if names.is_retry_topic(topic):
             origin = Origin.RETRY_V2 if names.split_pop_retry_topic(topic) else Origin.RETRY
-            message_filter = own_retries(self.broker.state, group, topic) or message_filter
+            message_filter = own_retries_filter(self.broker.state, group, topic) or message_filter
         else:
             retries = self._retry_queries(group, topic, attempt_id, ordered=ordered)
         draw = random.randrange(RETRIES_FIRST_RATIO) if retries else -1
@@ -177,7 +177,7 @@ class PopQueues:
             QueueQuery(
                 key=(group, stored_in, queue_id),
                 origin=origin,
-                message_filter=own_retries(state, group, stored_in),
+                message_filter=own_retries_filter(state, group, stored_in),
                 init_mode=FROM_FIRST,
                 ordered=ordered,
                 attempt_id=attempt_id,

@@ -23,8 +23,8 @@ from typing import Final
 import structlog
 from attrs import define, evolve, field, frozen
 
-from dledger_py.broker.consume.retry_filters import own_retries
-from dledger_py.broker.formats import UNIT_PLACE
+from dledger_py.broker.consume.retry_filters import own_retries_filter
+from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.original_topics import origin_digest, retried_topic
 from dledger_py.broker.produce.message_types import is_fifo
@@ -76,7 +76,7 @@ class RedeliveryStatistics:
     """Redelivery metrics, counted since this process started."""
 
     retried: int
-    given_up: int
+    dead_lettered: int
     waiting_queues: int
 
 
@@ -104,7 +104,7 @@ class Redelivery(Scheduler[PopKey]):
     """Schedules redelivery for each queue in which a consumer group has messages in flight."""
 
     retried: int = field(default=0, init=False)
-    given_up: int = field(default=0, init=False)
+    dead_lettered: int = field(default=0, init=False)
 
     def all_keys(self) -> Iterable[PopKey]:
         return [key for key, _queue in self.broker.state.pops.queues()]
@@ -119,16 +119,16 @@ class Redelivery(Scheduler[PopKey]):
         now_ms = broker.now_ms()
         positions = []
         for (_group, topic, queue_id), queue in broker.state.pops.queues():
-            offset = queue.needed_from(now_ms)
+            offset = queue.first_needed_offset(now_ms)
             unit = b"" if offset is None else broker.queues.range(topic, queue_id, offset, 1)
             if unit:
-                positions.append(UNIT_PLACE.unpack(unit)[0])
+                positions.append(UNIT_LOCATION.unpack(unit)[0])
         return min(positions, default=None)
 
     def statistics(self) -> RedeliveryStatistics:
         """Return the counters that are exported as metrics."""
         return RedeliveryStatistics(
-            retried=self.retried, given_up=self.given_up, waiting_queues=len(self.due)
+            retried=self.retried, dead_lettered=self.dead_lettered, waiting_queues=len(self.due)
         )
 
     def begin(self, key: PopKey, now_ms: int) -> None:
@@ -160,7 +160,7 @@ class Redelivery(Scheduler[PopKey]):
                 for offset in checkpoint.in_flight()
             ]
             pop_units = [unit for unit in pop_units if unit]
-            size += sum(UNIT_PLACE.unpack(unit)[1] for unit in pop_units)
+            size += sum(UNIT_LOCATION.unpack(unit)[1] for unit in pop_units)
             if checkpoints and (size > BYTES_MAX or len(units) + len(pop_units) > MESSAGES_MAX):
                 break
             checkpoints.append((*handle, checkpoint.pending))
@@ -179,7 +179,7 @@ class Redelivery(Scheduler[PopKey]):
 
         This method blocks unless `nowait` is set, and it can run in any thread.
 
-        **Raises** `FailStop` if the log is corrupt or cannot be read, or `MessagesGone` if the
+        **Raises** `FailStop` if the log is corrupt or cannot be read, or `MessagesTrimmed` if the
         messages have been trimmed.
         """
         indexes = range(len(due.deliveries))
@@ -200,7 +200,7 @@ class Redelivery(Scheduler[PopKey]):
         retry_topic = pop_retry_topic(group, original_topic, broker.state.feature_level).name
         if names.is_retry_topic(original_topic):  # The group pops a retry topic directly.
             retry_topic = original_topic
-        retry_filter = own_retries(broker.state, group, topic)
+        retry_filter = own_retries_filter(broker.state, group, topic)
         messages: list[Message] = []
         dead_letter_count = 0
         for record, delivery in zip(records, due.deliveries, strict=True):
@@ -241,7 +241,7 @@ class Redelivery(Scheduler[PopKey]):
                 log.debug("redelivery.declined", queue=due.key, reason=outcome.detail)
                 self._finish(due.key, pause_ms=PAUSE_MS)
             else:
-                self.given_up += dead_letter_count
+                self.dead_lettered += dead_letter_count
                 if dead_letter_count:
                     broker.rates.dead_letters_by_group.of(
                         (original_topic, group)

@@ -18,7 +18,7 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.broker.pop.selection import Selected
+from dledger_py.broker.pop.selection import SelectedMessages
 from dledger_py.broker.record_copies import encode_for_client, fit_properties
 from dledger_py.broker.store.message_reader import MessageReader
 from dledger_py.remoting.commands.pop import (
@@ -46,7 +46,7 @@ _REQUIRED_PROPERTIES: Final = (props.POP_CK, props.UNIQ_KEY)
 class PopResponse:
     """The messages that a pop claimed from one queue."""
 
-    part: Selected
+    part: SelectedMessages
     counts: tuple[int, ...]
     """For an ordered pop, the number of failed attempts for each message."""
 

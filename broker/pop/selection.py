@@ -22,10 +22,10 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.filters.sql import SqlFilter
-from dledger_py.broker.formats import UNIT, UNIT_PLACE
+from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_pop_offset
-from dledger_py.broker.state.pops import Claim, PopKey, PopQueue, runs_of
+from dledger_py.broker.state.pops import Claim, PopKey, PopQueue, offsets_to_runs
 from dledger_py.broker.store.message_reader import FetchedRecords, matching
 from dledger_py.remoting.commands.pop import FROM_FIRST, Origin
 from dledger_py.remoting.wire.message import decode_records
@@ -64,7 +64,7 @@ class QueueQuery:
 
 
 @frozen(kw_only=True)
-class Selected:
+class SelectedMessages:
     """The messages selected from one queue, with their locations in the log."""
 
     key: PopKey
@@ -88,7 +88,7 @@ class Selected:
 
 
 @frozen
-class Blocked:
+class QueueBlocked:
     """Indicates that an ordered queue cannot be popped because it has messages in flight."""
 
     until_ms: int
@@ -117,7 +117,9 @@ class PopSelection:
     broker: BrokerContext
     _cursors: dict[PopKey, Cursor] = field(factory=dict, init=False)
 
-    def select(self, query: QueueQuery, limit: int, bytes_max: int) -> Selected | Blocked | None:
+    def select(
+        self, query: QueueQuery, limit: int, bytes_max: int
+    ) -> SelectedMessages | QueueBlocked | None:
         """Select up to `limit` messages from a queue, or return None if there are none.
 
         The total size is at most `bytes_max`, unless the first message alone is larger. The result
@@ -136,7 +138,7 @@ class PopSelection:
         if queue is not None and query.ordered and queue.checkpoints:
             # Messages from unordered pops are in flight. Ordered consumption starts once they have
             # been acknowledged or redelivered.
-            return Blocked(max(queue.due_ms or 0, broker.now_ms() + RECHECK_MS))
+            return QueueBlocked(max(queue.due_ms or 0, broker.now_ms() + RECHECK_MS))
         if queue is not None and queue.order.held:
             return self._select_released(query, queue, limit, bytes_max)
         offset = self._next_offset(query.key, query.init_mode)
@@ -147,7 +149,7 @@ class PopSelection:
         if offset == end:
             return None
         if query.ordered and self._is_in_flight(query.key):
-            return Blocked(broker.now_ms() + RECHECK_MS)
+            return QueueBlocked(broker.now_ms() + RECHECK_MS)
         return self._select_next(query, offset, end, limit, bytes_max)
 
     def available(self, query: QueueQuery) -> bool:
@@ -183,7 +185,7 @@ class PopSelection:
         end = self.broker.queues.next_offset(topic, queue_id)
         return max(0, end - self._next_offset(query.key, query.init_mode))
 
-    def skipped(self, query: QueueQuery) -> Selected | None:
+    def skipped(self, query: QueueQuery) -> SelectedMessages | None:
         """Return a claim that skips the non-matching messages scanned so far, if any."""
         cursor = self._cursors.get(query.key)
         if cursor is None or cursor.message_filter != query.message_filter or not cursor.scanned_to:
@@ -193,7 +195,7 @@ class PopSelection:
             self._skip_to(query, offset, cursor.scanned_to) if offset < cursor.scanned_to else None
         )
 
-    def mark_proposed(self, part: Selected) -> Cursor:
+    def mark_proposed(self, part: SelectedMessages) -> Cursor:
         """Record that these messages have been proposed. Return the cursor for `mark_completed`."""
         cursor = self._cursor(part.key)
         cursor.next_offset = part.claim.next_offset
@@ -201,7 +203,7 @@ class PopSelection:
         cursor.scanned_to = 0
         return cursor
 
-    def mark_completed(self, part: Selected, cursor: Cursor, *, succeeded: bool) -> None:
+    def mark_completed(self, part: SelectedMessages, cursor: Cursor, *, succeeded: bool) -> None:
         """Record that a proposal has finished, and drop the cursor if it was declined or lost."""
         cursor.in_flight -= 1
         is_obsolete = not succeeded or (cursor.in_flight <= 0 and not cursor.scanned_to)
@@ -245,12 +247,12 @@ class PopSelection:
             cursor = self._cursors[key] = Cursor(0)
         return cursor
 
-    def _skip_to(self, query: QueueQuery, first: int, next_offset: int) -> Selected:
+    def _skip_to(self, query: QueueQuery, first: int, next_offset: int) -> SelectedMessages:
         _group, topic, queue_id = query.key
         claim = Claim(
             topic=topic, queue_id=queue_id, first_offset=first, next_offset=next_offset, runs=()
         )
-        return Selected(
+        return SelectedMessages(
             key=query.key,
             origin=query.origin,
             claim=claim,
@@ -262,7 +264,7 @@ class PopSelection:
 
     def _select_next(
         self, query: QueueQuery, offset: int, end: int, limit: int, bytes_max: int
-    ) -> Selected | None:
+    ) -> SelectedMessages | None:
         """Select messages that have not been delivered to the consumer group yet."""
         _group, topic, queue_id = query.key
         cursor = self._cursors.get(query.key)
@@ -295,9 +297,9 @@ class PopSelection:
             queue_id=queue_id,
             first_offset=offset,
             next_offset=next_offset,
-            runs=runs_of(offsets),
+            runs=offsets_to_runs(offsets),
         )
-        return Selected(
+        return SelectedMessages(
             key=query.key,
             origin=query.origin,
             claim=claim,
@@ -338,14 +340,14 @@ class PopSelection:
 
     def _select_released(
         self, query: QueueQuery, queue: PopQueue, limit: int, bytes_max: int
-    ) -> Selected | Blocked | None:
+    ) -> SelectedMessages | QueueBlocked | None:
         """Select messages from an earlier ordered pop that can be popped again."""
         broker = self.broker
         until_ms = self._blocked_until_ms(query, queue)
         if self._is_in_flight(query.key):
-            return Blocked(max(until_ms, broker.now_ms() + RECHECK_MS))
+            return QueueBlocked(max(until_ms, broker.now_ms() + RECHECK_MS))
         if until_ms > broker.now_ms():
-            return Blocked(until_ms)
+            return QueueBlocked(until_ms)
         _group, topic, queue_id = query.key
         held_offsets = tuple(queue.order.held)[:limit]
         first = held_offsets[0]
@@ -359,9 +361,9 @@ class PopSelection:
             queue_id=queue_id,
             first_offset=first,
             next_offset=offsets[-1] + 1,
-            runs=runs_of(offsets),
+            runs=offsets_to_runs(offsets),
         )
-        return Selected(
+        return SelectedMessages(
             key=query.key,
             origin=query.origin,
             claim=claim,
@@ -385,7 +387,7 @@ def _within_limits(
     selected_indexes: list[int] = []
     total = 0
     for index in indexes[:limit]:
-        total += UNIT_PLACE.unpack_from(units, index * UNIT.size)[1]
+        total += UNIT_LOCATION.unpack_from(units, index * UNIT.size)[1]
         if selected_indexes and total > bytes_max:
             break
         selected_indexes.append(index)
@@ -393,4 +395,4 @@ def _within_limits(
 
 
 def _size(units: bytes, selected_indexes: Sequence[int]) -> int:
-    return sum(UNIT_PLACE.unpack_from(units, index * UNIT.size)[1] for index in selected_indexes)
+    return sum(UNIT_LOCATION.unpack_from(units, index * UNIT.size)[1] for index in selected_indexes)

@@ -27,7 +27,7 @@ from attrs import define, field
 from msgspec import Struct
 
 from dledger_py import native
-from dledger_py.broker.formats import UNIT_PLACE
+from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.produce.message_identity import IdentityReader, scattered_identities
 from dledger_py.broker.state import put_messages
 from dledger_py.broker.state.effects import IndexMessages
@@ -60,7 +60,7 @@ tenths of a second if this part of the log is in the page cache. A busy broker g
 many entries in about ten seconds.
 """
 
-Place = tuple[int, int]
+PayloadLocation = tuple[int, int]
 """The log position and size of a command's payload, shared by all messages in the command."""
 
 
@@ -128,7 +128,7 @@ class DeduplicationCache:
             self.read_entry()
         return self._slots, self._generation - _TABLES
 
-    def find(self, identity: int) -> Place | None:
+    def find(self, identity: int) -> PayloadLocation | None:
         """Return the location of the newest entry that may contain a message with this identity."""
         self.read_entry()
         for table in (self._newest, self._second, self._third, self._oldest):
@@ -195,14 +195,14 @@ class DeduplicationCache:
         if unread is None:
             return
         committed = unread.committed
-        location = pack_place(committed.position, len(committed.payload))
+        location = pack_location(committed.position, len(committed.payload))
         if unread.identities is not None:
             self._put_entry(unread.identities, location)
             return
         payload, position = bytes(committed.payload), committed.position
         for effect in unread.outcome.effects:
             if type(effect) is IndexMessages:
-                records = list(UNIT_PLACE.iter_unpack(effect.units))
+                records = list(UNIT_LOCATION.iter_unpack(effect.units))
                 identities = self._reader.stored(effect.topic, records, payload, position)
                 self._put_entry(identities, location)
 
@@ -284,7 +284,7 @@ class DeduplicationCache:
                 continue
             _tag, _version, stamped_ms, queues, messages = HEAD.unpack_from(data, start)
             timestamps_ms.append(stamped_ms)
-            location = pack_place(position, size)
+            location = pack_location(position, size)
             if messages < 2 * queues:
                 scattered = scattered_identities(data, start + HEAD.size, queues, messages, hashes)
                 if scattered is not None:
@@ -327,7 +327,7 @@ class DeduplicationCache:
             _mark(self._slots, generation, table)
 
 
-def pack_place(position: int, size: int) -> int:
+def pack_location(position: int, size: int) -> int:
     """Pack a payload's position and size into the integer that the tables store."""
     return position << _SIZE_BITS | size
 

@@ -45,7 +45,7 @@ log = structlog.get_logger()
 SAMPLES_PER_WINDOW = 8
 """The number of log-end samples per deduplication window."""
 
-PREPARED_S = 10.0
+PREPARE_TIMEOUT_S = 10.0
 """How long a member keeps a preloaded cache if the expected leadership transfer does not happen."""
 
 POLL_INTERVAL_S = 0.005
@@ -103,10 +103,10 @@ class DeduplicationLoader:
     async def prepare(self) -> None:
         """Load the cache before this member becomes the leader, and wait for loading to finish."""
         if self._term is None:
-            self._preload_deadline = trio.current_time() + PREPARED_S
+            self._preload_deadline = trio.current_time() + PREPARE_TIMEOUT_S
             if not self.cache.enabled:
                 self._start()
-        with trio.move_on_after(PREPARED_S):
+        with trio.move_on_after(PREPARE_TIMEOUT_S):
             await self._loaded.wait()
 
     def _start(self) -> None:

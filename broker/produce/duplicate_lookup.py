@@ -29,12 +29,12 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NoLeader
-from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, Place
+from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, PayloadLocation
 from dledger_py.broker.produce.message_identity import (
     STAGING_TOPICS,
+    destination_topic,
     identified_records,
     identity_of,
-    intended_topic,
     unique_id_in,
 )
 from dledger_py.broker.produce.put_batch import as_messages
@@ -135,7 +135,7 @@ class DuplicateLookup:
         if _BROKER_ORIGIN_PROPERTIES in sent_properties or props.UNIQ_KEY not in sent_properties:
             return 0
         topic, _queue_id, _code, record = message
-        destination = intended_topic(record, 0, len(record), topic)
+        destination = destination_topic(record, 0, len(record), topic)
         if destination is None or not self.is_checked(destination):
             return 0
         return identity_of(record, 0, len(record), destination)
@@ -145,7 +145,9 @@ class DuplicateLookup:
         topic = messages[0][0]
         return self.cache.identities_of(topic, [message[3] for message in messages[1:]])
 
-    def look_up(self, identity: int, send: IncomingSend, *, skip: Place | None = None) -> None:
+    def look_up(
+        self, identity: int, send: IncomingSend, *, skip: PayloadLocation | None = None
+    ) -> None:
         """Check whether the send is a duplicate, and call one of its methods now or later.
 
         `skip` is an entry that is already known not to contain the original.
@@ -198,7 +200,12 @@ class DuplicateLookup:
         self.broker.put_batch.join(identity, completed, send.failed)
 
     def _read(
-        self, place: Place, identity: int, messages: Sequence[Message], *, nowait: bool = False
+        self,
+        place: PayloadLocation,
+        identity: int,
+        messages: Sequence[Message],
+        *,
+        nowait: bool = False,
     ) -> list[Candidate]:
         """Return the records in an entry that have this identity, newest first.
 

@@ -13,6 +13,7 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.delay.delayed_records import DESTINATION, Content, delayed_record_content
 from dledger_py.broker.delay.requested_delays import (
     Delay,
     RecallHandle,
@@ -21,7 +22,6 @@ from dledger_py.broker.delay.requested_delays import (
     parse_delay_for_topic,
     parse_delay_level,
 )
-from dledger_py.broker.delay.waiting_records import DESTINATION, Content, waiting_content
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce import half_records
 from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
@@ -199,7 +199,7 @@ class MessageEncoder:
         if delay is not None:
             if not names.is_retry_topic(topic.name):
                 return None  # This is a new delay, so the sender can shorten the message.
-            content = waiting_content(properties, body, self.broker.state.feature_level)
+            content = delayed_record_content(properties, body, self.broker.state.feature_level)
             if content is not None:
                 return content, delay
         encoded = fit_properties(properties)  # Dropping the delay is better than losing the retry.

@@ -21,7 +21,7 @@ from attrs import define, field
 
 from dledger_py.broker.state import names, put_messages
 from dledger_py.broker.state.put_messages import MESSAGE, QUEUE, decode_put_messages
-from dledger_py.broker.state.timer_wheel import WAITING_TOPICS
+from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.remoting.wire import properties as props
 
 _UNIQUE_ID: Final = f"{props.UNIQ_KEY}\x01".encode()
@@ -31,7 +31,7 @@ _NAME_BYTES: Final = len(_UNIQUE_ID)
 
 _body_crc: Final[Callable[[bytes | bytearray, int], tuple[int]]] = Struct(">8xI").unpack_from
 
-STAGING_TOPICS: Final = frozenset({*WAITING_TOPICS, names.HALF_TOPIC})
+STAGING_TOPICS: Final = frozenset({*DELAY_TOPICS, names.HALF_TOPIC})
 """The topics whose messages are destined for another topic, which is named in their properties."""
 
 _Bytes = TypeVar("_Bytes", bytes, bytearray)
@@ -54,7 +54,7 @@ def unique_id_in(data: _Bytes, record_start: int, end: int) -> _Bytes:
     return data[start : data.find(_END, start, end) + 1 or end] if start >= 0 else data[:0]
 
 
-def intended_topic(data: bytes, record_start: int, end: int, topic: str) -> str | None:
+def destination_topic(data: bytes, record_start: int, end: int, topic: str) -> str | None:
     """Return the destination of a record stored in `topic`, or None for a retry or dead letter."""
     if topic in STAGING_TOPICS:
         start = data.rfind(_REAL_TOPIC, record_start, end)
@@ -79,7 +79,7 @@ def identified_records(payload: bytes, containing: bytes = b"") -> Iterator[tupl
     for number, size, _tags_code in MESSAGE.iter_unpack(put.table):
         end = start + size
         if payload.find(containing, start, end) >= 0:
-            topic = intended_topic(payload, start, end, put.queues[number][0])
+            topic = destination_topic(payload, start, end, put.queues[number][0])
             identity = 0 if topic is None else identity_of(payload, start, end, topic)
             if identity:
                 yield identity, start
@@ -218,7 +218,7 @@ def _identities_by_destination(
     identities = []
     for at, size in places:
         start = at - position
-        destination = intended_topic(payload, start, start + size, topic)
+        destination = destination_topic(payload, start, start + size, topic)
         if destination is not None:
             identity = identity_of(payload, start, start + size, destination)
             if identity:

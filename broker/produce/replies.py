@@ -23,9 +23,9 @@ from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
-    ClientGone,
-    ClientSilent,
+    ClientTimedOut,
     ClientUnknown,
+    ClientUnreachable,
     IllegalMessage,
     NotPermitted,
     QueueNotFound,
@@ -42,7 +42,7 @@ from dledger_py.remoting.wire.message import unpack_host
 
 _PLACEHOLDER_MESSAGE_ID: Final = "0"  # Java clients fail if a response has no message id.
 
-RECONNECT_S: Final = 1.0
+RECONNECT_TIMEOUT_S: Final = 1.0
 """How long to wait for a requester to reconnect if the member that it was connected to is
 unreachable. A member that is shutting down closes its idle connections within half a second, and
 the requester then reconnects to the stable address.
@@ -89,7 +89,7 @@ class ReplyHandler:
             try:
                 push = self._push(request, context)
                 response = await self.calls.call(client, push, context.frame.body)
-            except (ClientSilent, ClientGone) as error:
+            except (ClientTimedOut, ClientUnreachable) as error:
                 raise Refused(f"push reply message fail: {error.remark}") from error
         if response.code != ResponseCode.SUCCESS:
             raise Refused(
@@ -109,7 +109,7 @@ class ReplyHandler:
     async def _requester(self, client_id: str) -> ConnectedClient | None:
         """Return the producer with this id. If its connection is closed, wait for a reconnect."""
         table = self.broker.client_table
-        for _ in range(round(RECONNECT_S / POLL_INTERVAL_S)):
+        for _ in range(round(RECONNECT_TIMEOUT_S / POLL_INTERVAL_S)):
             client = table.producer(client_id)
             if client is None or not client.connection.closed:
                 return client

@@ -29,7 +29,7 @@ from dledger_py.ledger.errors import Busy, Indefinite, LedgerError, NotLeader
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response
 from dledger_py.remoting.wire.codes import ResponseCode
 
-CREATING: Final = (EnsureGroups, EnsureTopics, PutTopic)
+TOPIC_CREATING_COMMANDS: Final = (EnsureGroups, EnsureTopics, PutTopic)
 """The commands that may create topics. Their responses are delayed until the topics are registered
 with the name servers, because the client will request the route next.
 """
@@ -98,7 +98,7 @@ class Proposer:
         def complete(reply: Reply) -> None:
             if isinstance(reply, Declined):
                 failed(_declined_error(reply))
-            elif isinstance(command, CREATING):
+            elif isinstance(command, TOPIC_CREATING_COMMANDS):
                 self._registrar.when_registered(lambda: applied(reply))
             else:
                 applied(reply)

@@ -19,9 +19,9 @@ from dledger_py.runtime.addresses import is_ip, join_address
 log = structlog.get_logger()
 
 # The interval between DNS lookups. A new name server has no routes until the next lookup finds it.
-RESOLVE_S: Final = 5.0
+RESOLVE_INTERVAL_S: Final = 5.0
 # The shorter interval that is used while a lookup fails or an address is unreachable.
-RESOLVE_MIN_S: Final = 0.5
+RESOLVE_RETRY_INTERVAL_S: Final = 0.5
 
 
 @frozen
@@ -86,9 +86,9 @@ class NameServerName:
         """Wait until the name should be resolved again."""
         if is_ip(self.host):
             await trio.sleep_forever()
-        await trio.sleep(RESOLVE_MIN_S)
+        await trio.sleep(RESOLVE_RETRY_INTERVAL_S)
         if not self._failing:
-            with trio.move_on_after(RESOLVE_S - RESOLVE_MIN_S):
+            with trio.move_on_after(RESOLVE_INTERVAL_S - RESOLVE_RETRY_INTERVAL_S):
                 await self._refresh_requested.wait()
 
     def is_alternative(self, address: NameServerAddress) -> bool:

@@ -67,7 +67,7 @@ class RegistrarStatistics:
 
     name_servers: int
     registered: int
-    knowing: int
+    with_routes: int
     """The number of name servers whose routes include this member, even if they are out of date."""
     known_by: tuple[str, ...]
     """The `namesrv` entries with at least one name server that has this member in its routes."""
@@ -165,7 +165,7 @@ class Registrar:
         return RegistrarStatistics(
             name_servers=count_servers(self._served) + len(unresolved),
             registered=count_servers(current),
-            knowing=count_servers(self._registered),
+            with_routes=count_servers(self._registered),
             known_by=tuple(dict.fromkeys(server.entry for server in self._registered)),
         )
 

@@ -6,9 +6,9 @@ decision is an ordinary log entry (`TrimLog`) that gives the new first offset of
 member deletes the entries as soon as it has a snapshot that does not need them (`Ledger.trim`).
 
 Invariants:
-- At most `HELD_BYTES_MAX` of extra log is kept for a lagging voter or learner. Beyond that, the
-  leader trims entries that the member still needs and logs a warning. The member receives a copy of
-  the log and the state when it returns.
+- At most `LAGGING_MEMBER_BYTES_MAX` of extra log is kept for a lagging voter or learner. Beyond
+  that, the leader trims entries that the member still needs and logs a warning. The member receives
+  a copy of the log and the state when it returns.
 - A delayed message is retained until it is copied to the end of the log, which happens at least
   twice a day. A half message is retained until its transaction ends, which takes at most
   `transaction_hours_max`. A popped message is retained until it is acknowledged or redelivered.
@@ -44,7 +44,7 @@ log = structlog.get_logger()
 CHECK_INTERVAL_S: Final = 10.0
 """The interval between checks, as in RocketMQ."""
 
-HELD_BYTES_MAX: Final = 1 << 30
+LAGGING_MEMBER_BYTES_MAX: Final = 1 << 30
 """How far the log may grow beyond its retention limits for the sake of a lagging member."""
 
 QUEUES_MAX: Final = 100
@@ -70,7 +70,7 @@ class RetentionLimits:
     bytes: int
 
 
-def choose(
+def choose_trim_point(
     boundaries: tuple[End, ...],
     end_position: int,
     timestamps: Mapping[int, int],
@@ -119,7 +119,7 @@ class Retention(SupervisedTask):
     deliveries: Deliveries
     redelivery: Redelivery
     losses: UnreadLosses
-    _stamps: dict[int, int] = field(factory=dict, init=False)
+    _timestamps: dict[int, int] = field(factory=dict, init=False)
     _check_requested: trio.Event = field(factory=trio.Event, init=False)
 
     async def work(self) -> None:
@@ -139,7 +139,7 @@ class Retention(SupervisedTask):
         entry_log = self.broker.ledger.log
         boundaries = entry_log.boundaries
         await self._read_timestamps(entry_log, boundaries)
-        return await self._trim_within_limits(boundaries, self._stamps)
+        return await self._trim_within_limits(boundaries, self._timestamps)
 
     async def _trim_within_limits(
         self, boundaries: tuple[End, ...], timestamps: Mapping[int, int]
@@ -147,7 +147,9 @@ class Retention(SupervisedTask):
         """Trim the log at the latest boundary that the limits allow, if there is one."""
         entry_log = self.broker.ledger.log
         now_ms = self.broker.now_ms()
-        trim_point = choose(boundaries, entry_log.end_position, timestamps, self.limits, now_ms)
+        trim_point = choose_trim_point(
+            boundaries, entry_log.end_position, timestamps, self.limits, now_ms
+        )
         if trim_point is not None:
             trim_point = self._keep_needed_messages(boundaries, trim_point)
         if trim_point is not None:
@@ -165,8 +167,8 @@ class Retention(SupervisedTask):
     async def _read_timestamps(self, entry_log: Boundaries, boundaries: tuple[End, ...]) -> None:
         if not self.limits.age_ms:
             return
-        cached_timestamps = self._stamps
-        self._stamps = {
+        cached_timestamps = self._timestamps
+        self._timestamps = {
             end.index: cached_timestamps[end.index]
             for end in boundaries
             if end.index in cached_timestamps
@@ -179,7 +181,7 @@ class Retention(SupervisedTask):
             )
             if timestamp_ms is None:
                 return  # This is the end of the log, so the remaining boundaries have no entries.
-            self._stamps[boundary.index] = timestamp_ms
+            self._timestamps[boundary.index] = timestamp_ms
             if -SKEW_MAX_MS <= self.broker.now_ms() - timestamp_ms < self.limits.age_ms:
                 return
 
@@ -219,7 +221,7 @@ class Retention(SupervisedTask):
         name, needed_index = self.broker.ledger.furthest_behind()
         if needed_index >= trim_point.index:
             return trim_point
-        if trim_point.position - entry_log.start.position > HELD_BYTES_MAX:
+        if trim_point.position - entry_log.start.position > LAGGING_MEMBER_BYTES_MAX:
             log.warning("retention.passed_a_member", member=name, needs_from=needed_index + 1)
             return trim_point
         log.info("retention.waits_for_a_member", member=name, needs_from=needed_index + 1)

@@ -28,7 +28,7 @@ from dledger_py.runtime.property_settings import (
     Properties,
     PropertyFormat,
     flag,
-    instead,
+    ignore_keys,
     number,
     path,
     words,
@@ -60,7 +60,7 @@ def _register_period(text: str) -> int:
     return min(max(number(text) // 1000, 10), RANGES["register_period_s"][1])
 
 
-MEANINGS: Final[Mapping[str, KeyMapping]] = {
+KEY_MAPPINGS: Final[Mapping[str, KeyMapping]] = {
     "brokerClusterName": KeyMapping("cluster_name"),
     "flushDiskType": KeyMapping("flush", _flush),
     "autoCreateTopicEnable": KeyMapping("auto_create_topics", flag),
@@ -82,7 +82,7 @@ MEANINGS: Final[Mapping[str, KeyMapping]] = {
     "mapedFileSizeCommitLog": KeyMapping("ledger.segment_size_bytes", number),  # Before 4.8.
 }
 
-COMBINED: Final[Mapping[str, str]] = {
+COMBINED_KEYS: Final[Mapping[str, str]] = {
     "brokerName": "broker_name",
     "brokerIP1": "members",
     "listenPort": "listen",
@@ -106,17 +106,17 @@ COMBINED: Final[Mapping[str, str]] = {
     "metricsPromExporterPort": "metrics.listen",
 }
 
-INSTEAD: Final = (
-    instead(
+IGNORED_KEYS: Final = (
+    ignore_keys(
         "messages older than fileReservedTime are deleted at any hour (retention_hours)",
         *("deleteWhen", "delete.+Interval", "deleteFileBatchMax", "maxBatchDeleteFilesNum"),
         *("clean.+", "destroyMapp?edFile.+", "redelete.+"),
     ),
-    instead(
+    ignore_keys(
         "use disk_floor_bytes to set how much disk space must stay free",
         *("disk.+", "logicalDisk.+"),
     ),
-    instead(
+    ignore_keys(
         "messages are replicated with Raft to a majority of the members listed in dLegerPeers",
         *("brokerIP2", "ha[A-Z].+", "slave.+", "totalReplicas", "(min)?[iI]nSyncReplicas"),
         *("allAck.+", "enableAutoInSync.+", "enableSlave.+", "enableRemoteEscape", "skipPreOnline"),
@@ -124,15 +124,15 @@ INSTEAD: Final = (
         *("duplicationEnable", "enableBatchPush", "forwardTimeout", "brokerElectionPriority"),
         *("brokerHeartbeatInterval", "brokerNotActive.+", "sendHeartbeat.+", "replicasPer.+"),
     ),
-    instead(
+    ignore_keys(
         "a broker group elects its own leader and does not use a controller",
         *(".*Controller.*", "controller.+", "checkSyncStateSetPeriod"),
     ),
-    instead(
+    ignore_keys(
         "all files are stored in storePathRootDir (data_dir)",
         *("storePath.+", "storeCheckpoint", "abortFile", "readOnlyCommitLogStorePaths"),
     ),
-    instead(
+    ignore_keys(
         "one event loop serves all requests; there are no thread pools or queues to size",
         *(
             ".+ThreadPool(Nums|QueueCapacity)",
@@ -150,7 +150,7 @@ INSTEAD: Final = (
         ),
         *("startAcceptSendRequestTimeStamp", ".+ThreadPoolNum", "lockInStrictMode"),
     ),
-    instead(
+    ignore_keys(
         "connection buffers and limits are not configurable",
         *("(server|client)(Socket|Channel|Pooled|Close).+", "writeBuffer.+", "useEpoll.+"),
         *("connectTimeoutMillis", "channel.+", "(is)?[sS]canAvailable.+", "socksProxy.+"),
@@ -158,12 +158,12 @@ INSTEAD: Final = (
         *("transferMsgByHeap", "enableFastChannel.+", "printChannel.+", "enableNetWorkFlow.+"),
         *("useTLS", "maxTransfer.+", "(long|short)Polling.+", "serverLoadBalancerEnable"),
     ),
-    instead(
+    ignore_keys(
         "only flushDiskType controls when messages are written to disk (flush)",
         *("flush.+", "commit.+", "transientStorePool.+", "fastFailIfNoBuffer.+", "wake.+"),
         *("warmMapp?edFile.+", "writeWithoutMmap", ".+Swap.+", "enableRunningFlagsInFlush"),
     ),
-    instead(
+    ignore_keys(
         "consume queues and indexes are derived from the log and use fixed file sizes",
         *("mapp?(ed|er)FileSize.+", "maxHashSlotNum", "maxIndexNum", "messageIndex.+", "sample.+"),
         *("putMsgIndex.+", "putConsumeQueue.+", ".+ConsumeQueue.*", "combineCQ.+", "searchBcq.+"),
@@ -172,31 +172,31 @@ INSTEAD: Final = (
         *("storeType", "memTable.+", "bottomMost.+", ".*[rR]eput.*", "enableAccelerated.+"),
         *("accessMessage.+", "dataReadAhead.+", "defaultQueryMaxNum"),
     ),
-    instead(
+    ignore_keys(
         "pop consumption and arbitrary delays need no configuration",
         *("pop.+", "revive.+", ".*Pop[A-Z].*", ".*RetryTopic.*", "enableSkipLong.+", "timer.+"),
         *("append(Ack|Ck).+", "skipWhenCK.+", "disappearTime.+", ".*Schedule.*", "schedule.+"),
         *("delayOffset.+", "recallMessageEnable", "allowRecall.+"),
     ),
-    instead(
+    ignore_keys(
         "statistics are always enabled; see dledger admin brokerStatus",
         *("metric.+", "enable.*Metrics", ".*Stats.*", "commercial.+", "enableDetailStat"),
         *("estimateAccumulation",),
     ),
-    instead(
+    ignore_keys(
         "users are stored in the replicated log; see dledger access init and dledger access import",
         *("auth.+", "userCache.+", "aclCache.+", "stateful.+", "initAuth.+", "innerClient.+"),
         *("migrateAuth.+",),
     ),
-    instead(
+    ignore_keys(
         "only the name servers listed in namesrvAddr are used (namesrv)",
         *("fetchName?[sS]rvAddr.+", "fetchNamesrv.+", "rmqAddressServer.+", "updateNameServer.+"),
     ),
-    instead(
+    ignore_keys(
         "set permissions with dledger admin updateTopic or wipeWritePerm instead",
         "brokerPermission",
     ),
-    instead(
+    ignore_keys(
         "this broker does not have this feature, or needs no setting for it",
         *(
             "rocketmqHome",
@@ -247,10 +247,10 @@ def broker_conf(
     """Return the file format. `environ` and `address` supply the defaults for this machine."""
     return PropertyFormat(
         name="the broker.conf of a RocketMQ broker",
-        meanings=MEANINGS,
-        combined=COMBINED,
+        key_mappings=KEY_MAPPINGS,
+        combined=COMBINED_KEYS,
         combine=partial(_combine, environ=environ, address=address),
-        instead=INSTEAD,
+        ignored_keys=IGNORED_KEYS,
     )
 
 
@@ -260,7 +260,7 @@ def _combine(
     _refuse_unsupported(properties)
     for key in ("aclEnable", "authenticationEnabled", "authorizationEnabled"):
         if properties.read(key, flag, False):
-            properties.give("access.mode", "enforcing", key)
+            properties.set_value("access.mode", "enforcing", key)
     roles = [key for key in ("brokerId", "brokerRole") if key in properties.entries]
     if roles:
         properties.notes.append(
@@ -276,9 +276,9 @@ def _combine(
             raise ValueError(
                 f"dLegerSelfId = {node!r} is not in dLegerPeers, which lists {peer_names}"
             )
-        properties.give("node", node, "dLegerSelfId")
-        properties.give("ledger.peers", peers, "dLegerPeers")
-        properties.give("learn_members", len(peers) > 1, "dLegerPeers")
+        properties.set_value("node", node, "dLegerSelfId")
+        properties.set_value("ledger.peers", peers, "dLegerPeers")
+        properties.set_value("learn_members", len(peers) > 1, "dLegerPeers")
     _group_name(properties, with_peers=bool(peers))
     port = str(properties.read("listenPort", number, LISTEN_PORT))
     host = properties.text("brokerIP1")
@@ -290,24 +290,26 @@ def _combine(
             f"the broker advertises {host}:{port} to clients and name servers; set brokerIP1 to "
             "use another address"
         )
-    properties.give("members", {node: f"{host}:{port}"}, "brokerIP1", "listenPort")
+    properties.set_value("members", {node: f"{host}:{port}"}, "brokerIP1", "listenPort")
     bind_host = properties.text("bindAddress", "0.0.0.0")
     if bind_host == "0.0.0.0":  # In Java, this address includes IPv6.
         bind_host = any_address(host if ":" in host or is_ip(host) else address())
-    properties.give("listen", f"{bind_host}:{port}", "listenPort")
+    properties.set_value("listen", f"{bind_host}:{port}", "listenPort")
     _metrics(properties, bind_host)
 
 
 def _metrics(properties: Properties, bind_host: str) -> None:
     kind = properties.text("metricsExporterType").upper()
     if kind == "DISABLE":
-        properties.give("metrics.enabled", False, "metricsExporterType")
+        properties.set_value("metrics.enabled", False, "metricsExporterType")
     elif kind not in ("", "PROM"):
         properties.notes.append("metricsExporterType: metrics are served for Prometheus only")
     keys = ("metricsPromExporterHost", "metricsPromExporterPort")
     if kind == "PROM":
         host = properties.text(keys[0]) or bind_host
-        properties.give("metrics.listen", f"{host}:{properties.read(keys[1], number, 5557)}", *keys)
+        properties.set_value(
+            "metrics.listen", f"{host}:{properties.read(keys[1], number, 5557)}", *keys
+        )
 
 
 def _refuse_unsupported(properties: Properties) -> None:
@@ -344,23 +346,23 @@ def _refuse_unsupported(properties: Properties) -> None:
 def _name_servers(properties: Properties, environ: Mapping[str, str]) -> None:
     addresses = words(properties.text("namesrvAddr"))
     if addresses:
-        properties.give("namesrv", addresses, "namesrvAddr")
+        properties.set_value("namesrv", addresses, "namesrvAddr")
     elif NAMESRV_VARIABLE in environ:
-        properties.give("namesrv", words(environ[NAMESRV_VARIABLE]), NAMESRV_VARIABLE)
+        properties.set_value("namesrv", words(environ[NAMESRV_VARIABLE]), NAMESRV_VARIABLE)
 
 
 def _data_directory(properties: Properties) -> None:
     root = properties.read("storePathRootDir", path, "")
     log = properties.read("storePathCommitLog", path, "")
     if root:
-        properties.give("data_dir", root, "storePathRootDir")
+        properties.set_value("data_dir", root, "storePathRootDir")
         if log and not log.startswith(root):
             properties.notes.append(
                 "storePathCommitLog: the log is stored with all other files in "
                 f"storePathRootDir, {root}"
             )
     elif log:
-        properties.give("data_dir", log, "storePathCommitLog")
+        properties.set_value("data_dir", log, "storePathCommitLog")
     directory = Path(root or log)
     if (root or log) and not (directory / "hard-state").exists():
         store_file = next(
@@ -396,6 +398,6 @@ def _peers(properties: Properties) -> dict[str, str]:
 def _group_name(properties: Properties, *, with_peers: bool) -> None:
     name, group = properties.text("brokerName"), properties.text("dLegerGroup")
     if name or (group and with_peers):
-        properties.give("broker_name", name or group, "brokerName" if name else "dLegerGroup")
+        properties.set_value("broker_name", name or group, "brokerName" if name else "dLegerGroup")
     if with_peers and name and group and name != group:
         properties.notes.append(f"dLegerGroup: the broker group is named after brokerName, {name}")

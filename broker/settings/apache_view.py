@@ -19,7 +19,7 @@ FIXED_SETTINGS: Final = {
 """The RocketMQ settings that have a fixed value in this broker."""
 
 
-def shown_settings(config: BrokerConfig, *, leads: bool) -> dict[str, str]:
+def rocketmq_settings(config: BrokerConfig, *, leads: bool) -> dict[str, str]:
     """Return the settings by name. The leader reports broker id 0, as it does to name servers."""
     values: dict[str, object] = {
         "brokerClusterName": config.cluster_name,

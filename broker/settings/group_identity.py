@@ -34,7 +34,7 @@ class WrongSettings(FailStop):
     exit_code = EXIT_SETTINGS
 
 
-def check_founders(config: BrokerConfig) -> None:
+def check_initial_members(config: BrokerConfig) -> None:
     """Check that the data directory belongs to the configured group, without modifying it.
 
     **Blocks**: if `founders.json` is missing, this reads the log up to the first configuration
@@ -58,8 +58,9 @@ def check_founders(config: BrokerConfig) -> None:
     )
 
 
-def record_founders(config: BrokerConfig) -> None:
-    """Write `founders.json`. Call this after `check_founders` and before the group is created.
+def record_initial_members(config: BrokerConfig) -> None:
+    """Write `founders.json`. Call this after `check_initial_members` and before the group is
+    created.
 
     **Durability**: the file is durable on return. **Raises** OSError if it cannot be written.
     """

@@ -16,7 +16,7 @@ import structlog
 from attrs import define, evolve, field, frozen
 
 from dledger_py.broker.errors import InvalidParameter, NotPermitted
-from dledger_py.broker.settings.apache import COMBINED, INSTEAD, MEANINGS
+from dledger_py.broker.settings.apache import COMBINED_KEYS, IGNORED_KEYS, KEY_MAPPINGS
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.runtime.host import Host
 from dledger_py.runtime.text_files import NotText, decode_text
@@ -49,7 +49,7 @@ class RuntimeSetting:
     read: Callable[[str], Any]
 
 
-CHANGEABLE: Final[Mapping[str, RuntimeSetting]] = {
+RUNTIME_SETTINGS: Final[Mapping[str, RuntimeSetting]] = {
     "autoCreateSubscriptionGroup": RuntimeSetting("auto_create_groups", _flag),
     "autoCreateTopicEnable": RuntimeSetting("auto_create_topics", _flag),
     "defaultTopicQueueNums": RuntimeSetting("default_topic_queues", _number),
@@ -78,14 +78,14 @@ def _advice_for(name: str) -> str:
     """Explain why a setting cannot be changed at runtime, or what to do instead."""
     if name in HINTS:
         return HINTS[name]
-    mapping = MEANINGS.get(name)
-    setting = mapping.setting if mapping is not None else COMBINED.get(name)
+    mapping = KEY_MAPPINGS.get(name)
+    setting = mapping.setting if mapping is not None else COMBINED_KEYS.get(name)
     if setting:
         return f"change {setting} in the configuration file, and restart the members one by one"
-    for unsupported in INSTEAD:
+    for unsupported in IGNORED_KEYS:
         if unsupported.keys.fullmatch(name):
             return unsupported.reason
-    return f"the settings that can be changed are: {', '.join(CHANGEABLE)}"
+    return f"the settings that can be changed are: {', '.join(RUNTIME_SETTINGS)}"
 
 
 @define(eq=False, kw_only=True)
@@ -147,7 +147,7 @@ class LiveSettings:
         """
         values: dict[str, Any] = {}
         for name, text in changed.items():
-            setting = CHANGEABLE.get(name)
+            setting = RUNTIME_SETTINGS.get(name)
             if setting is None:
                 raise NotPermitted(
                     f"{name!r:.80} cannot be changed while the broker is running; "
@@ -164,7 +164,7 @@ class LiveSettings:
 
     def _merged(self, changes: Mapping[str, str]) -> dict[str, str]:
         merged = {**self.changed, **changes}
-        return {name: text for name, text in merged.items() if text or name not in CHANGEABLE}
+        return {name: text for name, text in merged.items() if text or name not in RUNTIME_SETTINGS}
 
     def _load(self) -> dict[str, str]:
         directory = str(self.start.data_dir)

@@ -20,14 +20,14 @@ import trio
 
 from dledger_py.actors import FailStop
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.settings.group_identity import WrongSettings, check_founders
+from dledger_py.broker.settings.group_identity import WrongSettings, check_initial_members
 from dledger_py.broker.settings.membership import normalise_host
 from dledger_py.ledger.config import split_address
 from dledger_py.monitoring.endpoint import open_name_waiter
 from dledger_py.proxy.config import DEFAULT_PORT
-from dledger_py.runtime.addresses import advertised_address_of, is_ip
-from dledger_py.runtime.certificates import lacks_host
-from dledger_py.runtime.owner_lookup import holder_of_lock
+from dledger_py.runtime.addresses import is_ip, resolve_advertised_address
+from dledger_py.runtime.certificates import is_host_mismatch
+from dledger_py.runtime.owner_lookup import lock_owner
 from dledger_py.runtime.port_checks import (
     CannotListen,
     ListenAddress,
@@ -85,14 +85,14 @@ def check_start(config: BrokerConfig) -> None:
     for group in groups:
         config.access.check_start(*group.listen_addresses()[0])
         _check_directory(group.data_dir)
-        check_founders(group)
+        check_initial_members(group)
         _warn_if_loopback_advertised(group)
         _warn_if_ipv6_unreachable(group)
         _warn_if_two_members(group)
         _report_certificate(group)
 
 
-def reason_against_proxy(config: BrokerConfig) -> str | None:
+def proxy_settings_error(config: BrokerConfig) -> str | None:
     """Return the reason why the gRPC port cannot be opened with these settings, if there is one."""
     if config.tls.mode == "enforcing" and not config.tls.connect:
         return (
@@ -202,7 +202,7 @@ def _warn_if_ipv6_unreachable(config: BrokerConfig) -> None:
     host, (listen_host, port) = _advertised(config).host, config.listen_addresses()[0]
     if listen_host != "0.0.0.0" or not is_local_host(host):
         return
-    if advertised_address_of(host).family == socket.AF_INET6:
+    if resolve_advertised_address(host).family == socket.AF_INET6:
         log.warning(
             "broker.not_reachable",
             registered=config.advertised,
@@ -246,7 +246,7 @@ def _report_certificate(config: BrokerConfig) -> None:
         return
     host, _ = split_address(config.stable_address, of="stable_address")
     with suppress(OSError):  # The error is reported when the certificate is loaded.
-        if lacks_host(config.tls.certificate, host):
+        if is_host_mismatch(config.tls.certificate, host):
             log.warning(
                 "tls.stable_address_not_in_certificate",
                 file=config.tls.certificate,
@@ -281,7 +281,7 @@ def _check_directory(directory: Path) -> None:
         if os.path.exists(lock):
             RealFiles().lock(str(lock)).release()
     except DirectoryInUse as error:
-        holder = holder_of_lock(lock) or "another process"
+        holder = lock_owner(lock) or "another process"
         raise FailStop(
             f"the data directory is in use by {holder}: data_dir = '{directory}'; each broker "
             "needs its own directory"

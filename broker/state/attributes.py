@@ -36,7 +36,7 @@ class Attribute:
     changeable: bool
 
 
-KNOWN: Mapping[str, Attribute] = {
+SUPPORTED_ATTRIBUTES: Mapping[str, Attribute] = {
     "queue.type": Attribute(
         default="SimpleCQ", values=frozenset({"SimpleCQ", "BatchCQ"}), changeable=False
     ),
@@ -88,7 +88,7 @@ def apply_changes(current: Attributes | None, changes: Sequence[Change]) -> Attr
             "allowed"
         )
     for key, value in changes:
-        attribute = KNOWN.get(key)
+        attribute = SUPPORTED_ATTRIBUTES.get(key)
         if attribute is None:
             raise InvalidAttributes(f"attribute {key!r} is unknown")
         if value is None:

@@ -95,7 +95,7 @@ VERSION: Final = 1
 
 ConditionalPut = MoveMessages | EndTransaction | RedeliverMessages
 
-CARRIERS: Final[Mapping[int, Callable[[bytes | memoryview], ConditionalPut]]] = {
+CONDITIONAL_PUT_DECODERS: Final[Mapping[int, Callable[[bytes | memoryview], ConditionalPut]]] = {
     MOVE_TAG: decode_move,
     END_TAG: decode_end_transaction,
     REDELIVER_TAG: decode_redelivery,
@@ -131,8 +131,8 @@ def decode_command(payload: bytes | memoryview) -> Command | PutMessages:
     tag, version = payload[0], payload[1]
     if tag == put_messages.TAG:
         return decode_put_messages(payload)
-    if tag in CARRIERS:
-        return CARRIERS[tag](payload)
+    if tag in CONDITIONAL_PUT_DECODERS:
+        return CONDITIONAL_PUT_DECODERS[tag](payload)
     if tag not in COMMANDS or version != VERSION:
         raise UnknownCommand(tag, version)
     return _CONVERTERS[tag].from_primitives(decode(bytes(payload[2:])))
@@ -146,9 +146,9 @@ def messages_in(payload: bytes | memoryview) -> tuple[int, PutMessages] | None:
     tag = payload[0]
     if tag == put_messages.TAG:
         return 0, decode_put_messages(payload)
-    if tag not in CARRIERS:
+    if tag not in CONDITIONAL_PUT_DECODERS:
         return None
-    command = CARRIERS[tag](payload)
+    command = CONDITIONAL_PUT_DECODERS[tag](payload)
     messages = command.messages
     return None if messages is None else (command.messages_at, messages)
 

@@ -36,7 +36,7 @@ ordered pop counts an attempt only for the first unacknowledged message.
 """
 
 PACKED_PROPERTIES: Final = 3
-"""A delayed message may store its properties in its body (see `waiting_content`)."""
+"""A delayed message may store its properties in its body (see `delayed_record_content`)."""
 
 HIGHEST: Final = 3
 """The highest level that this build supports."""

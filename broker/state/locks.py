@@ -49,7 +49,7 @@ class Locks:
         """Check whether any consumer in the group currently owns a queue."""
         return any(_is_valid(lock, now_ms) for lock in self._groups.get(group, {}).values())
 
-    def take(
+    def acquire(
         self, group: str, owner: str, queues: Iterable[Queue], stamped_ms: int
     ) -> tuple[Queue, ...]:
         """Lock the queues that have no other owner, and return the queues that were locked."""

@@ -24,7 +24,7 @@ from dledger_py.broker.state.recalls import MINUTE_MS, Recalls
 RECALLS_MAX: Final = 100_000
 """The maximum number of recalls that a broker group stores at feature level 1."""
 
-RECALL_KEPT_MS: Final = 3_600_000
+RECALL_RETENTION_MS: Final = 3_600_000
 """How long a recall is kept after delivery has passed the message's delivery time. The period
 allows for the clock difference between two successive leaders. After it, no message with that
 delivery time can still be waiting.
@@ -136,7 +136,7 @@ class Moves:
         self.recalls_count += 1
         self.last_deletion = self.recalls_count
 
-    def recall_at_first_level(self, topic: str, unique_id: str, deliver_ms: int) -> str | None:
+    def recall_at_level_1(self, topic: str, unique_id: str, deliver_ms: int) -> str | None:
         """Recall a message like `recall`, but by the rules of feature level 1."""
         if deliver_ms <= self.moved_ms:
             return f"messages scheduled for {deliver_ms} have already been delivered"
@@ -185,5 +185,5 @@ class Moves:
         self._recalls = {
             key: recall
             for key, recall in self._recalls.items()
-            if recall.deliver_ms > self.moved_ms - RECALL_KEPT_MS
+            if recall.deliver_ms > self.moved_ms - RECALL_RETENTION_MS
         }

@@ -18,7 +18,7 @@ bit mask of the messages that are still in flight, and their due time. A handle 
 checkpoint by its first offset and the timestamp of the pop. A message whose invisible time is
 changed moves to a separate checkpoint.
 
-In a group that consumes in order (see `Order`), a queue has one consumer at a time.
+In a group that consumes in order (see `OrderedState`), a queue has one consumer at a time.
 While the queue has an in-flight message that is not due, other pops receive nothing. An
 unacknowledged message stays at its offset. The next pop receives it again, together with the number
 of failed attempts. The failure is counted only for the first unacknowledged message, because a
@@ -87,7 +87,7 @@ class Suspension(NamedTuple):
     """The timestamp of the handle."""
 
 
-def runs_of(offsets: Iterable[int]) -> tuple[Run, ...]:
+def offsets_to_runs(offsets: Iterable[int]) -> tuple[Run, ...]:
     """Run-length encode ascending offsets. For example, 3, 4, 5, 9 becomes (3, 3), (9, 1)."""
     runs: list[Run] = []
     for offset in offsets:
@@ -98,15 +98,15 @@ def runs_of(offsets: Iterable[int]) -> tuple[Run, ...]:
     return tuple(runs)
 
 
-def offsets_of(runs: Sequence[Run]) -> Sequence[int]:
-    """Expand runs into their offsets. This is the inverse of `runs_of`."""
+def runs_to_offsets(runs: Sequence[Run]) -> Sequence[int]:
+    """Expand runs into their offsets. This is the inverse of `offsets_to_runs`."""
     if len(runs) == 1:
         first, count = runs[0]
         return range(first, first + count)
     return tuple(offset for first, count in runs for offset in range(first, first + count))
 
 
-def count_of(runs: Sequence[Run]) -> int:
+def count_offsets(runs: Sequence[Run]) -> int:
     """Return the total number of offsets in the runs."""
     return sum(count for _first, count in runs)
 
@@ -176,7 +176,7 @@ class OrderedMessage:
 
 
 @define
-class Order:
+class OrderedState:
     """The unacknowledged messages of a queue that is consumed in order."""
 
     attempt_id: str = ""
@@ -206,7 +206,7 @@ class PopQueue:
     next_offset: int
     """The offset of the group's next pop."""
     checkpoints: dict[Handle, Checkpoint] = field(factory=dict)
-    order: Order = field(factory=Order)
+    order: OrderedState = field(factory=OrderedState)
     in_flight: int = 0
     _by_lowest: list[tuple[int, Handle]] = field(factory=list, eq=False)
     _by_time: list[tuple[int, Handle]] = field(factory=list, eq=False)
@@ -240,7 +240,7 @@ class PopQueue:
             heapq.heappop(heap)
         return None
 
-    def needed_from(self, now_ms: int) -> int | None:
+    def first_needed_offset(self, now_ms: int) -> int | None:
         """Return the first offset that must be retained for this queue, or None.
 
         The log must retain messages that are in flight or awaiting redelivery. Expired messages of
@@ -336,7 +336,7 @@ class Pops:
     ) -> Reason | tuple[int, ...]:
         """Put the messages of a validated claim in flight, or return why it is declined."""
         queue = self._queues.get(key)
-        count = count_of(claim.runs)
+        count = count_offsets(claim.runs)
         if count and self.count >= CHECKPOINTS_MAX:
             return Reason.TABLE_FULL
         if queue is not None:
@@ -348,7 +348,7 @@ class Pops:
         elif count:
             queue = self._queues[key] = PopQueue(claim.next_offset)
         if queue is not None and count:
-            offsets = offsets_of(claim.runs)
+            offsets = runs_to_offsets(claim.runs)
             checkpoint = Checkpoint(offsets, (1 << count) - 1, stamped_ms + invisible_ms)
             queue.add((offsets[0], stamped_ms), checkpoint)
             self.count += 1
@@ -370,7 +370,7 @@ class Pops:
         level 3), every earlier pop of a message counts as an attempt.
         """
         queue = self._queues.get(key)
-        offsets = offsets_of(claim.runs)
+        offsets = runs_to_offsets(claim.runs)
         if queue is not None and queue.checkpoints:
             return Reason.OUTDATED  # The queue has in-flight messages from unordered pops.
         if not offsets:
@@ -520,7 +520,7 @@ class Pops:
                         *handle,
                         checkpoint.until_ms,
                         checkpoint.pending,
-                        [list(run) for run in runs_of(checkpoint.offsets)],
+                        [list(run) for run in offsets_to_runs(checkpoint.offsets)],
                     ]
                     for handle, checkpoint in sorted(queue.checkpoints.items(), key=_handle)
                 ],
@@ -558,7 +558,7 @@ class Pops:
         self, key: PopKey, queue: PopQueue, claim: Claim, stamped_ms: int, invisible_ms: int
     ) -> Reason | tuple[int, ...]:
         """Let an unordered pop take over messages that were popped in order and are due."""
-        offsets = offsets_of(claim.runs)
+        offsets = runs_to_offsets(claim.runs)
         held = queue.order.held
         if not offsets or not held.keys() >= set(offsets):
             return Reason.OUTDATED

@@ -68,10 +68,12 @@ class Queues:
     def all(self) -> tuple[tuple[str, int], ...]:
         """Return the (topic, queue id) of every queue that ever received a message, sorted."""
         return tuple(
-            (topic, queue_id) for topic in sorted(self.by_topic) for queue_id in self.written(topic)
+            (topic, queue_id)
+            for topic in sorted(self.by_topic)
+            for queue_id in self.queue_ids(topic)
         )
 
-    def written(self, topic: str) -> tuple[int, ...]:
+    def queue_ids(self, topic: str) -> tuple[int, ...]:
         """Return the sorted ids of the topic's queues that ever received a message."""
         return tuple(sorted(self.by_topic.get(topic, ())))
 

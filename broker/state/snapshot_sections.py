@@ -29,13 +29,13 @@ from dledger_py.broker.state.moves import Recall
 from dledger_py.broker.state.pops import (
     MESSAGES_MAX,
     Checkpoint,
-    Order,
     OrderedMessage,
+    OrderedState,
     PopQueue,
     Run,
     Suspension,
-    count_of,
-    offsets_of,
+    count_offsets,
+    runs_to_offsets,
 )
 from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.state.recalls import split_into_sections
@@ -222,7 +222,7 @@ def _restore_lock(tables: Tables, row: LockRow) -> None:
 
 def _restore_cursor(tables: Tables, row: tuple[str, int, int]) -> None:
     topic, queue_id, offset = row
-    exists = queue_id in tables.queues.written(topic)
+    exists = queue_id in tables.queues.queue_ids(topic)
     if not exists or not 0 <= offset <= tables.queues.next_offset(topic, queue_id):
         raise MalformedCommand(
             f"the snapshot has an invalid cursor {offset} for queue {queue_id} of topic {topic!r}"
@@ -264,7 +264,7 @@ def _restore_pops(tables: Tables, row: PopRow) -> None:
     queue = PopQueue(row.next_offset)
     for checkpoint in row.checkpoints:
         _restore_checkpoint(queue, checkpoint)
-    queue.order = Order(
+    queue.order = OrderedState(
         row.attempt_id, {offset: OrderedMessage(*fields) for offset, *fields in row.held}
     )
     queue.in_flight += len(queue.order.held)
@@ -282,7 +282,7 @@ def _restore_pops(tables: Tables, row: PopRow) -> None:
 
 def _restore_checkpoint(queue: PopQueue, row: CheckpointRow) -> None:
     handle = (row.first_offset, row.pop_ms)
-    count = count_of(row.runs)
+    count = count_offsets(row.runs)
     if not 0 < count <= MESSAGES_MAX or any(size < 1 for _first, size in row.runs):
         raise MalformedCommand(
             f"a checkpoint has invalid offset runs with a total of {count} messages"
@@ -291,7 +291,7 @@ def _restore_checkpoint(queue: PopQueue, row: CheckpointRow) -> None:
         raise MalformedCommand(
             f"checkpoint {handle} is a duplicate or has an invalid bit mask {row.pending}"
         )
-    queue.add(handle, Checkpoint(offsets_of(row.runs), row.pending, row.until_ms))
+    queue.add(handle, Checkpoint(runs_to_offsets(row.runs), row.pending, row.until_ms))
 
 
 def _restore_suspension(tables: Tables, row: Suspension) -> None:

@@ -37,7 +37,7 @@ LEVELS_MS: Final = tuple(
 )
 """The delay of each level, starting with level 1."""
 
-WAITING_TOPICS: Final = frozenset({names.SCHEDULE_TOPIC, names.TIMER_TOPIC})
+DELAY_TOPICS: Final = frozenset({names.SCHEDULE_TOPIC, names.TIMER_TOPIC})
 
 LEAD_TIME_MS: Final = 2_000
 """A message leaves an outer ring this long before its slot starts."""
@@ -63,7 +63,7 @@ DELAY_MAX_MS: Final = 100 * 366 * 86_400_000
 
 
 @frozen
-class WaitingQueue:
+class DelayQueue:
     """The queue in which a message waits, and the time at which it is due there."""
 
     topic: str
@@ -83,16 +83,16 @@ def longest_wait_ms(topic: str, queue_id: int) -> int:
     return next(ring.ahead_ms for ring in reversed(_RINGS) if queue_id >= ring.first_queue)
 
 
-def at_level(level: int, now_ms: int) -> WaitingQueue:
+def queue_for_level(level: int, now_ms: int) -> DelayQueue:
     """Return the delay queue for a delay level.
 
     Levels start at 1. A level above the highest one is treated as the highest.
     """
     level = min(level, len(LEVELS_MS))
-    return WaitingQueue(names.SCHEDULE_TOPIC, level - 1, now_ms + LEVELS_MS[level - 1])
+    return DelayQueue(names.SCHEDULE_TOPIC, level - 1, now_ms + LEVELS_MS[level - 1])
 
 
-def until(deliver_ms: int, now_ms: int) -> WaitingQueue:
+def queue_for_time(deliver_ms: int, now_ms: int) -> DelayQueue:
     """Return the delay queue for a delivery time. In ring 1 or 2, the due time may have passed."""
     for ring in _RINGS:
         if deliver_ms - now_ms < ring.ahead_ms:
@@ -102,4 +102,4 @@ def until(deliver_ms: int, now_ms: int) -> WaitingQueue:
         deliver_ms = now_ms + ring.ahead_ms
     slot = deliver_ms // ring.slot_ms
     due_ms = deliver_ms if ring is _RINGS[0] else slot * ring.slot_ms - LEAD_TIME_MS
-    return WaitingQueue(names.TIMER_TOPIC, ring.first_queue + slot % ring.slots, due_ms)
+    return DelayQueue(names.TIMER_TOPIC, ring.first_queue + slot % ring.slots, due_ms)

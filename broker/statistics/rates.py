@@ -105,7 +105,7 @@ class Tally(Generic[KeyT]):
                 self.totals.add(key, meter.total - meter.added_to_totals)
                 meter.added_to_totals = meter.total
 
-    def sampling(self, now_s: int) -> Iterator[None]:
+    def sample_steps(self, now_s: int) -> Iterator[None]:
         """Sample every meter, yielding after each, and update the histories once per slot."""
         new_slot = now_s // HISTORY_UPDATE_S != self._now_s // HISTORY_UPDATE_S
         self._now_s = now_s
@@ -146,7 +146,7 @@ class Rates:
     put_bytes: Meter = field(factory=Meter)
     put_refused: Meter = field(factory=Meter)
     put_duplicates: Meter = field(factory=Meter)  # resent messages that were not stored again
-    got: Meter = field(factory=Meter)  # messages delivered
+    delivered: Meter = field(factory=Meter)  # messages delivered
     delivered_bytes: Meter = field(factory=Meter)
     logged_bytes: Meter = field(factory=Meter)  # growth of this member's log
     pulls_found: Meter = field(factory=Meter)
@@ -157,8 +157,8 @@ class Rates:
     transaction_checks: Meter = field(factory=Meter)
     put_by_topic: Tally[str] = field(factory=Tally)
     put_bytes_by_topic: Tally[str] = field(factory=Tally)
-    got_by_group: Tally[tuple[str, str]] = field(factory=Tally)  # (topic, group)
-    got_bytes_by_group: Tally[tuple[str, str]] = field(factory=Tally)
+    delivered_by_group: Tally[tuple[str, str]] = field(factory=Tally)  # (topic, group)
+    delivered_bytes_by_group: Tally[tuple[str, str]] = field(factory=Tally)
     sent_back_by_group: Tally[tuple[str, str]] = field(factory=Tally)
     dead_letters_by_group: Tally[tuple[str, str]] = field(factory=Tally)
     committed_by_topic: Tally[str] = field(factory=Tally)
@@ -189,12 +189,12 @@ class Rates:
 
     def count_delivered(self, topic: str, group: str, messages: int, size: int) -> None:
         """Count messages that were delivered to a group. `size` is the size of the response."""
-        self.got.total += messages
+        self.delivered.total += messages
         self.delivered_bytes.total += size
-        self.got_by_group.of((topic, group)).total += messages
-        self.got_bytes_by_group.of((topic, group)).total += size
+        self.delivered_by_group.of((topic, group)).total += messages
+        self.delivered_bytes_by_group.of((topic, group)).total += size
 
-    def sampling(self, now_s: int) -> Iterator[None]:
+    def sample_steps(self, now_s: int) -> Iterator[None]:
         """Sample all meters. Run this generator about once per second.
 
         It yields after each topic or group, so that other tasks can run between the steps.
@@ -204,7 +204,7 @@ class Rates:
             self.put_bytes,
             self.put_refused,
             self.put_duplicates,
-            self.got,
+            self.delivered,
             self.delivered_bytes,
             self.logged_bytes,
             self.pulls_found,
@@ -216,11 +216,11 @@ class Rates:
         ):
             meter.sample(now_s)
         if now_s // HISTORY_UPDATE_S != self._now_s // HISTORY_UPDATE_S:
-            for name, meter in (("put", self.put), ("got", self.got)):
+            for name, meter in (("put", self.put), ("got", self.delivered)):
                 _update_history(self._histories, name, meter, now_s)
         self._now_s = now_s
         for tally in self._tallies():
-            yield from tally.sampling(now_s)
+            yield from tally.sample_steps(now_s)
 
     def set_date(self, day: tuple[int, ...]) -> None:
         """Set the broker's local date, and record the current totals if the date has changed.
@@ -230,7 +230,7 @@ class Rates:
         if self._day and day != self._day:
             for baselines, meter in (
                 (self.stored_baselines, self.put),
-                (self.delivered_baselines, self.got),
+                (self.delivered_baselines, self.delivered),
             ):
                 baselines.yesterday, baselines.today = baselines.today, meter.total
         self._day = day
@@ -263,8 +263,8 @@ class Rates:
 
     def _by_group(self) -> tuple[Tally[tuple[str, str]], ...]:
         return (
-            self.got_by_group,
-            self.got_bytes_by_group,
+            self.delivered_by_group,
+            self.delivered_bytes_by_group,
             self.sent_back_by_group,
             self.dead_letters_by_group,
             self.expired_unread_by_group,

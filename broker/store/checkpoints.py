@@ -30,8 +30,14 @@ from attrs import define, field, frozen
 
 from dledger_py.actors import FailStop
 from dledger_py.broker import formats
-from dledger_py.broker.formats import UNIT, UNIT_PLACE, position_in_file, queue_file_name
-from dledger_py.broker.store.queue_files import ASIDE, Key, QueueFiles, directory_name, remove
+from dledger_py.broker.formats import UNIT, UNIT_LOCATION, position_in_file, queue_file_name
+from dledger_py.broker.store.queue_files import (
+    ASIDE_DIRECTORY,
+    Key,
+    QueueFiles,
+    directory_name,
+    remove,
+)
 from dledger_py.runtime import system
 
 # Writing a tail takes 0.1 to 0.4 ms if its directory is new, and far less otherwise.
@@ -124,7 +130,7 @@ class QueueCheckpoint:
         for aside_paths in list(self._aside_paths.values()):
             for aside_path in aside_paths:
                 _sync_directory(aside_path.parent)
-        _sync_directory(root / ASIDE)
+        _sync_directory(root / ASIDE_DIRECTORY)
         self._synced = True
 
     def release(self) -> None:
@@ -285,7 +291,7 @@ def _queue_error(directory: str, offsets: OffsetRange, below: int) -> str | None
         return f"consume queue file {error.filename} is missing, but the checkpoint requires it"
     except OSError as error:
         raise FailStop(f"cannot read consume queue {directory}: {error}") from error
-    position, size = UNIT_PLACE.unpack(unit)
+    position, size = UNIT_LOCATION.unpack(unit)
     if size <= 0:
         return f"consume queue {directory}: offset {last} was never written"
     if position >= below:
@@ -332,7 +338,7 @@ def _sync_with(sync: Callable[[int], None], path: Path, flags: int) -> bool:
 
 
 def _aside_directories(directory: Path) -> list[tuple[int, Path]]:
-    return [(int(path.name), path) for path in _list_directory(directory / ASIDE)]
+    return [(int(path.name), path) for path in _list_directory(directory / ASIDE_DIRECTORY)]
 
 
 def _list_directory(directory: Path) -> list[Path]:

@@ -25,7 +25,7 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py import native
-from dledger_py.broker.formats import UNIT, UNIT_PLACE, UNITS_PER_FILE, queue_file_name
+from dledger_py.broker.formats import UNIT, UNIT_LOCATION, UNITS_PER_FILE, queue_file_name
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.store.checkpoints import OffsetRange, QueueCheckpoint, resume
 from dledger_py.broker.store.queue_files import QueueFiles
@@ -350,7 +350,7 @@ class ConsumeQueues:
         return queues.get(queue_id) if queues else None
 
     def _position_at(self, topic: str, queue_id: int, offset: int) -> int:
-        position: int = UNIT_PLACE.unpack(self.range(topic, queue_id, offset, 1))[0]
+        position: int = UNIT_LOCATION.unpack(self.range(topic, queue_id, offset, 1))[0]
         return position
 
     def _append(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> ConsumeQueue:

@@ -50,7 +50,7 @@ assert RANGE.size == 28
 _TEMPORARY_SUFFIX: Final = ".new"
 
 
-class DamagedFile(Exception):
+class CorruptKeyFile(Exception):
     """Refused: the file is corrupt. Remove it, and the index will rebuild it from the log."""
 
 
@@ -142,14 +142,14 @@ def candidate_ranges_in_file(
 
     Each range is a pair of (first entry index, last entry index). This function blocks.
 
-    **Raises** `DamagedFile` if the file is corrupt, and `OSError` if it cannot be read.
+    **Raises** `CorruptKeyFile` if the file is corrupt, and `OSError` if it cannot be read.
     """
     if not may_overlap(file.first_ms, file.last_ms, begin_ms, end_ms):
         return []
     raw = file.path.read_bytes()
     body = memoryview(raw)[HEADER_BYTES:]
     if len(raw) != file.size_bytes or crc32c(body) != file.body_crc:
-        raise DamagedFile(f"key index file {file.path} is corrupt")
+        raise CorruptKeyFile(f"key index file {file.path} is corrupt")
     hashes_at = HEADER_BYTES + file.ranges * RANGE.size
     numbers = find_hash(raw, key_hash, start=hashes_at)
     if not numbers:

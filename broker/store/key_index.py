@@ -33,10 +33,10 @@ from dledger_py.storage.formats import entry_crc
 
 log = structlog.get_logger()
 
-ROUND_S: Final = 0.05
+ROUND_INTERVAL_S: Final = 0.05
 """The length of one round, in which the task measures the growth of the log, indexes and pauses."""
 
-IDLE_S: Final = 0.25
+IDLE_INTERVAL_S: Final = 0.25
 """The length of a round while there is nothing to index."""
 
 IDLE_TIME_SHARE: Final = 0.25
@@ -163,7 +163,7 @@ class KeyIndex(SupervisedTask):
             self.broker.applied_index_and_position()[1],
             trio.current_time(),
         )
-        pause_s = ROUND_S
+        pause_s = ROUND_INTERVAL_S
         while True:
             await trio.sleep(pause_s)
             applied_position, now_s = (
@@ -175,10 +175,10 @@ class KeyIndex(SupervisedTask):
             await self._drop_trimmed_files()
             share = share_of_time(bytes_per_s=bytes_per_s, behind_bytes=self._behind_bytes())
             used_s = 0.0
-            while self._behind_bytes() >= RANGE_BYTES and used_s < share * ROUND_S:
+            while self._behind_bytes() >= RANGE_BYTES and used_s < share * ROUND_INTERVAL_S:
                 await self._advance()
                 used_s = trio.current_time() - now_s
-            pause_s = max(ROUND_S, used_s / share) - used_s if used_s else IDLE_S
+            pause_s = max(ROUND_INTERVAL_S, used_s / share) - used_s if used_s else IDLE_INTERVAL_S
 
     async def _advance(self) -> None:
         """Index the next range, and write a file if enough ranges have accumulated."""

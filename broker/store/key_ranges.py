@@ -9,7 +9,7 @@ Invariants: No key of a record is missed. A property value ends at the byte 0x02
 may omit that terminator, in which case the value ends at the first byte of the next record. That
 byte is 0, because every record is smaller than 16 MiB. Keys that contain the byte 0, 1 or 2 cannot
 be found (see `is_key`). The time interval of a range is based on the timestamps of its commands.
-These differ from the timestamps of the records by at most `STAMP_SLACK_MS`.
+These differ from the timestamps of the records by at most `TIMESTAMP_TOLERANCE_MS`.
 
 See also: `stored_records` searches a range, and `key_files` stores ranges on disk.
 """
@@ -29,7 +29,7 @@ from dledger_py.storage.formats import KIND_COMMAND, entry_crc
 RANGE_BYTES: Final = 128 * 1024
 """The size of a range. Indexing or searching one range takes about 0.3 to 0.7 ms."""
 
-STAMP_SLACK_MS: Final = 5 * 60_000
+TIMESTAMP_TOLERANCE_MS: Final = 5 * 60_000
 """The maximum difference between a record's timestamp and that of its command. A record may wait
 for its batch to fill, or for earlier entries to be committed.
 """
@@ -135,7 +135,9 @@ def candidate_ranges(
 
 def may_overlap(first_ms: int, last_ms: int, begin_ms: int, end_ms: int) -> bool:
     """Check whether commands with these timestamps may contain records from the time interval."""
-    return first_ms - STAMP_SLACK_MS <= end_ms and begin_ms <= last_ms + STAMP_SLACK_MS
+    return (
+        first_ms - TIMESTAMP_TOLERANCE_MS <= end_ms and begin_ms <= last_ms + TIMESTAMP_TOLERANCE_MS
+    )
 
 
 def find_hash(hashes: bytes, key_hash: bytes, *, start: int = 0) -> list[int]:

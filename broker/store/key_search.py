@@ -21,7 +21,7 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import LogUnreadable, TooManyQueries
-from dledger_py.broker.store.key_files import DamagedFile, KeyFile, candidate_ranges_in_file
+from dledger_py.broker.store.key_files import CorruptKeyFile, KeyFile, candidate_ranges_in_file
 from dledger_py.broker.store.key_index import IndexedLog, KeyIndex
 from dledger_py.broker.store.key_ranges import KeyRange, candidate_ranges, hash_of, may_overlap
 from dledger_py.broker.store.message_lookup import record_at
@@ -167,7 +167,7 @@ class KeySearch:
             return []
         try:
             return await self._in_thread(candidate_ranges_in_file, source, *criteria)
-        except (DamagedFile, OSError):
+        except (CorruptKeyFile, OSError):
             if source not in self.index.files:
                 return []  # The file was removed because its entries were trimmed.
             self.index.drop_from(source)

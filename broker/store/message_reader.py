@@ -19,8 +19,8 @@ from attrs import define, frozen
 
 from dledger_py import native
 from dledger_py.actors import FailStop
-from dledger_py.broker.errors import MessagesGone
-from dledger_py.broker.formats import UNIT, UNIT_PLACE, UNIT_TAGS_CODE
+from dledger_py.broker.errors import MessagesTrimmed
+from dledger_py.broker.formats import UNIT, UNIT_LOCATION, UNIT_TAGS_CODE
 from dledger_py.broker.store.consume_queues import Boundary, ConsumeQueues
 from dledger_py.ledger.errors import Reopen, as_fail_stop
 from dledger_py.ledger.ledger import Ledger
@@ -47,7 +47,7 @@ SELECT_UNITS: Final = 64  # Units are read in batches of this size. A response r
 SELECT_BYTES_MAX: Final = 4 * BYTES_MAX
 
 _SIZE = struct.Struct(">i")
-_unpack_location = UNIT_PLACE.unpack_from  # (log position, size)
+_unpack_location = UNIT_LOCATION.unpack_from  # (log position, size)
 # This many bytes include the store timestamp, even if the born host is an IPv6 address.
 _TIME_HEAD_BYTES: Final = 76
 
@@ -190,7 +190,7 @@ class StoredTimes:
         unit = self.queues.range(topic, queue_id, offset, 1)
         if not unit:
             return None
-        return await self._stored_ms(UNIT_PLACE.unpack(unit)[0])
+        return await self._stored_ms(UNIT_LOCATION.unpack(unit)[0])
 
     async def search(self, topic: str, queue_id: int, time_ms: int, boundary: Boundary) -> int:
         """Find the offset for a point in time.
@@ -269,8 +269,8 @@ class LogReader:
 class IndexedReader:
     """Reads at positions that come from the consume queues.
 
-    **Raises** `MessagesGone` if retention has just deleted the position. Any other missing position
-    indicates corruption.
+    **Raises** `MessagesTrimmed` if retention has just deleted the position. Any other missing
+    position indicates corruption.
     """
 
     log: LogReader
@@ -280,7 +280,7 @@ class IndexedReader:
             return self.log.read_bytes(position, length, nowait=nowait)
         except LookupError as error:
             if position < self.log.ledger.first_position:
-                raise MessagesGone from error
+                raise MessagesTrimmed from error
             raise FailStop(
                 f"a consume queue refers to a position that is not in the log: {error}"
             ) from error

@@ -39,7 +39,7 @@ _VALID_TOPIC_NAME = re.compile(r"[%|A-Za-z0-9_+-]{1,255}")
 Key = tuple[str, int, str]
 """(topic, queue id, file name)."""
 
-ASIDE: Final = ".dropped"  # A topic's directory name never starts with a dot.
+ASIDE_DIRECTORY: Final = ".dropped"  # A topic's directory name never starts with a dot.
 
 
 @define(eq=False)
@@ -152,13 +152,15 @@ class QueueFiles:
     def prepare_aside(self) -> None:
         """Create the directory for set-aside topics. **Raises** `FailStop` if that fails."""
         try:
-            (self.directory / ASIDE).mkdir(parents=True, exist_ok=True)
+            (self.directory / ASIDE_DIRECTORY).mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise FailStop(f"cannot create a directory in {self.directory}: {error}") from error
 
     def next_aside(self, topic: str) -> Path:
         """Return the path to which the next call of `set_aside` would move a topic."""
-        return self.directory / ASIDE / f"{self._aside_number:020d}" / directory_name(topic)
+        return (
+            self.directory / ASIDE_DIRECTORY / f"{self._aside_number:020d}" / directory_name(topic)
+        )
 
     def set_aside(self, topic: str) -> None:
         """Move a topic's files to the directory for deleted topics.

@@ -20,7 +20,7 @@ from attrs import evolve
 
 from dledger_py.actors import FailStop
 from dledger_py.broker.formats import UNIT
-from dledger_py.broker.state.codec import CARRIERS, messages_in
+from dledger_py.broker.state.codec import CONDITIONAL_PUT_DECODERS, messages_in
 from dledger_py.broker.state.effects import DropQueues, Effect, IndexMessages
 from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.locks import Queue
@@ -42,7 +42,7 @@ def rebuild_queues(
     next_offsets = {
         (topic, queue_id): state.queues.next_offset(topic, queue_id)
         for topic in state.topics.names()
-        for queue_id in state.queues.written(topic)
+        for queue_id in state.queues.queue_ids(topic)
     }
     counts, deletions = _count(state, commands())
     bases: dict[Queue, int] = {}
@@ -105,7 +105,7 @@ def _replay(
 def _effects(
     machine: ReplicatedState, state: ReplicatedState, command: Committed
 ) -> Iterable[Effect]:
-    if command.payload[0] not in CARRIERS:
+    if command.payload[0] not in CONDITIONAL_PUT_DECODERS:
         return machine.apply(command).effects
     embedded = messages_in(command.payload)
     if embedded is None or command.position in state.declined_puts:

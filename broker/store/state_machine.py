@@ -58,7 +58,7 @@ class BrokerStateMachine:
                 next_offset=restored.queues.next_offset(topic, queue_id),
             )
             for topic in restored.topics.names()
-            for queue_id in restored.queues.written(topic)
+            for queue_id in restored.queues.queue_ids(topic)
         }
         try:
             self.queues.resume(ranges, below=place.position)

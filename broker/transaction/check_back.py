@@ -59,7 +59,7 @@ log = structlog.get_logger()
 
 SCAN_INTERVAL_S: Final = 1.0
 EXAMINED_PER_SCAN_MAX: Final = 5_000  # half messages per scan, or about 10 ms on the event loop
-FOUND_MAX: Final = 500  # half messages to check or end per scan
+HANDLED_PER_SCAN_MAX: Final = 500  # half messages to check or end per scan
 READ_BYTES_MAX: Final = 4 * 1024 * 1024  # A scan may exceed this by one record.
 
 CHECKS_BEFORE_BACKOFF: Final = 5
@@ -100,7 +100,7 @@ class CheckTimes:
             due_ms = half.checked_ms + self.pause_ms(half.checks)
         return min(due_ms, half.stamped_ms + self.age_max_ms)
 
-    def is_over(self, half: PendingHalfMessage, now_ms: int) -> bool:
+    def is_expired(self, half: PendingHalfMessage, now_ms: int) -> bool:
         """Check whether the half message should expire instead of being checked again."""
         return half.checks >= self.checks_max or now_ms - half.stamped_ms >= self.age_max_ms
 
@@ -173,7 +173,7 @@ class CheckBack(SupervisedTask):
         to_check: list[tuple[int, Record]] = []
         due_count = read_bytes = 0
         for _ in range(EXAMINED_PER_SCAN_MAX):
-            if due_count >= FOUND_MAX or read_bytes >= READ_BYTES_MAX:
+            if due_count >= HANDLED_PER_SCAN_MAX or read_bytes >= READ_BYTES_MAX:
                 break
             position = self._due.pop_due(now_ms)
             if position is None:
@@ -188,7 +188,7 @@ class CheckBack(SupervisedTask):
                 record = await self._read(position, half)
                 metadata = self._cache_metadata(position, record)
             due_ms = self._due_ms(half, metadata.immunity_ms)
-            is_expired = self.times.is_over(half, now_ms)
+            is_expired = self.times.is_expired(half, now_ms)
             if due_ms > now_ms:
                 self._due.add(position, due_ms)
             elif not is_expired and not self._producers(metadata):

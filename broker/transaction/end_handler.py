@@ -15,8 +15,8 @@ from attrs import define
 
 from dledger_py.access.permissions import PUB, on_topic
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.delay.delayed_records import DESTINATION
 from dledger_py.broker.delay.requested_delays import parse_delay_for_topic
-from dledger_py.broker.delay.waiting_records import DESTINATION
 from dledger_py.broker.errors import InvalidParameter, NoLeader, NotPermitted, TopicNotFound
 from dledger_py.broker.produce.half_records import (
     destination_queue,

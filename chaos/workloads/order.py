@@ -22,12 +22,7 @@ from chaos.recorder import now_ns
 from chaos.workloads.attempts import Attempts
 from dledger_py.client import Client, ClientError
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.locks import (
-    LockQueues,
-    QueuesLocked,
-    QueuesOfClient,
-    UnlockQueues,
-)
+from dledger_py.remoting.commands.locks import LockedQueues, LockQueues, QueueLockBody, UnlockQueues
 from dledger_py.remoting.commands.statistics import MessageQueue
 
 QUEUES = 3
@@ -94,7 +89,7 @@ class Order:
         attempt = await self.attempts.call(TOPIC, broker, LockQueues(), _lock_body(owner, queue))
         if attempt.reply is None:
             return False
-        if not decode_body(QueuesLocked, attempt.reply.body).queues:
+        if not decode_body(LockedQueues, attempt.reply.body).queues:
             return False
         self.attempts.recorder.add(
             QueueTaken(at_ns=now_ns(), owner=owner, broker=broker, queue_id=queue_id)
@@ -172,4 +167,4 @@ class Order:
 def _lock_body(owner: str, queue: Queue) -> bytes:
     broker, queue_id = queue
     wanted = MessageQueue(topic=TOPIC, broker_name=broker, queue_id=queue_id)
-    return encode_body(QueuesOfClient(client_id=owner, consumer_group=GROUP, mq_set=(wanted,)))
+    return encode_body(QueueLockBody(client_id=owner, consumer_group=GROUP, mq_set=(wanted,)))

@@ -11,7 +11,7 @@ from attrs import define, field, frozen
 
 from dledger_py.access import forwarding
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.access.permissions import Need
+from dledger_py.access.permissions import Permission
 from dledger_py.access.policies import Policies
 from dledger_py.access.users import User, Users
 from dledger_py.remoting.wire.frame import Frame
@@ -33,9 +33,9 @@ class Account:
     secret: bytes | None = field(repr=False)
     """The user's secret, or None if this server's key cannot decrypt it."""
     policies: Policies
-    _allowed: set[tuple[Need, str]] = field(factory=set, init=False)
+    _allowed: set[tuple[Permission, str]] = field(factory=set, init=False)
 
-    def may(self, need: Need, source: str) -> bool:
+    def may(self, need: Permission, source: str) -> bool:
         if (need, source) in self._allowed:
             return True
         user = self.user

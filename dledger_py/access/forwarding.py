@@ -25,7 +25,11 @@ def forwarded_fields(
 
     If the request came through a proxy, the original client's address is preserved.
     """
-    if keys is not None and BORN_HOST in fields and confirmed_source(fields, keys) is not None:
+    if (
+        keys is not None
+        and BORN_HOST in fields
+        and verified_client_address(fields, keys) is not None
+    ):
         client = fields[BORN_HOST]
     return proxied_fields(fields | {FORWARDED_BY: member}, client=client, keys=keys)
 
@@ -43,7 +47,7 @@ def proxied_fields(
     return fields
 
 
-def confirmed_source(fields: Mapping[str, str], keys: ClusterKeys) -> str | None:
+def verified_client_address(fields: Mapping[str, str], keys: ClusterKeys) -> str | None:
     """Return the client's address if a member has signed it, or else None."""
     signature = fields.get(MEMBER_SIGNATURE, "").encode()
     for secret in keys.forwarding_secrets:

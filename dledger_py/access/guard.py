@@ -18,7 +18,7 @@ from dledger_py.access import forwarding
 from dledger_py.access.accounts import RESOURCE_CHARS_MAX, Account, Directory, is_signed_with
 from dledger_py.access.client_ids import ClientIds
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
-from dledger_py.access.permissions import PUB, Need, needs_of, on_topic
+from dledger_py.access.permissions import PUB, Permission, on_topic, required_permissions
 from dledger_py.access.policies import Policies
 from dledger_py.access.refusals import Refusals
 from dledger_py.access.settings import AccessSettings
@@ -61,7 +61,7 @@ class RequestIdentity:
     account: Account
     source: str
 
-    def may(self, need: Need) -> bool:
+    def may(self, need: Permission) -> bool:
         return self.account.may(need, self.source)
 
 
@@ -99,7 +99,7 @@ class Guard:
         """Return the routes with this guard's checks applied."""
         return evolve(routes, admit=self.admit) if self.checks else routes
 
-    def admit(self, connection: Connection, frame: Frame, need: Need | None = None) -> None:
+    def admit(self, connection: Connection, frame: Frame, need: Permission | None = None) -> None:
         """Check the permissions that the request requires, or `need` if it is given.
 
         **Raises** Refused or Malformed if the check fails and access control is enforced.
@@ -112,7 +112,7 @@ class Guard:
             if self.enforces:
                 raise
 
-    def require(self, context: RequestContext, need: Need) -> None:
+    def require(self, context: RequestContext, need: Permission) -> None:
         """Check a permission that is not known until the handler runs.
 
         **Raises** the same errors as `admit`.
@@ -155,7 +155,7 @@ class Guard:
         """
         return self._secret_for(connection, access_key, on_topic(topic, PUB))
 
-    def connection_may(self, connection: Connection, need: Need) -> bool:
+    def connection_may(self, connection: Connection, need: Permission) -> bool:
         """Check whether any user that has signed a request on this connection has the permission.
 
         This determines which data the server may push to the client.
@@ -165,7 +165,9 @@ class Guard:
             self._secret_for(connection, user, need) for user in signers
         )
 
-    def _secret_for(self, connection: Connection, access_key: str, need: Need) -> bytes | None:
+    def _secret_for(
+        self, connection: Connection, access_key: str, need: Permission
+    ) -> bytes | None:
         secret: bytes | None = connection.attributes.get(_SIGNERS, {}).get(access_key)
         for account in self._accounts(access_key) if secret else ():
             if account.secret == secret and account.may(need, connection.remote[0]):
@@ -218,7 +220,7 @@ class Guard:
         )
 
     def _check(
-        self, connection: Connection, frame: Frame, need: Need | None, *, enforced: bool
+        self, connection: Connection, frame: Frame, need: Permission | None, *, enforced: bool
     ) -> tuple[Account, str]:
         """Return the account that has the required permissions, and the client's address."""
         name, source = frame.fields.get(ACCESS_KEY, ""), connection.remote[0]
@@ -240,7 +242,7 @@ class Guard:
 
     def _forwarded_from(self, connection: Connection, frame: Frame) -> str:
         assert self.keys is not None
-        source = forwarding.confirmed_source(frame.fields, self.keys)
+        source = forwarding.verified_client_address(frame.fields, self.keys)
         if source is None:
             raise AccessDenied("forwarded by a sender that does not have the cluster key")
         connection.mark_authenticated()
@@ -285,7 +287,7 @@ class Guard:
 
 
 def _authorize(
-    accounts: Sequence[Account], frame: Frame, need: Need | None, source: str
+    accounts: Sequence[Account], frame: Frame, need: Permission | None, source: str
 ) -> Account:
     """Return the first account that has all the required permissions.
 
@@ -294,7 +296,7 @@ def _authorize(
     for account in accounts:
         if account.user.is_super and account.user.enabled:
             return account
-        for required in (need,) if need else needs_of(frame, account.cluster):
+        for required in (need,) if need else required_permissions(frame, account.cluster):
             if not account.may(required, source):
                 break
         else:

@@ -15,11 +15,11 @@ from typing import Final, Protocol
 from attrs import frozen
 
 from dledger_py.access.policies import Substitute
-from dledger_py.remoting.commands.assignments import AssignmentQuestion, RequestMode
+from dledger_py.remoting.commands.assignments import AssignmentQuery, RequestMode
 from dledger_py.remoting.commands.groups import GroupConfig, GroupConfigs
 from dledger_py.remoting.commands.heartbeats import HeartbeatData
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
-from dledger_py.remoting.commands.locks import QueuesOfClient
+from dledger_py.remoting.commands.locks import QueueLockBody
 from dledger_py.remoting.commands.pop import BatchAcks
 from dledger_py.remoting.commands.topics import TopicConfigs
 from dledger_py.remoting.wire.codes import RequestCode as Code
@@ -28,7 +28,7 @@ from dledger_py.remoting.wire.frame import Frame
 Actions = tuple[str, ...]
 """Alternative actions. Permission for any one of them is sufficient."""
 
-Need = tuple[str, Actions]
+Permission = tuple[str, Actions]
 """A required permission: a resource, such as `Topic:orders`, and a set of alternative actions."""
 
 PUB: Final = ("Pub",)
@@ -55,18 +55,18 @@ _HANDOVER: Final = (
 )
 
 
-def needs_of(frame: Frame, cluster: str) -> list[Need]:
+def required_permissions(frame: Frame, cluster: str) -> list[Permission]:
     """Return all permissions that the request requires.
 
     **Raises** MalformedBody if the body is too large or cannot be decoded.
     """
-    needs: list[Need] = []
+    needs: list[Permission] = []
     for clause in RULES.get(frame.code, _UPDATES_CLUSTER):
         needs += clause.needs(frame, cluster)
     return needs
 
 
-def on_topic(topic: str, actions: Actions) -> Need:
+def on_topic(topic: str, actions: Actions) -> Permission:
     """Return the permission that is required to perform *actions* on a topic.
 
     Access to a retry topic requires a permission on its consumer group instead, because the group's
@@ -79,14 +79,14 @@ def on_topic(topic: str, actions: Actions) -> Need:
     return on_group(group, without_pub or SUB)
 
 
-def on_consumed_topic(topic: str, group: str) -> Need:
+def on_consumed_topic(topic: str, group: str) -> Permission:
     """Return the permission to consume a topic. A pop retry topic counts as the original topic."""
     prefix = f"{_RETRY}{group}"
     is_pop_retry = topic.startswith((f"{prefix}+", f"{prefix}_"))
     return on_topic(topic[len(prefix) + 1 :] if is_pop_retry else topic, SUB)
 
 
-def on_group(group: str, actions: Actions) -> Need:
+def on_group(group: str, actions: Actions) -> Permission:
     return f"Group:{group}", actions
 
 
@@ -96,20 +96,20 @@ def on_group(group: str, actions: Actions) -> Need:
 class Clause(Protocol):
     """One part of a rule. `str()` returns its description for the manual."""
 
-    def needs(self, frame: Frame, cluster: str) -> Iterable[Need]: ...
+    def needs(self, frame: Frame, cluster: str) -> Iterable[Permission]: ...
 
 
 @frozen
 class _Named:
     """A clause that requires actions on the topic or group that a header field names."""
 
-    on: Callable[[str, Actions], Need]
+    on: Callable[[str, Actions], Permission]
     actions: Actions
     field: str
     optional: bool = False
     separator: str = ""
 
-    def needs(self, frame: Frame, cluster: str) -> Iterator[Need]:
+    def needs(self, frame: Frame, cluster: str) -> Iterator[Permission]:
         value = frame.fields.get(self.field, "")
         for name in value.split(self.separator) if self.separator else (value,):
             if name or not self.optional:
@@ -126,7 +126,7 @@ class _Cluster:
 
     actions: Actions
 
-    def needs(self, frame: Frame, cluster: str) -> Iterator[Need]:
+    def needs(self, frame: Frame, cluster: str) -> Iterator[Permission]:
         yield f"Cluster:{cluster}", self.actions
 
     def __str__(self) -> str:
@@ -140,9 +140,9 @@ class _Computed:
     The function's docstring is the clause's description in the manual.
     """
 
-    function: Callable[[Frame], Iterable[Need]]
+    function: Callable[[Frame], Iterable[Permission]]
 
-    def needs(self, frame: Frame, cluster: str) -> Iterable[Need]:
+    def needs(self, frame: Frame, cluster: str) -> Iterable[Permission]:
         if len(frame.body) > BODY_BYTES_MAX:
             raise MalformedBody(
                 f"the request body has {len(frame.body)} bytes, but the limit is {BODY_BYTES_MAX}"
@@ -162,7 +162,7 @@ def _group(actions: Actions, field: str = "consumerGroup", *, optional: bool = F
 
 
 @_Computed
-def _route(frame: Frame) -> Iterator[Need]:
+def _route(frame: Frame) -> Iterator[Permission]:
     """Pub, Sub or Get on the topic (none for `TBW102` and `…_REPLY_TOPIC`)."""
     topic = frame.fields.get("topic", "")
     # Clients query the routes of these topics automatically.
@@ -171,7 +171,7 @@ def _route(frame: Frame) -> Iterator[Need]:
 
 
 @_Computed
-def _heartbeat(frame: Frame) -> Iterator[Need]:
+def _heartbeat(frame: Frame) -> Iterator[Permission]:
     """Sub on each consumer group and each topic."""
     for consumer in decode_body(HeartbeatData, frame.body).consumer_data_set:
         yield on_group(consumer.group_name, SUB)
@@ -181,41 +181,41 @@ def _heartbeat(frame: Frame) -> Iterator[Need]:
 
 
 @_Computed
-def _locks(frame: Frame) -> Iterator[Need]:
+def _locks(frame: Frame) -> Iterator[Permission]:
     """Sub on the group and each topic."""
-    request = decode_body(QueuesOfClient, frame.body)
+    request = decode_body(QueueLockBody, frame.body)
     yield on_group(request.consumer_group.removeprefix(_HANDOVER), SUB)
     yield from (on_topic(queue.topic, SUB) for queue in request.mq_set)
 
 
 @_Computed
-def _popped_topic(frame: Frame) -> Iterator[Need]:
+def _popped_topic(frame: Frame) -> Iterator[Permission]:
     """Sub on the topic that was popped."""
     yield on_consumed_topic(frame.fields.get("topic", ""), frame.fields.get("consumerGroup", ""))
 
 
 @_Computed
-def _batch_ack(frame: Frame) -> Iterator[Need]:
+def _batch_ack(frame: Frame) -> Iterator[Permission]:
     """Sub on each group and each topic."""
     for row in decode_body(BatchAcks, frame.body).acks if frame.body else ():
         yield from (on_group(row.group, SUB), on_topic(row.topic, SUB))
 
 
 @_Computed
-def _assignment(frame: Frame) -> Iterable[Need]:
+def _assignment(frame: Frame) -> Iterable[Permission]:
     """Sub on the topic, and Sub on the group."""
-    request = decode_body(AssignmentQuestion, frame.body)
+    request = decode_body(AssignmentQuery, frame.body)
     return on_topic(request.topic, SUB), on_group(request.consumer_group, SUB)
 
 
 @_Computed
-def _request_mode(frame: Frame) -> Iterator[Need]:
+def _request_mode(frame: Frame) -> Iterator[Permission]:
     """Update on the group."""
     yield on_group(decode_body(RequestMode, frame.body).consumer_group, UPDATE)
 
 
 @_Computed
-def _topic_configs(frame: Frame) -> Iterator[Need]:
+def _topic_configs(frame: Frame) -> Iterator[Permission]:
     """Create on each topic."""
     body = decode_body(TopicConfigs, frame.body)
     for config in (*body.topic_config_list, *(body.check_only or ())):
@@ -223,13 +223,13 @@ def _topic_configs(frame: Frame) -> Iterator[Need]:
 
 
 @_Computed
-def _group_config(frame: Frame) -> Iterator[Need]:
+def _group_config(frame: Frame) -> Iterator[Permission]:
     """Create or Update on the group."""
     yield on_group(decode_body(GroupConfig, frame.body).group_name, CREATE + UPDATE)
 
 
 @_Computed
-def _group_configs(frame: Frame) -> Iterator[Need]:
+def _group_configs(frame: Frame) -> Iterator[Permission]:
     """Create or Update on each group."""
     body = decode_body(GroupConfigs, frame.body)
     for config in (*body.group_config_list, *(body.check_only or ())):
@@ -237,13 +237,13 @@ def _group_configs(frame: Frame) -> Iterator[Need]:
 
 
 @_Computed
-def _all_topics(frame: Frame) -> Iterator[Need]:
+def _all_topics(frame: Frame) -> Iterator[Permission]:
     """List on `Topic:*`."""
     yield on_topic("*", LIST)
 
 
 @_Computed
-def _all_groups(frame: Frame) -> Iterator[Need]:
+def _all_groups(frame: Frame) -> Iterator[Permission]:
     """List on `Group:*`."""
     yield on_group("*", LIST)
 

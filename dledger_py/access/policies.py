@@ -32,11 +32,11 @@ EVERY_TOPIC: Final = "every topic"
 class Substitute(str):
     """A fallback action, which is accepted unless the action that it replaces is denied."""
 
-    deciding: tuple[str, str]
+    deciding_actions: tuple[str, str]
 
     def __new__(cls, action: str, instead_of: str) -> Self:
         substitute = super().__new__(cls, f"{action} (unless {instead_of} is denied)")
-        substitute.deciding = (action, instead_of)
+        substitute.deciding_actions = (action, instead_of)
         return substitute
 
 
@@ -75,8 +75,10 @@ class Policies:
                 self.allows_any(name, actions, source) for name in ("Topic:*", *topic_patterns)
             )
         for action in actions:
-            deciding = action.deciding if isinstance(action, Substitute) else (action,)
-            if self.allows(resource, deciding, source):
+            deciding_actions = (
+                action.deciding_actions if isinstance(action, Substitute) else (action,)
+            )
+            if self.allows(resource, deciding_actions, source):
                 return True
         return False
 

@@ -13,7 +13,7 @@ FAILURES_MAX: Final = 60
 """The maximum number of wrong signatures per minute for each pair of user and address."""
 
 SOURCES_MAX: Final = 10_000  # Sources beyond this number share one counter per user.
-LINES_MAX: Final = 100  # per minute
+LOG_LINES_MAX: Final = 100  # per minute
 LOGGED_KEY_CHARS_MAX: Final = 128  # The number of characters of an access key that are logged.
 _MINUTE_NS: Final = 60 * 10**9
 
@@ -38,7 +38,7 @@ class Refusals:
         """Log a rejection, unless an identical one was logged in the current minute."""
         self._expire()
         user = user[:LOGGED_KEY_CHARS_MAX]
-        if len(self._logged) >= LINES_MAX or (user, source, reason) in self._logged:
+        if len(self._logged) >= LOG_LINES_MAX or (user, source, reason) in self._logged:
             return
         self._logged.add((user, source, reason))
         log_fields = {

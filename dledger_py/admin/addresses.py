@@ -8,7 +8,7 @@ import anyio
 
 from dledger_py.client.transport.connection import parse_address
 
-RESOLVE_S = 2.0
+RESOLVE_TIMEOUT_S = 2.0
 """The timeout for resolving a name.
 
 After a timeout, the name is used unchanged, and the connection attempt reports the problem.
@@ -34,7 +34,7 @@ async def expand_names(addresses: Sequence[str]) -> tuple[str, ...]:
     return tuple(expanded)
 
 
-async def is_at(address: str, ip: str, port: int) -> bool:
+async def resolves_to(address: str, ip: str, port: int) -> bool:
     """Check whether *address* is, or resolves to, the given IP address and port."""
     host, address_port = parse_address(address)
     return address_port == port and ip_address(ip) in map(ip_address, await _resolve(host))
@@ -42,7 +42,7 @@ async def is_at(address: str, ip: str, port: int) -> bool:
 
 async def _resolve(host: str) -> Sequence[str]:
     """Return the IP addresses of a host, or an empty sequence if it cannot be resolved."""
-    with anyio.move_on_after(RESOLVE_S):
+    with anyio.move_on_after(RESOLVE_TIMEOUT_S):
         try:
             results = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError):

@@ -16,7 +16,7 @@ import anyio
 from attrs import frozen
 
 from dledger_py.admin.addresses import expand_names
-from dledger_py.admin.membership import merged
+from dledger_py.admin.membership import merge_cluster_info
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import Requester, decode_response, map_concurrently
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
@@ -73,7 +73,7 @@ class GroupEndpoint:
             failures += 1
             await anyio.sleep(retry.LONGEST_PAUSE_S)
 
-    async def ask_unless(self, code: int, request: Request[None], body: bytes = b"") -> bool:
+    async def try_request(self, code: int, request: Request[None], body: bytes = b"") -> bool:
         """Send a request like `ask`, and return whether it succeeded.
 
         Return False if the response code is *code*. Other errors are raised.
@@ -136,7 +136,7 @@ async def _merged_registrations(requester: Requester) -> ClusterInfo:
     responses = [info for info in await map_concurrently(addresses, ask) if info]
     if not responses:
         raise min(failures, key=_is_temporary)
-    return merged(responses)
+    return merge_cluster_info(responses)
 
 
 async def change_all(

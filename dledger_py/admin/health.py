@@ -12,14 +12,14 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.membership import by_group, leader_among
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
-from dledger_py.admin.stable_addresses import evaluate_stable_address, out_of_reach
+from dledger_py.admin.stable_addresses import evaluate_stable_address, members_unreachable_error
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,
     Finding,
     MemberReport,
     Severity,
     evaluate_group,
-    voters_among,
+    voting_members,
 )
 
 __all__ = ["LAG_ENTRIES_MAX", "Finding", "GroupHealth", "Health", "Severity", "evaluate_health"]
@@ -149,8 +149,8 @@ def _evaluate_group(
     leader = leader_among(members) or _master_among(members)
     views = [_member_report(member, leader) for member in members]
     routes = {server.address: _route(server, name) for server in name_servers}
-    voters = voters_among(views)
-    ready = [voter for voter in voters if voter.in_touch and voter.lag <= LAG_ENTRIES_MAX]
+    voters = voting_members(views)
+    ready = [voter for voter in voters if voter.is_active and voter.lag <= LAG_ENTRIES_MAX]
     return GroupHealth(
         cluster=members[0].cluster,
         broker_name=name,
@@ -191,7 +191,7 @@ def _evaluate_from_outside(
     voters cannot be determined.
     """
     name, leader = group.broker_name, state.runtime.get("raftLeader", "")
-    error = out_of_reach(name, state.address, (member.address for member in members))
+    error = members_unreachable_error(name, state.address, (member.address for member in members))
     unknown = Finding(
         severity=Severity.DEGRADED,
         about="member",
@@ -221,12 +221,12 @@ def _member_report(member: MemberState, leader: MemberState | None) -> MemberRep
         membership=member.membership,
         leads=member is leader,
         failure=member.failure,
-        in_touch=_is_connected(member, leader),
+        is_active=_is_connected(member, leader),
         lag=_lag(member, leader),
         disk_low=member.runtime.get("diskRefusesSends") == "true",
         disk_free_bytes=member.index("diskFreeBytes") or 0,
         disk_floor_bytes=member.index("diskFloorBytes") or 0,
-        wrong_clock_ms=int(member.runtime["clockSkewMs"]) if wrong_clock else 0,
+        clock_skew_ms=int(member.runtime["clockSkewMs"]) if wrong_clock else 0,
     )
 
 

@@ -15,7 +15,13 @@ from dledger_py.admin.access import AccessAdmin
 from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.events import merged_events
 from dledger_py.admin.health import Health, evaluate_health
-from dledger_py.admin.membership import by_group, identified, leader_among, merged, unregistered
+from dledger_py.admin.membership import (
+    by_group,
+    identify_members,
+    leader_among,
+    merge_cluster_info,
+    unregistered_members,
+)
 from dledger_py.admin.records import (
     NOT_REGISTERED_ID,
     BrokerState,
@@ -155,7 +161,9 @@ class MemberAdmin(AccessAdmin):
             if members and all(events_by_address[address] is None for address in members.values()):
                 stable = preferred_address(group)
                 if await self._events(stable) is not None:
-                    raise stable_addresses.out_of_reach(group.broker_name, stable, members.values())
+                    raise stable_addresses.members_unreachable_error(
+                        group.broker_name, stable, members.values()
+                    )
         return merged_events(
             event for events in events_by_address.values() for event in events or ()
         )
@@ -295,7 +303,7 @@ class MemberAdmin(AccessAdmin):
         responses = [server.info for server in name_servers if server.info is not None]
         if not responses:
             raise next(server.error for server in name_servers if server.error is not None)
-        info = merged(responses)
+        info = merge_cluster_info(responses)
         lost_groups = [
             lost_group
             for lost_group in (info.lost_groups or {}).values()
@@ -316,10 +324,12 @@ class MemberAdmin(AccessAdmin):
             for group in (*groups, *lost_groups)
             for broker_id, address in sorted(group.broker_addrs.items())
         ]
-        registered_members = identified(
+        registered_members = identify_members(
             await map_concurrently(members_to_query, self._query_member)
         )
-        others = await map_concurrently(unregistered(registered_members), self._query_member)
+        others = await map_concurrently(
+            unregistered_members(registered_members), self._query_member
+        )
         return tuple(sorted((*registered_members, *others), key=lambda member: member.broker_name))
 
     async def _query_member(self, member: MemberState) -> MemberState:
@@ -350,7 +360,7 @@ class MemberAdmin(AccessAdmin):
                 if isinstance(error, AccessDenied) and all(member.failure for member in members):
                     raise
                 return evolve(state, failure=stable_addresses.describe_failure(address, error))
-            if (failure := stable_addresses.wrong_destination(runtime, members)) is not None:
+            if (failure := stable_addresses.describe_wrong_broker(runtime, members)) is not None:
                 return evolve(state, failure=failure)
         return evolve(state, runtime=runtime)
 
@@ -362,7 +372,9 @@ class MemberAdmin(AccessAdmin):
             for state in await self.stable_address_states(name_servers, members):
                 if state.failure is None:
                     addresses = (member.address for member in members)
-                    raise stable_addresses.out_of_reach(state.broker_name, state.address, addresses)
+                    raise stable_addresses.members_unreachable_error(
+                        state.broker_name, state.address, addresses
+                    )
 
     async def _events(self, address: str) -> tuple[Event, ...] | None:
         try:

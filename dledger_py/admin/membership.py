@@ -23,7 +23,7 @@ class ListedMember:
     """The member's client address, or empty if it is unknown. Older releases do not report it."""
 
 
-def merged(responses: Iterable[ClusterInfo]) -> ClusterInfo:
+def merge_cluster_info(responses: Iterable[ClusterInfo]) -> ClusterInfo:
     """Merge the registrations of several name servers.
 
     If two name servers disagree about a member, the first one takes precedence. A stable address
@@ -70,7 +70,7 @@ def leader_among(members: Iterable[MemberState]) -> MemberState | None:
     return max(leaders, key=lambda member: member.term or 0, default=None)
 
 
-def listed(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
+def members_in_log(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
     """Return the members that are recorded in a broker group's log.
 
     This uses the leader's log, or else the log of the member with the highest term and the most
@@ -88,14 +88,14 @@ def listed(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
     )
 
 
-def identified(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
+def identify_members(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
     """Fill in each member's node name and membership status, where they can be determined.
 
     The result is ordered by broker group.
     """
     results = []
     for group in by_group(members).values():
-        entries_by_node = {entry.node: entry for entry in listed(group)}
+        entries_by_node = {entry.node: entry for entry in members_in_log(group)}
         node_by_address = {
             entry.address: entry.node for entry in entries_by_node.values() if entry.address
         }
@@ -114,10 +114,10 @@ def identified(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
     return tuple(results)
 
 
-def unregistered(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
+def unregistered_members(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
     """Return the members that appear in their group's log but not in *members*.
 
-    *members* must be the result of `identified`. The returned members have no statistics.
+    *members* must be the result of `identify_members`. The returned members have no statistics.
     """
     missing_members = []
     for name, group in by_group(members).items():
@@ -132,7 +132,7 @@ def unregistered(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
                 membership=entry.membership,
                 runtime={},
             )
-            for entry in listed(group)
+            for entry in members_in_log(group)
             if entry.node not in registered_nodes
         ]
     return tuple(missing_members)

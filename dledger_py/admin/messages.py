@@ -12,7 +12,7 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.addresses import is_at
+from dledger_py.admin.addresses import resolves_to
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.admin.traces import Trace, trace_of
@@ -282,7 +282,7 @@ async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | No
         (group, address) for group in groups for address in (group.member_addrs or {}).values()
     ]
     for group, address in (*route_addresses, *member_addresses):
-        if await is_at(address, host, port):
+        if await resolves_to(address, host, port):
             return group, position
     return None, 0
 

@@ -33,7 +33,7 @@ def addresses_of(
     return tuple(filter(None, dict.fromkeys((*advertised, *configured))))
 
 
-def wrong_destination(runtime: Mapping[str, str], members: Sequence[MemberState]) -> str | None:
+def describe_wrong_broker(runtime: Mapping[str, str], members: Sequence[MemberState]) -> str | None:
     """Check that the broker that reported the statistics *runtime* is one of *members*.
 
     Return None if it is, and otherwise a description of the problem.
@@ -82,7 +82,9 @@ def evaluate_stable_address(
     return findings
 
 
-def out_of_reach(broker_name: str, address: str, members: Iterable[str]) -> MembersOutOfReach:
+def members_unreachable_error(
+    broker_name: str, address: str, members: Iterable[str]
+) -> MembersOutOfReach:
     """Return the error for a group that is reachable only at its stable address."""
     return MembersOutOfReach(
         address,

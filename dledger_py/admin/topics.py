@@ -89,7 +89,9 @@ async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
     return tuple(unread for unread in results if unread.messages or unread.has_unread_write_queues)
 
 
-async def unread_by(admin: Admin, queues: Iterable[QueueLag]) -> tuple[UnreadQueues, ...]:
+async def unread_lagging_queues(
+    admin: Admin, queues: Iterable[QueueLag]
+) -> tuple[UnreadQueues, ...]:
     """Return the queues in which a consumer group lags because consumers do not read them."""
     lags: dict[tuple[str, str], dict[int, int]] = {}
     for queue in queues:

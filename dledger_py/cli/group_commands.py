@@ -264,11 +264,11 @@ def consumer_progress(
     async def request(
         admin: "Admin",
     ) -> "tuple[tuple[GroupProgress, ...], tuple[UnreadQueues, ...]]":
-        from dledger_py.admin.topics import unread_by
+        from dledger_py.admin.topics import unread_lagging_queues
 
         groups = await progress_of(admin)
         queues = [queue for progress in groups for queue in progress.queues]
-        return groups, await unread_by(admin, queues)
+        return groups, await unread_lagging_queues(admin, queues)
 
     groups, unread = run_admin(name_servers, request)
     warn_about_unread(unread)

@@ -104,7 +104,7 @@ class Client:
         metrics: ClientMetrics | None = None,
     ) -> None:
         members = MemberChooser()
-        asker = QueueRequester(pool, routes, members)
+        requester = QueueRequester(pool, routes, members)
         self.client_id = client_id
         self._timeout_s = timeout_s
         self._now_s = surroundings.now_s
@@ -123,16 +123,16 @@ class Client:
         self._metrics = metrics
         if metrics is not None:
             self._producer = MeasuredSender(self._producer, metrics)
-        self._puller = Puller(routes, asker)
+        self._puller = Puller(routes, requester)
         self._membership = Heartbeats(pool, routes, client_id, producer_group)
         self._stable_connections = StableConnections(tasks, pool, routes, self._membership)
-        replier = Replier(routes, asker, producer_group, self._ids.make, self._now_s)
+        replier = Replier(routes, requester, producer_group, self._ids.make, self._now_s)
         self._services = Services(
-            pool, routes, asker, self._membership, replier, timeout_s, self._tracer, tasks
+            pool, routes, requester, self._membership, replier, timeout_s, self._tracer, tasks
         )
         self._requests = Requests(routes, self._membership)
         self._transactions = TransactionProducer(
-            tasks, self._producer, asker, self._membership, producer_group, check, self._tracer
+            tasks, self._producer, requester, self._membership, producer_group, check, self._tracer
         )
         if check is not None:
             self._membership.heartbeat_everywhere()

@@ -61,7 +61,7 @@ from dledger_py.remoting.wire.message import parse_offset_message_id
 
 logger = logging.getLogger(__name__)
 
-CLOSE_S = 5.0
+CLOSE_TIMEOUT_S = 5.0
 """The time allowed for committing and leaving the group on close, even after a cancellation."""
 
 SEND_BACK_TIMEOUT_S = 5.0
@@ -309,7 +309,7 @@ class Consumer:
             max_reconsume_times=times_max,
             broker_name=message.queue.broker,
         )
-        await self._services.asker.ask(message.queue, request, SEND_BACK_TIMEOUT_S)
+        await self._services.requester.ask(message.queue, request, SEND_BACK_TIMEOUT_S)
 
     async def return_stragglers(self, reader: QueueReader) -> None:
         """Send back the unfinished messages that precede acknowledged ones in their queue.
@@ -424,12 +424,12 @@ class Consumer:
         """Finish sending back failed messages, commit the offsets, and leave the group."""
         self._ended = True
         self._changed.set()
-        with anyio.move_on_after(CLOSE_S / 2, shield=True):
+        with anyio.move_on_after(CLOSE_TIMEOUT_S / 2, shield=True):
             while self._sending_back:
                 if self._changed.is_set():
                     self._changed = anyio.Event()
                 await self._changed.wait()
-        with anyio.move_on_after(CLOSE_S, shield=True):
+        with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
             await self._assignment.close()
             await self._services.membership.leave(self.group)
 

@@ -134,10 +134,10 @@ class PopConsumer:
         self._init_mode = FROM_FIRST if from_first else FROM_LAST
         self._now_s = now_s
         self._metrics = metrics
-        self._acknowledger = Acknowledger(services.asker, group)
+        self._acknowledger = Acknowledger(services.requester, group)
         self._ordered = ordered
         self._prefetch = Prefetch(
-            asker=services.asker,
+            requester=services.requester,
             tasks=tasks,
             group=group,
             invisible_s=self._invisible_ms / 1000,
@@ -343,12 +343,12 @@ class PopConsumer:
         await self._acknowledger.acknowledge(popped.message.queue, popped.handle)
 
     async def _change_invisible_time(self, popped: PoppedMessage, after_s: float) -> None:
-        await popped.change_time(self._services.asker, self.group, after_s)
+        await popped.change_time(self._services.requester, self.group, after_s)
 
     async def _suspend(self, popped: PoppedMessage, after_s: float) -> None:
         """Return a message to the broker without counting a delivery attempt."""
         if popped.until > anyio.current_time():
-            await popped.change_time(self._services.asker, self.group, after_s, suspend=True)
+            await popped.change_time(self._services.requester, self.group, after_s, suspend=True)
 
     async def _dead_letter(self, popped: PoppedMessage) -> None:
         message = popped.message
@@ -360,7 +360,7 @@ class PopConsumer:
             origin_topic=message.topic,
             broker_name=message.queue.broker,
         )
-        await self._services.asker.ask(message.queue, request, REPORT_TIMEOUT_S)
+        await self._services.requester.ask(message.queue, request, REPORT_TIMEOUT_S)
         await self._ack(popped)
 
     # --- popping ---------------------------------------------------------------------------------
@@ -484,7 +484,7 @@ class PopConsumer:
         )
         self._requested_at[queue] = requested_at
         try:
-            reply = await self._services.asker.once(
+            reply = await self._services.requester.request_once(
                 queue, request, POLL_TIMEOUT_S + LONG_POLL_MARGIN_S, POP_CODES
             )
         finally:

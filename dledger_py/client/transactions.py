@@ -146,7 +146,7 @@ class TransactionProducer:
         self,
         tasks: Starter,
         producer: Sender,
-        asker: QueueRequester,
+        requester: QueueRequester,
         membership: Heartbeats,
         group: str,
         check: Check | None,
@@ -154,7 +154,7 @@ class TransactionProducer:
     ) -> None:
         self._tasks = tasks
         self._producer = producer
-        self._asker = asker
+        self._requester = requester
         self._membership = membership
         self._group = group
         self._check = check
@@ -256,7 +256,9 @@ class TransactionProducer:
             by_unique_key=True,
         )
         try:
-            reply = await self._asker.ask(half.queue, request, min(timeout_s, RESPONSE_TIMEOUT_S))
+            reply = await self._requester.ask(
+                half.queue, request, min(timeout_s, RESPONSE_TIMEOUT_S)
+            )
         except ClientError:
             return False
         return bool(reply.body)
@@ -283,7 +285,7 @@ class TransactionProducer:
             return RetryDecision.GIVE_UP if refusals >= REFUSALS_MAX else retry.classify_read(code)
 
         request = evolve(half.end, commit_or_rollback=state.value)
-        await self._asker.ask(half.queue, request, timeout_s, classify=classify)
+        await self._requester.ask(half.queue, request, timeout_s, classify=classify)
         self._trace(half, state)
 
     def _trace(self, half: _HalfMessage, state: TransactionState) -> None:
@@ -355,7 +357,7 @@ class TransactionProducer:
             logger.info("could not report the outcome of transaction %s: %s", unique_id, error)
         finally:
             self._checking.discard(unique_id)
-            if (watch := self._asker.watch) is not None:
+            if (watch := self._requester.watch) is not None:
                 number = message.properties.get(property_text.TRANSACTION_CHECK_TIMES, "")
                 watch.checks[request.commit_log_offset] = int(number) if number.isdecimal() else 0
 

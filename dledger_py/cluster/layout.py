@@ -20,7 +20,7 @@ from string import ascii_lowercase
 from attrs import evolve, field, frozen
 
 from dledger_py.cluster.errors import ClusterError
-from dledger_py.cluster.ports import VIP_BELOW, PortReservations
+from dledger_py.cluster.ports import VIP_PORT_OFFSET, PortReservations
 from dledger_py.cluster.state import PreviousPorts
 
 NAMESRV_PORT = 9876
@@ -98,7 +98,7 @@ Its arguments are the source node, the target node and the target's listening ad
 """
 
 
-def directly(dialler: str, owner: str, address: str) -> str:
+def direct_address(dialler: str, owner: str, address: str) -> str:
     """Return *address* unchanged, so that members connect to each other directly."""
     return address
 
@@ -115,7 +115,7 @@ class Layout:
     broker_names: tuple[str, ...]
     """The names of the broker groups. Each node runs one member of every group."""
     flush: str
-    dialled: AddressMapper = directly
+    dialled: AddressMapper = direct_address
     joined: tuple[str, ...] = ()
     """The members that were added after the broker groups were created."""
     metrics: Mapping[str, str] = field(factory=dict)
@@ -266,7 +266,7 @@ def reserve_fixed(
         ports = tuple(first + group * GROUP_STEP for group in range(groups))
         for port in ports:
             reservations.take(port, what=f"broker {node}")
-            reservations.take(port - VIP_BELOW, what=f"the VIP channel of broker {node}")
+            reservations.take(port - VIP_PORT_OFFSET, what=f"the VIP channel of broker {node}")
         peer_port = reservations.take(first + 1, what=f"the peers of broker {node}")
         members.append(
             MemberPorts(node=node, host=reservations.host, ports=ports, peer_port=peer_port)
@@ -306,7 +306,11 @@ def reserve_free_member(
         previous is not None
         and len(previous.ports) == groups
         and reservations.take_if_free(
-            [*previous.ports, *(port - VIP_BELOW for port in previous.ports), previous.peer_port]
+            [
+                *previous.ports,
+                *(port - VIP_PORT_OFFSET for port in previous.ports),
+                previous.peer_port,
+            ]
         )
     ):
         ports, peer_port = previous.ports, previous.peer_port
@@ -334,7 +338,7 @@ def reserve_grpc(
 
     The fallback is needed because many programs use port 8081.
     """
-    return evolve(member, grpc_port=reservations.take_preferably(preferred_port))
+    return evolve(member, grpc_port=reservations.take_preferred_or_any(preferred_port))
 
 
 def reserve_metrics(
@@ -351,7 +355,7 @@ def reserve_metrics(
     }
     uses_defaults = members[0].port == BROKER_BASE_PORT
     return {
-        name: f"{reservations.host}:{reservations.take_preferably(port if uses_defaults else 0)}"
+        name: f"{reservations.host}:{reservations.take_preferred_or_any(port if uses_defaults else 0)}"
         for name, port in preferred_ports.items()
     }
 

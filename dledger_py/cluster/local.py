@@ -40,7 +40,7 @@ from dledger_py.cluster.layout import (
     AddressMapper,
     Layout,
     MemberPorts,
-    directly,
+    direct_address,
     fixed_grpc_ports,
     fixed_stable_ports,
     group_names,
@@ -164,7 +164,7 @@ class LocalCluster:
         kw_only=True,
     )
     """The server modules that are run with `python -m`. Tests substitute their own modules."""
-    dialled: AddressMapper = field(default=directly, kw_only=True)
+    dialled: AddressMapper = field(default=direct_address, kw_only=True)
     """A function that returns the address at which one member connects to another.
 
     Its arguments are the source node, the target node and the target's listening address. Use it to

@@ -20,9 +20,9 @@ from attrs import define, field
 
 from dledger_py.cluster.errors import PortTaken
 from dledger_py.remoting.listeners import BACKLOG
-from dledger_py.runtime.owner_lookup import holder_of
+from dledger_py.runtime.owner_lookup import port_owner
 
-VIP_BELOW = 2
+VIP_PORT_OFFSET = 2
 """The distance from a broker's client port down to the port of RocketMQ's "VIP channel"."""
 
 PORT_MAX = 65_535
@@ -71,7 +71,7 @@ class PortReservations:
         self._sockets[port] = sock
         return port
 
-    def take_preferably(self, port: int) -> int:
+    def take_preferred_or_any(self, port: int) -> int:
         """Reserve *port*, or a port that the kernel chooses if *port* is 0 or in use."""
         try:
             return self.take(port, what="")
@@ -83,7 +83,9 @@ class PortReservations:
         for _ in range(ATTEMPTS_MAX):
             port = self.take_any()
             try:
-                self._sockets[port - VIP_BELOW] = self._bind(port - VIP_BELOW, exclusive=True)
+                self._sockets[port - VIP_PORT_OFFSET] = self._bind(
+                    port - VIP_PORT_OFFSET, exclusive=True
+                )
             except OSError:
                 self.release(port)
                 continue
@@ -112,10 +114,12 @@ class PortReservations:
         Use *preferred_port* if both ports are free, and otherwise let the kernel choose. The
         sockets are added to `listeners`.
         """
-        pair = (preferred_port, preferred_port - VIP_BELOW)
-        usable = VIP_BELOW < preferred_port <= PORT_MAX and self._sockets.keys().isdisjoint(pair)
+        pair = (preferred_port, preferred_port - VIP_PORT_OFFSET)
+        usable = VIP_PORT_OFFSET < preferred_port <= PORT_MAX and self._sockets.keys().isdisjoint(
+            pair
+        )
         port = preferred_port if usable and self.take_if_free(pair) else self.take_any_with_vip()
-        for number in (port, port - VIP_BELOW):
+        for number in (port, port - VIP_PORT_OFFSET):
             self._sockets[number].listen(BACKLOG)
             self.listeners.append(self._sockets[number])
         return port
@@ -141,7 +145,7 @@ class PortReservations:
 
 def _port_error(host: str, port: int, purpose: str, error: OSError) -> PortTaken:
     if error.errno == errno.EADDRINUSE:
-        holder = holder_of(port) or "another process that is not visible to this user"
+        holder = port_owner(port) or "another process that is not visible to this user"
         return PortTaken(
             f"port {port} for {purpose} is in use by {holder}",
             hint=f"stop that process, or {OTHER_PORTS_HINT}",

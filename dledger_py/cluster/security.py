@@ -29,11 +29,12 @@ class SecurityFiles:
         Each argument contains one server's settings. Missing settings are read from the
         environment.
         """
-        from dledger_py.runtime.settings import variable_of
+        from dledger_py.runtime.settings import environment_variable
 
         def values(name: str) -> list[str]:
             return [
-                settings.get(name, os.environ.get(variable_of(name), "")) for settings in servers
+                settings.get(name, os.environ.get(environment_variable(name), ""))
+                for settings in servers
             ]
 
         def path(name: str) -> str | None:

@@ -12,7 +12,7 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.admin import Admin, MemberState, NameServerState
 from dledger_py.client.errors import CallTimedOut, ClientError, Unreachable
-from dledger_py.client.transport.connection import SILENT_S, HeaderT, Reply
+from dledger_py.client.transport.connection import SILENCE_TIMEOUT_S, HeaderT, Reply
 from dledger_py.client.transport.pool import Pool
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
@@ -49,7 +49,7 @@ class ConsoleConnections:
             self._nursery.start_soon(self._probe, address)
         raise Unreachable(address, "it is not responding")
 
-    def answering(self, groups: Iterable[BrokerData]) -> tuple[BrokerData, ...]:
+    def responsive_members(self, groups: Iterable[BrokerData]) -> tuple[BrokerData, ...]:
         """Return the groups without their unresponsive members.
 
         If no group would remain, return the groups unchanged.
@@ -91,7 +91,7 @@ class ConsoleConnections:
         """
         try:
             connection = await self._pool.get(address)
-            await connection.call(GetFeatureLevel(), b"", timeout_s=SILENT_S)
+            await connection.call(GetFeatureLevel(), b"", timeout_s=SILENCE_TIMEOUT_S)
         except CallTimedOut:
             return True
         except ClientError as error:  # A rejection also shows that the server is responding.
@@ -115,12 +115,12 @@ class Reader(Admin):
 
     async def cluster_routes(self) -> ClusterInfo:
         info = await super().cluster_routes()
-        groups = self.connections.answering(info.broker_addr_table.values())
+        groups = self.connections.responsive_members(info.broker_addr_table.values())
         return evolve(info, broker_addr_table={group.broker_name: group for group in groups})
 
     async def topic_route(self, topic: str) -> TopicRoute:
         route = await super().topic_route(topic)
-        return evolve(route, broker_datas=self.connections.answering(route.broker_datas))
+        return evolve(route, broker_datas=self.connections.responsive_members(route.broker_datas))
 
     async def members_known_to(
         self, name_servers: Sequence[NameServerState]

@@ -8,14 +8,14 @@ from attrs import define, field
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state import names
-from dledger_py.broker.state.timer_wheel import WAITING_TOPICS
+from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.client.messages import Message, as_message
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
 
 READ_MESSAGES: Final = 512
-HIDDEN_TOPICS: Final = WAITING_TOPICS | {names.HALF_TOPIC, names.CHECKS_EXHAUSTED_TOPIC}
+HIDDEN_TOPICS: Final = DELAY_TOPICS | {names.HALF_TOPIC, names.CHECKS_EXHAUSTED_TOPIC}
 """The internal topics whose messages are destined for another topic."""
 
 

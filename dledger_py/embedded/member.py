@@ -7,7 +7,7 @@ from dledger_py.broker.app import Broker
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.node import Node, live
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.settings.group_identity import check_founders, record_founders
+from dledger_py.broker.settings.group_identity import check_initial_members, record_initial_members
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.host import EmbeddedHost
@@ -44,8 +44,8 @@ class Member:
         try:
             config.data_dir.mkdir(parents=True, exist_ok=True)
             if not in_memory:
-                check_founders(config)
-                record_founders(config)
+                check_initial_members(config)
+                record_initial_members(config)
         except (OSError, FailStop) as error:
             raise ClusterError(f"cannot use the data directory: {error}") from error
 

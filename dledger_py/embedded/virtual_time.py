@@ -13,10 +13,10 @@ from attrs import define, field, frozen
 from dledger_py.broker.app import Broker
 from dledger_py.broker.components import Components
 from dledger_py.broker.delay.deliveries import Deliveries
-from dledger_py.broker.delay.requested_delays import NUMBER
+from dledger_py.broker.delay.requested_delays import INTEGER_PATTERN
 from dledger_py.broker.leadership.scheduler import KeyT, Scheduler
 from dledger_py.broker.pop.redelivery import Redelivery
-from dledger_py.broker.pop.selection import Blocked, PopSelection, QueueQuery, Selected
+from dledger_py.broker.pop.selection import PopSelection, QueueBlocked, QueueQuery, SelectedMessages
 from dledger_py.broker.produce.message_encoding import MessageEncoder
 from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.transaction.check_back import CheckBack
@@ -40,7 +40,7 @@ class ShiftingEncoder(MessageEncoder):
     def _normalise_delivery_time(self, properties: dict[str, str], *, is_resent: bool) -> bool:
         changed = super()._normalise_delivery_time(properties, is_resent=is_resent)
         time_text = properties.get(props.TIMER_DELIVER_MS, "")
-        if not self.offset.ms or not NUMBER.fullmatch(time_text):
+        if not self.offset.ms or not INTEGER_PATTERN.fullmatch(time_text):
             return changed
         properties[props.TIMER_DELIVER_MS] = str(int(time_text) + self.offset.ms)
         return True
@@ -58,7 +58,9 @@ class PausableSelection(PopSelection):
         if resumed:
             self.broker.held_pops.polls.wake_all()
 
-    def select(self, query: QueueQuery, limit: int, bytes_max: int) -> Selected | Blocked | None:
+    def select(
+        self, query: QueueQuery, limit: int, bytes_max: int
+    ) -> SelectedMessages | QueueBlocked | None:
         group, _topic, _queue_id = query.key
         return None if group in self._paused else super().select(query, limit, bytes_max)
 
@@ -105,7 +107,7 @@ class SteppedCheckBack(CheckBack):
         first_ms = self._due.first()[0]
         for position, half in pending:
             details = self._details.get(position)
-            if details is None or self._producers(details) or times.is_over(half, first_ms):
+            if details is None or self._producers(details) or times.is_expired(half, first_ms):
                 return first_ms
         return min(half.stamped_ms for _position, half in pending) + times.age_max_ms
 
@@ -121,7 +123,7 @@ class MarkedRetention(Retention):
         log = self.broker.ledger.log
         segment_ends = log.boundaries
         await self._read_timestamps(log, segment_ends)
-        timestamps = self._stamps | {mark.index: stamp_ms for mark, stamp_ms in marks.items()}
+        timestamps = self._timestamps | {mark.index: stamp_ms for mark, stamp_ms in marks.items()}
         ends = (*segment_ends, *(mark for mark in marks if mark.index > log.start.index))
         return await self._trim_within_limits(
             tuple(sorted(ends, key=lambda end: end.index)), timestamps

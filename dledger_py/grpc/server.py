@@ -7,7 +7,7 @@ Invariants:
 - Invalid input from a client closes only that client's connection. At a server-wide limit, the
   server closes connections from the address that has the most, or the connections that use the most
   memory.
-- The reading task yields after `READING_S`, because a broker's heartbeats may share the event
+- The reading task yields after `READ_SLICE_S`, because a broker's heartbeats may share the event
   loop.
 """
 
@@ -44,11 +44,11 @@ from dledger_py.runtime.tls import TlsError
 log = structlog.get_logger()
 
 RECEIVE_BYTES: Final = 96 << 10  # per read from one connection
-READING_S: Final = 0.005
+READ_SLICE_S: Final = 0.005
 UNREAD_BYTES_MAX: Final = 4 * OUTPUT_BUFFER_BYTES  # Reading pauses above this much unread output.
 ACCEPTS_MAX: Final = 64  # per event-loop iteration
 ACCEPT_PAUSE_S: Final = 0.1  # the pause when the process is out of file descriptors
-SWEEP_S: Final = 1.0
+SWEEP_INTERVAL_S: Final = 1.0
 DRAIN_POLL_S: Final = 0.01
 
 _SHUTDOWN_REASON: Final = "the server is shutting down"
@@ -250,7 +250,7 @@ class GrpcServer:
     async def _read_ready(self) -> None:
         while True:
             await trio.lowlevel.wait_readable(self._epoll.fileno())
-            until_s = time.monotonic() + READING_S
+            until_s = time.monotonic() + READ_SLICE_S
             # Check the clock after each socket. Epoll returns the ready sockets in rotation.
             while time.monotonic() < until_s and (ready := self._epoll.poll(0, 1)):
                 ((descriptor, events),) = ready
@@ -323,7 +323,7 @@ class GrpcServer:
     async def _sweep(self) -> None:
         limits = self.limits
         while True:
-            await trio.sleep(SWEEP_S)
+            await trio.sleep(SWEEP_INTERVAL_S)
             now_s = trio.current_time()
             self._log_limit.advance(now_s)
             for connection in self._handshakes.overdue(now_s):

@@ -36,7 +36,7 @@ from dledger_py.ledger.fetch_server import FetchServer
 from dledger_py.ledger.links import Links
 from dledger_py.ledger.log_tail import LogTail
 from dledger_py.ledger.log_writer import LogWriter
-from dledger_py.ledger.logged_progress import CatchUpWatch
+from dledger_py.ledger.logged_progress import CatchUpMonitor
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView, StatePlace
 from dledger_py.ledger.members import Members, own_details
 from dledger_py.ledger.membership_updater import MembershipUpdater
@@ -140,7 +140,7 @@ def assemble(
         lambda: Essential("entry reader", EntryReader(log, driver.post, host)),
         mailbox=MEMBERS_MAX,
     )
-    ticker = _ticker(config, driver, CatchUpWatch(core))
+    ticker = _ticker(config, driver, CatchUpMonitor(core))
     driver.connect(
         writer=writer,
         applier=applier,
@@ -252,7 +252,7 @@ def _connections(
     return PeerListener(listener, admission.admit, host, credentials), links
 
 
-def _ticker(config: LedgerConfig, driver: Driver, watch: CatchUpWatch) -> RaftTicker:
+def _ticker(config: LedgerConfig, driver: Driver, watch: CatchUpMonitor) -> RaftTicker:
     def tick() -> None:
         driver.tick()
         watch.tick()

@@ -22,15 +22,15 @@ from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.ledger.configured_peers import addresses_of, has_moved
 from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.fetch_frames import (
-    PIECE_MAX_BYTES,
+    CHUNK_MAX_BYTES,
     DescribeLog,
+    DescribeLogResponse,
     FetchResponse,
-    LogDescribed,
-    LogRead,
     ReadLog,
+    ReadLogResponse,
     ReadSnapshot,
+    ReadSnapshotResponse,
     Request,
-    SnapshotRead,
     Unavailable,
     decode_fetch_response,
     encode_request,
@@ -51,7 +51,7 @@ DIAL_TIMEOUT_S = 5.0
 RESPONSE_TIMEOUT_S = 30.0
 """The timeout for a response. With a low rate limit on the server, a response can take seconds."""
 
-RESPONSE_LIMIT_BYTES = PIECE_MAX_BYTES + (64 << 10)
+RESPONSE_LIMIT_BYTES = CHUNK_MAX_BYTES + (64 << 10)
 """The maximum size of a response, which is a header followed by a chunk or a configuration."""
 
 
@@ -60,19 +60,19 @@ class FetchFailed(Exception):
 
 
 @define(eq=False)
-class Fetch:
+class FetchConnection:
     """A connection to another member's fetch channel. Use `open_fetch` to create one."""
 
     peer: str
     _stream: FrameStream
 
-    async def describe(self) -> LogDescribed:
+    async def describe(self) -> DescribeLogResponse:
         """Return a description of the log and the snapshot that the member can send.
 
         **Raises** FetchFailed if the request fails.
         """
         response = await self._request(DescribeLog())
-        if isinstance(response, LogDescribed):
+        if isinstance(response, DescribeLogResponse):
             return response
         raise self._unexpected_response(response)
 
@@ -81,8 +81,8 @@ class Fetch:
 
         **Raises** FetchFailed if the request fails.
         """
-        response = await self._request(ReadLog(position=position, max_bytes=PIECE_MAX_BYTES))
-        if isinstance(response, LogRead) and response.position == position:
+        response = await self._request(ReadLog(position=position, max_bytes=CHUNK_MAX_BYTES))
+        if isinstance(response, ReadLogResponse) and response.position == position:
             return response.raw
         raise self._unexpected_response(response)
 
@@ -92,13 +92,13 @@ class Fetch:
         **Raises** FetchFailed if the request fails.
         """
         response = await self._request(
-            ReadSnapshot(index=index, offset=offset, max_bytes=PIECE_MAX_BYTES)
+            ReadSnapshot(index=index, offset=offset, max_bytes=CHUNK_MAX_BYTES)
         )
-        if isinstance(response, SnapshotRead) and (response.index, response.offset) == (
+        if isinstance(response, ReadSnapshotResponse) and (response.index, response.offset) == (
             index,
             offset,
         ):
-            return response.piece
+            return response.chunk
         raise self._unexpected_response(response)
 
     async def _request(self, request: Request) -> FetchResponse:
@@ -128,13 +128,13 @@ async def open_fetch(
     addresses: Iterable[tuple[str, int]],
     host: Host,
     credentials: PeerCredentials | None = None,
-) -> AsyncIterator[Fetch]:
+) -> AsyncIterator[FetchConnection]:
     """Connect to the fetch channel of `hello.receiver`, trying `addresses` in order.
 
     **Raises** FetchFailed if the member cannot be reached at any of them.
     """
     with closing(await dial_channel(hello, addresses, host, credentials)) as stream:
-        yield Fetch(hello.receiver, stream)
+        yield FetchConnection(hello.receiver, stream)
 
 
 async def dial_channel(
@@ -226,7 +226,7 @@ class FetchSources:
     def names(self) -> tuple[str, ...]:
         return tuple(self.addresses)
 
-    def fetch_from(self, peer: str, host: Host) -> AbstractAsyncContextManager[Fetch]:
+    def fetch_from(self, peer: str, host: Host) -> AbstractAsyncContextManager[FetchConnection]:
         """Connect to the fetch channel of `peer`.
 
         **Raises** FetchFailed if the member cannot be reached.

@@ -37,7 +37,7 @@ from dledger_py.ledger.peer_frames import (
 )
 from dledger_py.storage.formats import End
 
-PIECE_MAX_BYTES = 256 << 10
+CHUNK_MAX_BYTES = 256 << 10
 """The maximum size of a log or snapshot chunk. Processing a chunk takes about a millisecond."""
 
 REASON_MAX_BYTES = 512
@@ -70,7 +70,7 @@ class ReadSnapshot:
 
 
 @frozen(kw_only=True)
-class LogDescribed:
+class DescribeLogResponse:
     """Describes the data that a member can currently send.
 
     - The `start_*` fields describe the entry before the first retained entry. They are zero if the
@@ -106,7 +106,7 @@ class LogDescribed:
 
 
 @frozen(kw_only=True)
-class LogRead:
+class ReadLogResponse:
     """The response to `ReadLog`. It contains at least one byte, starting at `position`."""
 
     position: int
@@ -114,13 +114,13 @@ class LogRead:
 
 
 @frozen(kw_only=True)
-class SnapshotRead:
+class ReadSnapshotResponse:
     """The response to `ReadSnapshot`. It contains at least one byte, starting at `offset`."""
 
     index: int
     offset: int
     crc: int
-    piece: bytes
+    chunk: bytes
 
 
 @frozen(kw_only=True)
@@ -134,10 +134,16 @@ class Unavailable:
 
 
 Request: TypeAlias = DescribeLog | ReadLog | ReadSnapshot
-FetchResponse: TypeAlias = LogDescribed | LogRead | SnapshotRead | Unavailable
+FetchResponse: TypeAlias = (
+    DescribeLogResponse | ReadLogResponse | ReadSnapshotResponse | Unavailable
+)
 
 _REQUESTS: dict[int, type[Request]] = {1: DescribeLog, 2: ReadLog, 3: ReadSnapshot}
-_RESPONSES: dict[int, type[FetchResponse]] = {11: LogDescribed, 12: LogRead, 13: SnapshotRead}
+_RESPONSES: dict[int, type[FetchResponse]] = {
+    11: DescribeLogResponse,
+    12: ReadLogResponse,
+    13: ReadSnapshotResponse,
+}
 _UNAVAILABLE_TAG = 14
 # Tags are part of the wire format. Never reuse one for a different message.
 _TAGS: dict[type[Request | FetchResponse], int] = {
@@ -198,11 +204,14 @@ def decode_fetch_response(header: bytes, body: bytes) -> FetchResponse:
     arguments: dict[str, Any] = dict(zip(_INTEGER_FIELDS[kind], values[1:], strict=True))
     arguments[_BODY_FIELDS[kind]] = body
     response = kind(**arguments)
-    if isinstance(response, LogRead | SnapshotRead) and not 0 < len(body) <= PIECE_MAX_BYTES:
+    if (
+        isinstance(response, ReadLogResponse | ReadSnapshotResponse)
+        and not 0 < len(body) <= CHUNK_MAX_BYTES
+    ):
         raise PeerFrameError(
-            f"a fetch response must contain 1 to {PIECE_MAX_BYTES} bytes, not {len(body)}"
+            f"a fetch response must contain 1 to {CHUNK_MAX_BYTES} bytes, not {len(body)}"
         )
-    if isinstance(response, SnapshotRead) and crc32c(body) != response.crc:
+    if isinstance(response, ReadSnapshotResponse) and crc32c(body) != response.crc:
         raise PeerFrameError(
             f"the chunk at offset {response.offset} of snapshot {response.index} has a wrong crc"
         )

@@ -22,15 +22,15 @@ from dledger_py.ledger.applier import Applier
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.fetch_frames import (
-    PIECE_MAX_BYTES,
+    CHUNK_MAX_BYTES,
     DescribeLog,
+    DescribeLogResponse,
     FetchResponse,
-    LogDescribed,
-    LogRead,
     ReadLog,
+    ReadLogResponse,
     ReadSnapshot,
+    ReadSnapshotResponse,
     Request,
-    SnapshotRead,
     Unavailable,
     decode_request,
     encode_fetch_response,
@@ -50,7 +50,7 @@ FETCHERS_MAX = 2
 All fetches share one rate limit, so allowing more would use more memory without adding throughput.
 """
 
-IDLE_S = 30.0
+IDLE_TIMEOUT_S = 30.0
 """The timeout after which a connection is closed if the peer sends no request or reads no data."""
 
 
@@ -100,17 +100,17 @@ class FetchServer:
         try:
             while True:
                 request = None
-                with trio.move_on_after(IDLE_S):
+                with trio.move_on_after(IDLE_TIMEOUT_S):
                     request = await stream.receive()
                 if request is None:
                     break
                 head, body = encode_fetch_response(await self._respond(decode_request(*request)))
                 await self._rate_limiter.wait(len(body))
-                with trio.move_on_after(IDLE_S) as timeout:
+                with trio.move_on_after(IDLE_TIMEOUT_S) as timeout:
                     await stream.send(head, body)
                 if timeout.cancelled_caught:
                     raise PeerFrameError(
-                        f"{hello.sender!r} did not read the response within {IDLE_S:g} s"
+                        f"{hello.sender!r} did not read the response within {IDLE_TIMEOUT_S:g} s"
                     )
                 sent_bytes += len(body)
         finally:
@@ -144,7 +144,7 @@ class FetchServer:
             case DescribeLog():
                 return self._describe(applied)
             case ReadLog(position=position, max_bytes=max_bytes):
-                size = min(max_bytes, PIECE_MAX_BYTES, applied.position - position)
+                size = min(max_bytes, CHUNK_MAX_BYTES, applied.position - position)
                 if size <= 0:
                     reason = (
                         f"position {position} is not available: this member's log is committed "
@@ -152,16 +152,16 @@ class FetchServer:
                     )
                     return Unavailable(reason=reason)
                 raw = self._log.read_bytes(position, size)
-                return LogRead(position=position, raw=bytes(raw))
+                return ReadLogResponse(position=position, raw=bytes(raw))
             case ReadSnapshot(index=index, offset=offset, max_bytes=max_bytes):
-                return self._read_snapshot_chunk(index, offset, min(max_bytes, PIECE_MAX_BYTES))
+                return self._read_snapshot_chunk(index, offset, min(max_bytes, CHUNK_MAX_BYTES))
 
-    def _describe(self, applied: StatePlace) -> LogDescribed:
+    def _describe(self, applied: StatePlace) -> DescribeLogResponse:
         snapshots = self._snapshots
         newest = snapshots.newest() if snapshots is not None else NO_SNAPSHOT
         start = self._log.start
         configuration_index, configuration = self._driver.committed_configuration
-        return LogDescribed(
+        return DescribeLogResponse(
             start_index=start.index,
             start_term=start.term,
             start_position=start.position,
@@ -183,5 +183,5 @@ class FetchServer:
         snapshots = self._snapshots
         if snapshots is None:
             return Unavailable(reason="this member's state machine does not support snapshots")
-        piece = snapshots.read_piece(index, offset, max_bytes)
-        return SnapshotRead(index=index, offset=offset, crc=crc32c(piece), piece=piece)
+        chunk = snapshots.read_chunk(index, offset, max_bytes)
+        return ReadSnapshotResponse(index=index, offset=offset, crc=crc32c(chunk), chunk=chunk)

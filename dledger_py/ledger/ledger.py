@@ -60,7 +60,7 @@ from dledger_py.storage import (
     RealFiles,
     RecoveryResult,
     forget_summaries,
-    want_installation,
+    mark_for_replacement,
     write_refusal_file,
 )
 
@@ -646,7 +646,7 @@ class Ledger:
             raise FailStop(f"{self.config.node} cannot reach its peers: {error}") from error
         except FellBehind:
             # Raft has stopped, but this ledger still holds the lock on the data directory.
-            await self._host.run_in_thread(want_installation, self._files, config.data_dir)
+            await self._host.run_in_thread(mark_for_replacement, self._files, config.data_dir)
             raise
         except MemberRejected as error:
             if error.permanent:

@@ -30,8 +30,8 @@ import trio
 from attrs import define, field
 
 from dledger_py.ledger.config import LedgerConfig
-from dledger_py.ledger.fetch_client import Fetch, FetchFailed, FetchSources
-from dledger_py.ledger.fetch_frames import LogDescribed
+from dledger_py.ledger.fetch_client import FetchConnection, FetchFailed, FetchSources
+from dledger_py.ledger.fetch_frames import DescribeLogResponse
 from dledger_py.ledger.logged_progress import LoggedProgress
 from dledger_py.raft.far_behind import may_replace
 from dledger_py.raft.log_view import LogView
@@ -52,10 +52,10 @@ from dledger_py.storage.recovery import LOCK_NAME
 
 log = structlog.get_logger()
 
-RETRY_S = 1.0
+RETRY_DELAY_S = 1.0
 """The delay before the next attempt, after all other members have been tried without success."""
 
-LOG_DELAY_S = 5.0
+WARNING_INTERVAL_S = 5.0
 """The interval between warnings while the copy cannot make progress."""
 
 
@@ -135,10 +135,10 @@ class LogInstaller:
                 self._incoming.close()
                 self._incoming = None
                 continue
-            if trio.current_time() - logged_at >= LOG_DELAY_S:
+            if trio.current_time() - logged_at >= WARNING_INTERVAL_S:
                 logged_at = trio.current_time()
                 log.warning("log.install_delayed", node=self.config.node, reasons=self._reasons)
-            await trio.sleep(RETRY_S)
+            await trio.sleep(RETRY_DELAY_S)
 
     async def _try_peer(self, peer: str) -> Outcome:
         try:
@@ -148,7 +148,7 @@ class LogInstaller:
             self._reasons.append(f"{peer}: {error}")
             return Outcome.FAILED
 
-    async def _copy_from(self, fetch: Fetch) -> Outcome:
+    async def _copy_from(self, fetch: FetchConnection) -> Outcome:
         remote_log = await fetch.describe()
         if self._incoming is None:
             if not self._may_replace(remote_log):
@@ -160,7 +160,7 @@ class LogInstaller:
                 )
             self._incoming = await self._begin(fetch.peer, remote_log)
         incoming = self._incoming
-        if incoming.wanted < remote_log.start_position:
+        if incoming.next_position < remote_log.start_position:
             return Outcome.TOO_LATE
         if remote_log.snapshot_index < incoming.start.index:
             raise FetchFailed(
@@ -171,11 +171,11 @@ class LogInstaller:
         target = max(remote_log.commit_index, remote_log.snapshot_index)
         first_byte, progress = incoming.start.position, LoggedProgress(peer=fetch.peer)
         total = remote_log.commit_position - first_byte
-        progress.begin("copying the log", total, done=incoming.wanted - first_byte)
+        progress.begin("copying the log", total, done=incoming.next_position - first_byte)
         while incoming.last_index < target:
-            raw = await fetch.read_log(incoming.wanted)
-            await self.host.run_in_thread(incoming.take, raw)
-            progress.update(incoming.wanted - first_byte)
+            raw = await fetch.read_log(incoming.next_position)
+            await self.host.run_in_thread(incoming.append_bytes, raw)
+            progress.update(incoming.next_position - first_byte)
         progress.finish()
         if remote_log.snapshot_index:
             await self._copy_snapshot(fetch, incoming, remote_log)
@@ -191,7 +191,7 @@ class LogInstaller:
         )
         return Outcome.INSTALLED
 
-    def _may_replace(self, remote_log: LogDescribed) -> bool:
+    def _may_replace(self, remote_log: DescribeLogResponse) -> bool:
         """Check whether a copy of the remote log may replace the local log.
 
         **Raises** FetchFailed if the remote log does not qualify yet but may qualify later.
@@ -206,7 +206,7 @@ class LogInstaller:
             )
         return True
 
-    async def _begin(self, peer: str, remote_log: LogDescribed) -> IncomingLog:
+    async def _begin(self, peer: str, remote_log: DescribeLogResponse) -> IncomingLog:
         log.warning(
             "log.install_began",
             node=self.config.node,
@@ -226,7 +226,7 @@ class LogInstaller:
         )
 
     async def _copy_snapshot(
-        self, fetch: Fetch, incoming: IncomingLog, remote_log: LogDescribed
+        self, fetch: FetchConnection, incoming: IncomingLog, remote_log: DescribeLogResponse
     ) -> None:
         snapshot_id = (remote_log.snapshot_index, remote_log.snapshot_crc)
         # After a crash, it is not known which snapshot the partial body belongs to, so assume that
@@ -239,9 +239,9 @@ class LogInstaller:
         while (
             offset := await self.host.run_in_thread(incoming.body_bytes)
         ) < remote_log.snapshot_bytes:
-            piece = await fetch.read_snapshot(remote_log.snapshot_index, offset)
-            await self.host.run_in_thread(incoming.take_body, offset, piece)
-            progress.update(offset + len(piece))
+            chunk = await fetch.read_snapshot(remote_log.snapshot_index, offset)
+            await self.host.run_in_thread(incoming.append_body, offset, chunk)
+            progress.update(offset + len(chunk))
         progress.finish()
         expected = SnapshotSummary(
             place=SnapshotPoint(

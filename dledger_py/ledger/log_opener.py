@@ -28,9 +28,9 @@ from dledger_py.storage import (
     RecoveryResult,
     WrongIdentity,
     is_marked_for_replacement,
+    mark_for_replacement,
     read_refusal_file,
     recover,
-    want_installation,
 )
 
 log = structlog.get_logger()
@@ -91,7 +91,7 @@ class LogOpener:
         try:
             recovered = await self._recover_or_repair(run_recovery, identity)
         except NeedsCopy as needed:
-            await self.host.run_in_thread(want_installation, self.files, config.data_dir)
+            await self.host.run_in_thread(mark_for_replacement, self.files, config.data_dir)
             await self._new_installer(identity, needed.others, needed.end_position).run()
             return await self.host.run_in_thread(run_recovery)
         if await self.host.run_in_thread(is_marked_for_replacement, self.files, config.data_dir):

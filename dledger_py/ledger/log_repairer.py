@@ -60,12 +60,12 @@ class _AlreadyTrimmed(FetchFailed):
     """The other member has already trimmed the requested data."""
 
 
-RETRY_S = 1.0
+RETRY_DELAY_S = 1.0
 """The delay after all other members have been tried without success. An election takes about as
 long.
 """
 
-LOG_DELAY_S = 5.0
+WARNING_INTERVAL_S = 5.0
 """The interval between warnings while the repair cannot make progress."""
 
 
@@ -140,7 +140,7 @@ class LogRepairer:
                 permanent_failures += isinstance(failure, _AlreadyTrimmed | BadBatch)
             if permanent_failures == len(reasons):
                 raise NeedsCopy(self._others, end_position)
-            if trio.current_time() - logged_at >= LOG_DELAY_S:
+            if trio.current_time() - logged_at >= WARNING_INTERVAL_S:
                 logged_at = trio.current_time()
                 file, offset = segment_repair.place
                 log.warning(
@@ -148,10 +148,10 @@ class LogRepairer:
                     node=self.config.node,
                     file=file,
                     offset=offset,
-                    wanted_position=segment_repair.wanted,
+                    wanted_position=segment_repair.next_position,
                     reasons=reasons,
                 )
-            await trio.sleep(RETRY_S)
+            await trio.sleep(RETRY_DELAY_S)
 
     async def _try_peer(
         self, peer: str, segment_repair: SegmentRepair, sources: dict[str, None]
@@ -168,11 +168,11 @@ class LogRepairer:
     ) -> None:
         async with self._others.fetch_from(peer, self.host) as fetch:
             remote_log = await fetch.describe()
-            if segment_repair.wanted < remote_log.start_position:
+            if segment_repair.next_position < remote_log.start_position:
                 raise _AlreadyTrimmed(
                     f"it has trimmed its log before position {remote_log.start_position}"
                 )
             while not segment_repair.complete:
-                raw = await fetch.read_log(segment_repair.wanted)
-                await self.host.run_in_thread(segment_repair.take, raw)
+                raw = await fetch.read_log(segment_repair.next_position)
+                await self.host.run_in_thread(segment_repair.append_bytes, raw)
                 sources[peer] = None

@@ -55,7 +55,7 @@ GROUP_LIMIT_BYTES = 8 << 20
 Beyond a few MiB, a larger group takes longer to sync, which delays the acknowledgements.
 """
 
-COMMIT_HINT_S = 1.0
+COMMIT_HINT_INTERVAL_S = 1.0
 """The interval at which the commit index is saved to disk.
 
 After a crash, entries after the saved index are not applied until the member hears from a leader. A
@@ -356,7 +356,7 @@ class LogWriter:
         monotonic = self._monotonic
         hint_saved_at = monotonic()
         while True:
-            if monotonic() - hint_saved_at >= COMMIT_HINT_S:
+            if monotonic() - hint_saved_at >= COMMIT_HINT_INTERVAL_S:
                 self._save_hint()
                 hint_saved_at = monotonic()
             if dirty_since is not None and monotonic() - dirty_since >= self._async_flush_s:
@@ -477,7 +477,7 @@ class LogWriter:
         If the saved commit index is out of date, the thread must wake up to save it.
         """
         hint_is_stale = self._hard_state.load().commit < self._log.durable_index
-        return COMMIT_HINT_S if hint_is_stale else None
+        return COMMIT_HINT_INTERVAL_S if hint_is_stale else None
 
     def _close(self) -> None:
         with self._lock:

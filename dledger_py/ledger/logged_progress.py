@@ -11,14 +11,14 @@ from dledger_py.runtime.progress import StepState, TimedProgress
 
 log = structlog.get_logger()
 
-EVERY_S: Final = 5.0
+LOG_INTERVAL_S: Final = 5.0
 POLL_TICKS: Final = 50  # The core's statistics are too expensive to collect on every tick.
 
 
 class LoggedProgress(TimedProgress):
     """Logs `work.progressed` events with the given extra fields. Use it on the event loop."""
 
-    def __init__(self, *, every_s: float = EVERY_S, **fields: object) -> None:
+    def __init__(self, *, every_s: float = LOG_INTERVAL_S, **fields: object) -> None:
         super().__init__(trio.current_time, after_s=every_s, every_s=every_s)
         self._fields = fields
 
@@ -26,7 +26,7 @@ class LoggedProgress(TimedProgress):
         log.info("work.progressed", **asdict(step), percent=step.percent, **self._fields)
 
 
-class CatchUpWatch:
+class CatchUpMonitor:
     """Logs the progress of followers that are catching up with entries from the leader's disk."""
 
     def __init__(self, core: Raft) -> None:

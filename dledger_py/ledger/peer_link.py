@@ -63,7 +63,7 @@ A connection that closes immediately has been rejected, and reconnecting without
 flood the logs on both sides.
 """
 
-UNREACHED_S = 10.0
+UNREACHABLE_WARNING_DELAY_S = 10.0
 """How long a peer must be unreachable before a single warning is logged.
 
 Members that are started one after another are normally unreachable for less time than this.
@@ -253,7 +253,7 @@ class PeerLink(SupervisedTask):
         now = trio.current_time()
         if self._unreachable_since is None:
             self._unreachable_since = now
-        if self._unreachable_logged or now - self._unreachable_since < UNREACHED_S:
+        if self._unreachable_logged or now - self._unreachable_since < UNREACHABLE_WARNING_DELAY_S:
             return
         self._unreachable_logged = True
         host, port = self._addresses[self._address]

@@ -34,8 +34,8 @@ from dledger_py.ledger.fetch_frames import (
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.peer_frames import FrameReader, Hello, PeerFrameError, decode_hello
 from dledger_py.ledger.peer_link import prepare
-from dledger_py.runtime.addresses import own_address_of
-from dledger_py.runtime.descriptors import FIRST_REQUEST_S
+from dledger_py.runtime.addresses import resolve_local_address
+from dledger_py.runtime.descriptors import FIRST_REQUEST_TIMEOUT_S
 from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.runtime.port_checks import bind_and_listen
 from dledger_py.runtime.tls import NotTls, TlsError, listed
@@ -197,7 +197,7 @@ class PeerListener:
         counts = Counter(_machine(waiting.remote) for waiting in self._unidentified)
         ((machine, _),) = counts.most_common(1)
         oldest = next(old for old in self._unidentified if _machine(old.remote) == machine)
-        is_recent = trio.current_time() < oldest.accepted_s + FIRST_REQUEST_S
+        is_recent = trio.current_time() < oldest.accepted_s + FIRST_REQUEST_TIMEOUT_S
         if is_recent and machine == _machine(remote):
             return False
         self._log_refusal(oldest.remote, "too many connections")
@@ -354,7 +354,7 @@ def open_listener(address: str, port: int, host: Host | None = None) -> Socket:
 
     **Raises** OSError if the address cannot be resolved or bound.
     """
-    resolved = own_address_of(address)
+    resolved = resolve_local_address(address)
     sock = (host or RealHost()).socket(resolved.family)
     bind_and_listen(sock, resolved.family, resolved.with_port(port), UNIDENTIFIED_MAX)
     sock.setblocking(False)

@@ -30,13 +30,13 @@ log = structlog.get_logger()
 SLICE_BYTES = 256 << 10
 """The number of bytes that are verified per step. A step takes less than a millisecond."""
 
-PASS_S = 3600.0
+PASS_INTERVAL_S = 3600.0
 """The minimum interval between the starts of two passes.
 
 Without this limit, a small log would be reread constantly.
 """
 
-LOG_EVERY_S = 600.0
+LOG_INTERVAL_S = 600.0
 """The interval between progress reports. It is long because a background pass can take hours."""
 
 
@@ -58,7 +58,7 @@ class Scrubber(SupervisedTask):
         while True:
             started = trio.current_time()
             position, at_end = 0, False
-            first, progress = self.log.first_position, LoggedProgress(every_s=LOG_EVERY_S)
+            first, progress = self.log.first_position, LoggedProgress(every_s=LOG_INTERVAL_S)
             progress.begin("scrubbing", self.log.end_position - first)
             while not at_end:
                 await trio.sleep(SLICE_BYTES / self.bytes_per_s)
@@ -73,7 +73,7 @@ class Scrubber(SupervisedTask):
                 progress.update(position - first, self.log.end_position - first)
             elapsed_s = round(trio.current_time() - started)
             log.info("log.scrubbed", size_bytes=position - first, took_s=elapsed_s)
-            await trio.sleep_until(started + PASS_S)
+            await trio.sleep_until(started + PASS_INTERVAL_S)
 
     async def _scrub_slice(self, position: int) -> ScrubResult | Corrupt | OSError:
         try:

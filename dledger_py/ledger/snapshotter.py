@@ -51,7 +51,7 @@ from dledger_py.storage.formats import entry_crc
 
 log = structlog.get_logger()
 
-FOLDER = "snapshots"
+SNAPSHOTS_DIRECTORY = "snapshots"
 CHECK_INTERVAL_S = 0.2
 """The interval at which the growth of the log and its durable index are polled."""
 
@@ -120,7 +120,7 @@ def _check_for_gap(config: LedgerConfig, raft_log: Log, stored: StoredSnapshot |
     if snapshot_index < raft_log.first_index - 1:
         raise FailStop(
             f"the log of {config.node} starts at entry {raft_log.first_index}, but its latest "
-            f"snapshot ends at entry {snapshot_index}. Restore the {FOLDER} "
+            f"snapshot ends at entry {snapshot_index}. Restore the {SNAPSHOTS_DIRECTORY} "
             f"directory, or replace the member (dledger admin replaceMember -m {config.node})"
         )
 
@@ -154,7 +154,7 @@ def load_latest_snapshot(
     belongs to another member, and OSError if a read fails. It raises Reopen if the log is corrupt,
     because reopening repairs the log.
     """
-    snapshots = open_snapshots(files, f"{data_dir}/{FOLDER}", identity)
+    snapshots = open_snapshots(files, f"{data_dir}/{SNAPSHOTS_DIRECTORY}", identity)
     if not snapshots.newest_index:
         return snapshots, None
     stored = snapshots.read(snapshots.newest_index)

@@ -28,7 +28,7 @@ from dledger_py.runtime.port_checks import NameWaiter
 log = structlog.get_logger()
 
 RESTART_DELAY_S: Final = 1.0
-WAITING_S: Final = 0.5  # Probes are served once startup has waited this long for DNS.
+EARLY_PROBES_DELAY_S: Final = 0.5  # Probes are served once startup has waited this long for DNS.
 
 
 class Source(Protocol):
@@ -156,7 +156,7 @@ async def open_name_waiter(
     names = NameWaiter()
 
     async def serve_probes() -> None:
-        await trio.sleep(WAITING_S)
+        await trio.sleep(EARLY_PROBES_DELAY_S)
         with suppress(FailStop):  # The startup code reports this error.
             if listener := await trio.to_thread.run_sync(open_port):
                 await Endpoint([_StartingServer(names)]).serve(listener)

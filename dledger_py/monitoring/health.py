@@ -60,7 +60,7 @@ class MemberReport:
     or does not use Raft.
     """
     leads: bool
-    in_touch: bool
+    is_active: bool
     """Whether the member responds and, if there is a leader, follows it."""
     failure: str | None = None
     lag: int = 0
@@ -68,7 +68,7 @@ class MemberReport:
     disk_low: bool = False
     disk_free_bytes: int = 0
     disk_floor_bytes: int = 0
-    wrong_clock_ms: int = 0
+    clock_skew_ms: int = 0
     """How far the member's wall clock is ahead of the group time, or 0 if the skew is tolerable."""
 
 
@@ -79,7 +79,7 @@ Routes = Mapping[str, Mapping[int, str]]
 def evaluate_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Finding, ...]:
     """Return the health problems of the broker group that consists of these members."""
     leader = next((member for member in members if member.leads), None)
-    voters = voters_among(members)
+    voters = voting_members(members)
     findings = [_check_quorum_and_leader(members[0].broker_name, voters, leader)]
     findings += [_check_member(member, leader, is_voter=member in voters) for member in members]
     findings += [_check_disk(member, leader) for member in members]
@@ -89,7 +89,7 @@ def evaluate_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Fin
     return tuple(finding for finding in findings if finding is not None)
 
 
-def voters_among(members: Sequence[MemberReport]) -> list[MemberReport]:
+def voting_members(members: Sequence[MemberReport]) -> list[MemberReport]:
     """Return the members that count towards a majority. Without Raft, all members count."""
     replicated = any(member.membership for member in members)
     return [
@@ -101,12 +101,12 @@ def _check_quorum_and_leader(
     name: str, voters: Sequence[MemberReport], leader: MemberReport | None
 ) -> Finding | None:
     """Return a finding if the group cannot store messages because it has no quorum or no leader."""
-    in_touch = any(voter.in_touch for voter in voters)
+    is_active = any(voter.is_active for voter in voters)
     old = [voter for voter in voters if voter.membership != "joining"]
     new = [voter for voter in voters if voter.membership != "leaving"]
     for voter_set in (old, new):  # A membership change needs a majority of both sets.
         majority = len(voter_set) // 2 + 1
-        active = sum(voter.in_touch for voter in voter_set)
+        active = sum(voter.is_active for voter in voter_set)
         if active < majority and any(voter.membership for voter in voters):
             verb = "is active" if active == 1 else "are active"
             return Finding(
@@ -121,7 +121,7 @@ def _check_quorum_and_leader(
         return Finding(
             severity=Severity.UNAVAILABLE,
             about="leader",
-            text=f"{name} has no leader: {reason if in_touch else 'none of its members responds'}",
+            text=f"{name} has no leader: {reason if is_active else 'none of its members responds'}",
             broker_name=name,
         )
     return None
@@ -137,7 +137,7 @@ def _check_member(
         text = f"is running at {member.address}, but was removed from its group and can be stopped"
     elif leader is None:
         return None
-    elif not member.in_touch:
+    elif not member.is_active:
         text = f"is running at {member.address}, but does not follow the leader {leader.node}"
     elif member.lag > LAG_ENTRIES_MAX:
         text = f"is {member.lag} entries behind its leader and is catching up"
@@ -174,13 +174,13 @@ def _check_disk(member: MemberReport, leader: MemberReport | None) -> Finding | 
 
 
 def _check_clock(member: MemberReport) -> Finding | None:
-    if not member.wrong_clock_ms:
+    if not member.clock_skew_ms:
         return None
     return Finding(
         severity=Severity.DEGRADED,
         about="clock",
         text=f"the clock of {member.node} of {member.broker_name}"
-        f" {describe_skew(member.wrong_clock_ms)}",
+        f" {describe_skew(member.clock_skew_ms)}",
         broker_name=member.broker_name,
         node=member.node,
         address=member.address,

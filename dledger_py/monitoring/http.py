@@ -25,7 +25,7 @@ log = structlog.get_logger()
 
 CONNECTIONS_MAX: Final = 32
 REQUEST_BYTES_MAX: Final = 16 << 10
-CONNECTION_S: Final = 30.0  # Prometheus times out after 10 s.
+CONNECTION_TIMEOUT_S: Final = 30.0  # Prometheus times out after 10 s.
 ACCEPT_PAUSE_S: Final = 0.1
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -55,7 +55,7 @@ class HttpServer:
     async def _serve(self, accepted: trio.socket.SocketType) -> None:
         if len(self._connections) >= CONNECTIONS_MAX:
             self._connections.pop(0).cancel()
-        with accepted, trio.move_on_after(CONNECTION_S) as scope:
+        with accepted, trio.move_on_after(CONNECTION_TIMEOUT_S) as scope:
             self._connections.append(scope)
             with suppress(trio.BrokenResourceError):
                 await self._exchange(trio.SocketStream(accepted))

@@ -14,8 +14,8 @@ from attrs import define, field
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 
-FRESH_S: Final = 1.0  # Older values are refreshed in the background.
-USABLE_S: Final = 3.0  # Above this age, callers wait for the refresh.
+REFRESH_AFTER_S: Final = 1.0  # Older values are refreshed in the background.
+STALE_AFTER_S: Final = 3.0  # Above this age, callers wait for the refresh.
 STALE_TIMEOUT_S: Final = 0.5  # how long a caller waits before it uses the stale value
 ENTRIES_MAX: Final = 10_000
 LOADS_MAX: Final = 1_000  # concurrent loads, which continue even if their calls are cancelled
@@ -40,16 +40,16 @@ class Cache(Generic[KeyT, ValueT]):
     _entries: dict[KeyT, tuple[float, ValueT]] = field(factory=dict, init=False)
     _loads: dict[KeyT, _Load] = field(factory=dict, init=False)
 
-    def known(self, key: KeyT) -> ValueT | None:
+    def peek(self, key: KeyT) -> ValueT | None:
         entry = self._entries.get(key)
         return entry[1] if entry else None
 
     async def get(self, key: KeyT) -> ValueT:
         """Return a recent value. This does not block for a key that is used regularly."""
         entry = self._entries.get(key)
-        if entry is None or (age_s := trio.current_time() - entry[0]) > USABLE_S:
+        if entry is None or (age_s := trio.current_time() - entry[0]) > STALE_AFTER_S:
             return await self.current(key)
-        if age_s > FRESH_S and len(self._loads) < LOADS_MAX:
+        if age_s > REFRESH_AFTER_S and len(self._loads) < LOADS_MAX:
             self._start(key)
         return entry[1]
 
@@ -81,7 +81,7 @@ class Cache(Generic[KeyT, ValueT]):
             value = await self._load(key)
         except ProxyError as error:
             load.error = error
-            value = self.known(key) if error.code == pb.PROXY_TIMEOUT else None
+            value = self.peek(key) if error.code == pb.PROXY_TIMEOUT else None
         self._entries.pop(key, None)
         if value is not None:
             self._entries[key] = trio.current_time(), value

@@ -11,7 +11,7 @@ from math import inf
 from attrs import define, evolve, field
 
 from dledger_py.access.forwarding import proxied_fields
-from dledger_py.access.permissions import SUB, Actions, Need, on_group, on_topic
+from dledger_py.access.permissions import SUB, Actions, Permission, on_group, on_topic
 from dledger_py.client.credentials import Credentials
 from dledger_py.proxy.names import check_group, check_topic
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -72,7 +72,7 @@ class Caller:
             self._require(self._users, on_group(name, SUB))
         return name
 
-    def may(self, need: Need, broker: str) -> bool:
+    def may(self, need: Permission, broker: str) -> bool:
         """Check whether the given broker group would grant the caller this permission."""
         users = self._users
         return users is None or users.is_open(broker) or self._has(users, need, broker)
@@ -85,7 +85,7 @@ class Caller:
             fields = self._credentials.signed(fields, body)
         return proxied_fields(fields, client=self.address, keys=self._users.keys)
 
-    def _has(self, users: UserTables, need: Need, broker: str | None) -> bool:
+    def _has(self, users: UserTables, need: Permission, broker: str | None) -> bool:
         if self._credentials is None:
             return False
         secret = self._credentials.secret_key.encode()
@@ -94,7 +94,7 @@ class Caller:
             account.secret == secret and account.may(need, self.remote[0]) for account in accounts
         )
 
-    def _require(self, users: UserTables, need: Need) -> None:
+    def _require(self, users: UserTables, need: Permission) -> None:
         if self._has(users, need, None):
             return
         reason = f"no permission for {' or '.join(need[1])} on {need[0]!r}"

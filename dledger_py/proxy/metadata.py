@@ -157,7 +157,7 @@ class Metadata:
         return list(filter(self._brokers.has_leader, brokers)) or brokers
 
     async def _load_topic(self, name: str) -> Topic:
-        cached = self._topics.known(name)
+        cached = self._topics.peek(name)
         queues = await self._queues(name)
         if not queues and cached and cached.exists:  # The name server may have restarted.
             queues = cached.queues

@@ -18,8 +18,8 @@ from dledger_py.remoting.commands.heartbeats import ConsumerData
 log = structlog.get_logger()
 
 TOPICS_MAX: Final = 1_000  # per client, matching the brokers' limit
-KEPT_BYTES_MAX: Final = 256 << 20  # for all sessions, enough for about 40,000 typical ones
-REFUSED_MAX: Final = 10_000  # the maximum number of unsupported clients to remember
+SESSIONS_BYTES_MAX: Final = 256 << 20  # for all sessions, enough for about 40,000 typical ones
+REJECTED_CLIENTS_MAX: Final = 10_000  # the maximum number of unsupported clients to remember
 _SESSION_BYTES: Final = 2048
 _SETTINGS_MEMORY_FACTOR: Final = 30
 """The bytes of memory used per byte of encoded settings, if the settings consist of short tags."""
@@ -103,7 +103,7 @@ class Sessions:
             self._refused.pop(caller.key, None)
         if client_type not in _SUPPORTED_CLIENT_TYPES:
             self._refused[caller.key] = client_type
-            if len(self._refused) > REFUSED_MAX:
+            if len(self._refused) > REJECTED_CLIENTS_MAX:
                 del self._refused[next(iter(self._refused))]
             raise _refusal(client_type)
 
@@ -121,7 +121,7 @@ class Sessions:
         **Raises** ProxyError if the memory limit for sessions would be exceeded.
         """
         growth = _SESSION_BYTES + _SETTINGS_MEMORY_FACTOR * settings.ByteSize() - session.size_bytes
-        if self._size_bytes + growth > KEPT_BYTES_MAX:
+        if self._size_bytes + growth > SESSIONS_BYTES_MAX:
             raise ProxyError(pb.TOO_MANY_REQUESTS, "this proxy has reached its limit of clients")
         self._size_bytes += growth
         session.size_bytes += growth

@@ -117,7 +117,7 @@ def retry_election_soon(raft: "Raft", sender: NodeId, message: VoteRefused) -> N
     raft.timer.retry_election_soon()
 
 
-def campaign_at_once(raft: "Raft", sender: NodeId, message: TimeoutNow) -> None:
+def campaign_immediately(raft: "Raft", sender: NodeId, message: TimeoutNow) -> None:
     """Start an election at the leader's request, skipping the pre-vote (thesis §3.10)."""
     if raft.may_campaign(called=True):
         raft.campaign(called=True)
@@ -231,7 +231,7 @@ RULES: dict[tuple[type[Role], type[Message]], Rule] = {
     (Follower, AppendAccepted): ignore,  # This node was the leader and has stepped down.
     (Follower, AppendRefused): ignore,
     (Follower, TooFarBehind): handle_too_far_behind,
-    (Follower, TimeoutNow): campaign_at_once,
+    (Follower, TimeoutNow): campaign_immediately,
     (PreCandidate, PreVote): handle_pre_vote,
     (PreCandidate, PreVoteGranted): count_pre_vote,
     (PreCandidate, PreVoteRefused): ignore,  # The request is repeated after a heartbeat interval.
@@ -243,7 +243,7 @@ RULES: dict[tuple[type[Role], type[Message]], Rule] = {
     (PreCandidate, AppendAccepted): ignore,
     (PreCandidate, AppendRefused): ignore,
     (PreCandidate, TooFarBehind): handle_too_far_behind,
-    (PreCandidate, TimeoutNow): campaign_at_once,
+    (PreCandidate, TimeoutNow): campaign_immediately,
     (Candidate, PreVote): handle_pre_vote,
     (Candidate, PreVoteGranted): ignore,
     (Candidate, PreVoteRefused): ignore,

@@ -37,7 +37,7 @@ class AcceptedTls(TlsSocket):
         """The number of encrypted bytes in the send buffer. Bytes stay in the buffer until the
         socket has accepted all of them.
         """
-        return self._ahead + self._encrypted.pending
+        return self._unreported_bytes + self._encrypted.pending
 
     def receive_handshake(self) -> bool:
         """Read input for `try_handshake`, and return False at the end of the stream.

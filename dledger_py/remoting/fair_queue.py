@@ -62,7 +62,7 @@ class FairQueue(Generic[ConnectionT]):
         """Initialise a new connection's tag so that it follows the lightly loaded connections."""
         connection.tag_ns = self._virtual_ns + 1
 
-    def forgive(self, connection: ConnectionT) -> None:
+    def reset_tag(self, connection: ConnectionT) -> None:
         """Reset the tag of a connection that was served while no other connection was waiting."""
         connection.tag_ns = self._virtual_ns
 

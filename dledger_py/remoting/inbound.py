@@ -31,7 +31,7 @@ log = structlog.get_logger()
 
 # The maximum number of outstanding requests from the server to one client, such as relayed admin
 # calls. Java allows 65535.
-REPLIES_AWAITED_MAX: Final = 1024
+OUTSTANDING_REQUESTS_MAX: Final = 1024
 
 _OPAQUE_MAX: Final = 2**31 - 1
 
@@ -379,7 +379,7 @@ class InboundConnection:
     def _is_backlogged(self) -> bool:
         """Check whether the client has too much unread data or too many outstanding requests."""
         return (
-            len(self._reply_callbacks) >= REPLIES_AWAITED_MAX
+            len(self._reply_callbacks) >= OUTSTANDING_REQUESTS_MAX
             or self.out_bytes >= self._server.allowed.out_bytes
         )
 

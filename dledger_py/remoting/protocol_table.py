@@ -22,7 +22,7 @@ from dledger_py.remoting.wire.schema import (
     Request,
     RequestVariant,
     reply_type,
-    spellings,
+    request_variants,
     value_type,
     wire_names,
 )
@@ -41,7 +41,7 @@ request and which errors it can return, see the request's handler.
 """
 
 
-def import_vocabulary() -> None:
+def import_commands() -> None:
     """Import every module in `commands`, so that all requests are registered."""
     for module in pkgutil.iter_modules(commands.__path__):
         importlib.import_module(f"{commands.__name__}.{module.name}")
@@ -49,7 +49,7 @@ def import_vocabulary() -> None:
 
 def protocol_page() -> str:
     """Return the text of the reference page."""
-    import_vocabulary()
+    import_commands()
     lines = [_PREAMBLE, *_request_table(), "", "## Result codes", "", *_code_table(), ""]
     return "\n".join(lines)
 
@@ -57,7 +57,7 @@ def protocol_page() -> str:
 def _request_table() -> Iterator[str]:
     yield "| code | name | class | request fields | response fields | description |"
     yield "| --- | --- | --- | --- | --- | --- |"
-    for variant in spellings():
+    for variant in request_variants():
         request = variant.request
         if not request.__module__.startswith(commands.__name__):
             continue  # Skip request classes that tests define.

@@ -52,7 +52,7 @@ from dledger_py.remoting.wire.schema import (
     Malformed,
     Request,
     encode,
-    spellings,
+    request_variants,
 )
 
 ReplyT = TypeVar("ReplyT", bound="Header | None")
@@ -415,7 +415,7 @@ def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]]
             methods[variant.request],
             inspect.iscoroutinefunction(methods[variant.request]),
         )
-        for variant in spellings()
+        for variant in request_variants()
         if variant.request in methods
     }
     return Routes(table, fast_paths, bulk)

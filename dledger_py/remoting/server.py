@@ -358,7 +358,7 @@ class Server(ConnectionTable):
         if contended:
             self._queue.charge(connection, self._host.cpu_ns() - started_ns)
         else:
-            self._queue.forgive(connection)
+            self._queue.reset_tag(connection)
         if connection.counted_bytes or connection.may_need_accounting():
             self._update_memory_use(connection)
         if connection.backlog:

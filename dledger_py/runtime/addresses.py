@@ -47,7 +47,7 @@ def is_ip(host: str) -> bool:
     return True
 
 
-def own_address_of(host: str) -> Address:
+def resolve_local_address(host: str) -> Address:
     """Resolve `host` to an address to listen on, preferring one that belongs to this machine.
 
     **Blocks** on the resolver unless the name is pinned. **Raises** OSError if the lookup fails.
@@ -56,7 +56,7 @@ def own_address_of(host: str) -> Address:
     return addresses[0] if len(addresses) == 1 else next(filter(is_local, addresses), addresses[0])
 
 
-def advertised_address_of(host: str) -> Address:
+def resolve_advertised_address(host: str) -> Address:
     """Return the host's address to put into records and message ids.
 
     Behind a NAT, this address does not belong to this machine.

@@ -155,7 +155,7 @@ def check_dates(certificate: str) -> None:
             )
 
 
-def lacks_host(certificate: str, host: str) -> bool:
+def is_host_mismatch(certificate: str, host: str) -> bool:
     """Check whether the file's first certificate is known not to cover this host.
 
     The host name or IP address is compared with the certificate's subjectAltName.

@@ -4,7 +4,7 @@ Invariants:
 - Client connections, counted over all ports, never use the descriptors that `reserve` has set
   aside. A server can therefore always open its files, connect to its peers and respond to probes.
 - At the limit, a new connection replaces the oldest connection that has not sent a request within
-  `FIRST_REQUEST_S`. If there is no such connection, the new one is rejected.
+  `FIRST_REQUEST_TIMEOUT_S`. If there is no such connection, the new one is rejected.
 
 There is one budget per event loop, and it is unlimited until a program calls `reserve`. An embedded
 server does not call it, because the descriptors belong to the application.
@@ -31,7 +31,9 @@ pollers, 32 probe connections, the resolver, late imports, and connections to ot
 """
 
 CLIENT_SHARE_DIVISOR: Final = 4  # The divisor that guarantees clients a quarter of the limit.
-FIRST_REQUEST_S: Final = 1.0  # Enough for a TLS handshake and a request on a long-distance link.
+FIRST_REQUEST_TIMEOUT_S: Final = (
+    1.0  # Enough for a TLS handshake and a request on a long-distance link.
+)
 LOG_INTERVAL_S: Final = 10.0  # Per port, because rejected clients would flood the log.
 
 
@@ -88,7 +90,7 @@ class ConnectionBudget:
             if slot.used:
                 del self._unused[slot]
                 continue
-            if trio.current_time() < slot.opened_s + FIRST_REQUEST_S:
+            if trio.current_time() < slot.opened_s + FIRST_REQUEST_TIMEOUT_S:
                 break
             self.release(slot)
             self._count_refusal(slot.port, slot.peer)

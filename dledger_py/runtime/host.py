@@ -24,7 +24,7 @@ from typing import Any, Generic, Protocol, TypeVar, TypeVarTuple, Unpack
 import trio
 
 from dledger_py.runtime import system
-from dledger_py.runtime.addresses import is_ip, own_address_of
+from dledger_py.runtime.addresses import is_ip, resolve_local_address
 from dledger_py.runtime.pollers import Poller
 
 T = TypeVar("T")
@@ -203,9 +203,11 @@ class RealHost:
     async def resolve(self, host: str, port: int) -> tuple[int, Any]:
         if is_ip(host):
             await trio.lowlevel.checkpoint()
-            address = own_address_of(host)
+            address = resolve_local_address(host)
         else:
-            address = await trio.to_thread.run_sync(own_address_of, host, abandon_on_cancel=True)
+            address = await trio.to_thread.run_sync(
+                resolve_local_address, host, abandon_on_cancel=True
+            )
         return address.family, address.with_port(port)
 
     async def dial(self, host: str, port: int) -> Socket:

@@ -15,7 +15,7 @@ COMMAND_SHOWN_MAX: Final = 120  # Long enough to include the name of a configura
 LISTENING: Final = "0A"  # TCP_LISTEN in /proc/net/tcp
 
 
-def holder_of(port: int) -> str | None:
+def port_owner(port: int) -> str | None:
     """Describe the process that listens on a port, or return None if it is not visible.
 
     The description has the form "pid 123 (python -m broker)".
@@ -29,8 +29,8 @@ def holder_of(port: int) -> str | None:
     return None
 
 
-def holder_of_lock(path: Path) -> str | None:
-    """Describe the process that holds an flock on the file, in the same form as `holder_of`."""
+def lock_owner(path: Path) -> str | None:
+    """Describe the process that holds an flock on the file, in the same form as `port_owner`."""
     try:
         inode = str(path.stat().st_ino)
         lines = Path("/proc/locks").read_text().splitlines()

@@ -17,15 +17,22 @@ import structlog
 import trio
 from attrs import define, frozen
 
-from dledger_py.runtime.addresses import is_ip, is_local, join_address, look_up, own_address_of, pin
+from dledger_py.runtime.addresses import (
+    is_ip,
+    is_local,
+    join_address,
+    look_up,
+    pin,
+    resolve_local_address,
+)
 from dledger_py.runtime.host import Socket
-from dledger_py.runtime.owner_lookup import holder_of
+from dledger_py.runtime.owner_lookup import port_owner
 
 log = structlog.get_logger()
 
 RESOLVE_PAUSE_S: Final = 0.5
 REMINDER_INTERVAL_S: Final = 30.0  # The interval between log lines about the same wait.
-STALE_S: Final = 60.0
+STALE_DNS_TIMEOUT_S: Final = 60.0
 """How long a name may resolve to another machine before that counts as a configuration error.
 
 After a pod is replaced, DNS caches return its old address for a while, usually 30 s.
@@ -69,9 +76,9 @@ class NameWaiter:
     async def wait_local(self, listen_address: ListenAddress) -> None:
         """Wait until the name resolves to an address of this machine.
 
-        Stop waiting if the name has resolved to other addresses for `STALE_S`.
+        Stop waiting if the name has resolved to other addresses for `STALE_DNS_TIMEOUT_S`.
         """
-        await self._wait(listen_address, stale_s=STALE_S)
+        await self._wait(listen_address, stale_s=STALE_DNS_TIMEOUT_S)
 
     async def _wait(self, listen_address: ListenAddress, *, stale_s: float) -> None:
         host = listen_address.host
@@ -119,7 +126,7 @@ def is_local_host(host: str) -> bool:
     **Blocks** on the resolver.
     """
     try:
-        return is_local(own_address_of(host))
+        return is_local(resolve_local_address(host))
     except OSError:
         return False
 
@@ -127,7 +134,7 @@ def is_local_host(host: str) -> bool:
 def is_loopback(host: str) -> bool:
     """Check whether the host is a loopback address. **Blocks** on the resolver."""
     try:
-        return ip_address(own_address_of(host).ip).is_loopback
+        return ip_address(resolve_local_address(host).ip).is_loopback
     except OSError:
         return False
 
@@ -135,7 +142,7 @@ def is_loopback(host: str) -> bool:
 def listen_at(listen_address: ListenAddress) -> socket.socket:
     """Open a listening socket. **Blocks** on the resolver. **Raises** CannotListen on failure."""
     try:
-        address = own_address_of(listen_address.host)
+        address = resolve_local_address(listen_address.host)
         listener = socket.socket(address.family, socket.SOCK_STREAM)
     except OSError as error:
         raise CannotListen(
@@ -170,7 +177,7 @@ def bind_and_listen(listener: Socket, family: int, address: object, backlog: int
 def _listen_error(listen_address: ListenAddress, error: OSError) -> CannotListen:
     match error.errno:
         case errno.EADDRINUSE:
-            holder = holder_of(listen_address.port) or "another process that cannot be identified"
+            holder = port_owner(listen_address.port) or "another process that cannot be identified"
             advice = "stop that process, or choose another port"
             return CannotListen(listen_address, f"the port is in use by {holder}; {advice}")
         case errno.EADDRNOTAVAIL:

@@ -47,7 +47,7 @@ The two thresholds are in bytes, and are larger than a log entry. This lets glib
 buffers, whereas a fresh block from the kernel costs one page fault per 4 KiB.
 """
 
-TRIM_S: Final = 10.0
+TRIM_INTERVAL_S: Final = 10.0
 """The interval at which freed memory is returned to the kernel. A busy broker has to fault those
 pages in again, but at this interval the cost is negligible.
 """
@@ -117,7 +117,7 @@ async def return_freed_memory() -> None:
     for name, value in MALLOPT.items():
         libc.mallopt(name, value)
     while True:
-        await trio.sleep(TRIM_S)
+        await trio.sleep(TRIM_INTERVAL_S)
         libc.malloc_trim(ctypes.c_size_t(0))
 
 

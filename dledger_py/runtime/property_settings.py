@@ -84,7 +84,7 @@ class Properties:
         except ValueError as error:
             raise ValueError(f"line {entry.line}: {key} = {entry.value!r}: {error}") from error
 
-    def give(self, setting: str, value: Any, *keys: str) -> None:
+    def set_value(self, setting: str, value: Any, *keys: str) -> None:
         """Set `setting` to `value`, and record `keys` as its source."""
         key: Key = tuple(setting.split("."))
         source = ", ".join(name for name in keys if name in self.entries) or "RocketMQ's default"
@@ -97,12 +97,12 @@ class PropertyFormat:
 
     name: str
     """The name of the format in help and messages."""
-    meanings: Mapping[str, KeyMapping]
+    key_mappings: Mapping[str, KeyMapping]
     combined: Mapping[str, str]
     """The keys that `combine` reads, each mapped to the TOML setting that replaces it."""
     combine: Callable[[Properties], None]
     """Derives the settings that depend on several keys. It raises ValueError for invalid values."""
-    instead: Sequence[IgnoredKeys]
+    ignored_keys: Sequence[IgnoredKeys]
 
     def translate(self, data: bytes, path: Path) -> TranslatedFile | None:
         """Convert the file to settings, or return None if it is not a property file.
@@ -130,31 +130,31 @@ class PropertyFormat:
     def hint(self, name: str) -> str:
         """Return a hint that names the equivalent of a RocketMQ key used in a TOML file."""
         setting = self.combined.get(name)
-        if name in self.meanings:
-            setting = self.meanings[name].setting
+        if name in self.key_mappings:
+            setting = self.key_mappings[name].setting
         return f"; the equivalent of RocketMQ's {name} is {setting}" if setting else ""
 
     def _is_known(self, key: str) -> bool:
         return (
-            key in self.meanings
+            key in self.key_mappings
             or key in self.combined
-            or any(unsupported.keys.fullmatch(key) for unsupported in self.instead)
+            or any(unsupported.keys.fullmatch(key) for unsupported in self.ignored_keys)
         )
 
     def _translate(self, properties: Properties) -> None:
         for key, entry in properties.entries.items():
-            if key in self.meanings or key in self.combined:
+            if key in self.key_mappings or key in self.combined:
                 _check_value(entry)
         unknown, reasons = [], dict[str, list[str]]()
         for key in properties.entries:
-            if key in self.meanings:
-                mapping = self.meanings[key]
-                properties.give(mapping.setting, properties.read(key, mapping.read, None), key)
+            if key in self.key_mappings:
+                mapping = self.key_mappings[key]
+                properties.set_value(mapping.setting, properties.read(key, mapping.read, None), key)
             elif key not in self.combined:
                 ignored_keys = next(
                     (
                         unsupported
-                        for unsupported in self.instead
+                        for unsupported in self.ignored_keys
                         if unsupported.keys.fullmatch(key)
                     ),
                     None,
@@ -174,7 +174,7 @@ class PropertyFormat:
             )
 
     def _reject_typo(self, entry: Property) -> None:
-        known = [*self.meanings, *self.combined]
+        known = [*self.key_mappings, *self.combined]
         similar_keys = difflib.get_close_matches(entry.key, known, n=1, cutoff=TYPO_RATIO)
         if similar_keys:
             raise ValueError(
@@ -211,7 +211,7 @@ def words(text: str) -> list[str]:
     return [word.strip() for word in text.split(";") if word.strip()]
 
 
-def instead(reason: str, *patterns: str) -> IgnoredKeys:
+def ignore_keys(reason: str, *patterns: str) -> IgnoredKeys:
     """Declare that keys matching any of `patterns` are ignored, and give the `reason`."""
     return IgnoredKeys("|".join(patterns), reason)
 

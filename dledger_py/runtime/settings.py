@@ -236,7 +236,9 @@ class _Merge(Generic[T]):
                 self.apply_text(key, text, source=f"environment {name}")
             else:
                 similar_name = self._closest(key)
-                hint = f" (did you mean {variable_of(similar_name)}?)" if similar_name else ""
+                hint = (
+                    f" (did you mean {environment_variable(similar_name)}?)" if similar_name else ""
+                )
                 ignored.append(name + hint)
         if not ignored:
             return ()
@@ -370,7 +372,7 @@ def setting_names(cls: type[Any]) -> tuple[str, ...]:
     return tuple(".".join(key) for key, _ in _leaves(cls))
 
 
-def variable_of(name: str) -> str:
+def environment_variable(name: str) -> str:
     """Return the name of the environment variable for a setting."""
     return PREFIX + name.upper().replace(".", "__")
 

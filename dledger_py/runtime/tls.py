@@ -208,7 +208,7 @@ class TlsSocket:
         self._tls = context.wrap_bio(self._received, self._encrypted, server_side=server_side)
         self._read: Any = self._tls.read  # The stubs declare only the form that returns bytes.
         self._unsent = _EMPTY_VIEW
-        self._ahead = 0  # Bytes that are encrypted but not yet reported as sent.
+        self._unreported_bytes = 0  # Bytes that are encrypted but not yet reported as sent.
         self._failure: OSError | None = None  # An error that followed readable data.
         self._close_notified = False  # Whether the peer has sent close_notify.
 
@@ -331,8 +331,8 @@ class TlsSocket:
         if self._unsent:
             self.push()
         view = memoryview(content)
-        sent = min(self._ahead, len(view))
-        self._ahead -= sent
+        sent = min(self._unreported_bytes, len(view))
+        self._unreported_bytes -= sent
         while sent < len(view):
             chunk = view[sent : sent + ENCRYPT_BYTES]
             written = len(chunk)
@@ -340,7 +340,7 @@ class TlsSocket:
             try:
                 self.push()
             except BlockingIOError:
-                self._ahead = written
+                self._unreported_bytes = written
                 if sent:
                     break
                 raise

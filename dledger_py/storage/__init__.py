@@ -17,7 +17,7 @@ from dledger_py.storage.log import Log, LogStatistics, Truncation
 from dledger_py.storage.log_replacement import (
     drop_installation,
     is_marked_for_replacement,
-    want_installation,
+    mark_for_replacement,
 )
 from dledger_py.storage.recovery import RecoveryResult, TornTail, recover
 from dledger_py.storage.refusal import read_refusal_file, remove_refusal_file, write_refusal_file
@@ -65,12 +65,12 @@ __all__ = [
     "drop_installation",
     "forget_summaries",
     "is_marked_for_replacement",
+    "mark_for_replacement",
     "open_incoming",
     "open_repair",
     "open_snapshots",
     "read_refusal_file",
     "recover",
     "remove_refusal_file",
-    "want_installation",
     "write_refusal_file",
 ]

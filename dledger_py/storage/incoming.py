@@ -84,15 +84,15 @@ class IncomingLog:
         return self._recovered.log.last_index
 
     @property
-    def wanted(self) -> int:
+    def next_position(self) -> int:
         """The position of the next log byte to fetch."""
         return self._recovered.log.end_position + len(self._partial)
 
-    def take(self, raw: bytes) -> None:
-        """Append log bytes that start at `wanted`.
+    def append_bytes(self, raw: bytes) -> None:
+        """Append log bytes that start at `next_position`.
 
         **Durability**: the copy is synced after every `SYNC_BYTES` and by `finish`.
-        **Raises** BadBatch if the bytes do not continue the copy, in which case `wanted`
+        **Raises** BadBatch if the bytes do not continue the copy, in which case `next_position`
         moves back to the end of the last complete entry. **Raises** OSError if I/O fails.
         """
         log = self._recovered.log
@@ -121,7 +121,7 @@ class IncomingLog:
         finally:
             file.close()
 
-    def take_body(self, offset: int, chunk: bytes) -> None:
+    def append_body(self, offset: int, chunk: bytes) -> None:
         """Store a chunk of the snapshot body. No sync is needed, as the body is verified later."""
         path = f"{self._directory}/{BODY_NAME}"
         exists = BODY_NAME in self._files.list(self._directory)

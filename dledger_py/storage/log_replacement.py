@@ -36,7 +36,7 @@ INCOMING_NAME: Final = "incoming"
 SNAPSHOTS_NAME: Final = "snapshots"
 
 
-def want_installation(files: FileSystem, directory: str) -> None:
+def mark_for_replacement(files: FileSystem, directory: str) -> None:
     """Mark the directory so that the next startup copies another member's log.
 
     **Durability**: the mark is on disk on return. **Raises** OSError if I/O fails.

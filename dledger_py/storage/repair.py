@@ -151,14 +151,14 @@ class SegmentRepair:
         self._copy_intact_entries()
 
     @property
-    def wanted(self) -> int:
+    def next_position(self) -> int:
         """The position of the next byte that has to be fetched."""
         return self.end.position + len(self._partial)
 
-    def take(self, raw: bytes) -> None:
-        """Append fetched log bytes that start at `wanted`.
+    def append_bytes(self, raw: bytes) -> None:
+        """Append fetched log bytes that start at `next_position`.
 
-        **Raises** BadBatch if the bytes do not continue this log. `wanted` then moves back
+        **Raises** BadBatch if the bytes do not continue this log. `next_position` then moves back
         to the end of the last complete entry, because the partial entry may have come from
         another member and may be wrong. **Raises** ConflictingEntries if the fetched
         entries conflict with the local entries that follow them, and OSError if I/O fails.
@@ -167,7 +167,7 @@ class SegmentRepair:
         assert not self.complete
         exact = self.goal.exact
         if exact is not None:
-            raw = raw[: exact.position - self.wanted]  # The next file contains the rest.
+            raw = raw[: exact.position - self.next_position]  # The next file contains the rest.
         content = self._partial + raw
         walk_result = walk(content, self.end)
         if walk_result.bad is not None and not walk_result.bad.needed:
@@ -175,7 +175,7 @@ class SegmentRepair:
             raise BadBatch(evolve(walk_result.bad, at=self.end.position + walk_result.bad.at))
         complete_entries = content[: walk_result.at]
         self._partial = content[walk_result.at :]
-        if exact is not None and self._partial and self.wanted >= exact.position:
+        if exact is not None and self._partial and self.next_position >= exact.position:
             raise ConflictingEntries(
                 f"an entry spans position {exact.position}, where a file begins"
             )

@@ -4,7 +4,7 @@ Invariants:
 - *The body is written first, and then the two copies of the header*, with a sync after each step. A
   crash before the header is durable leaves a file without a header, which the next startup removes.
 - *An older snapshot is removed only after the newer one and its name are durable.*
-  `KEPT` snapshots are retained, so that one bad file does not force a replay of the
+  `RETAINED_SNAPSHOTS` snapshots are retained, so that one bad file does not force a replay of the
   whole log.
 - *Damage to a finished snapshot is corruption.* It is always reported and never silently skipped.
   The caller decides whether to use an older snapshot, which is possible if the log still reaches
@@ -37,7 +37,7 @@ from dledger_py.storage.snapshot_format import (
     snapshot_name,
 )
 
-KEPT: Final = 2
+RETAINED_SNAPSHOTS: Final = 2
 READ_BYTES: Final = 1 << 20
 
 
@@ -148,25 +148,25 @@ class Snapshots:
         index = self.newest_index
         if not index:
             return NO_SNAPSHOT
-        header, _piece = self._read_header_and_piece(index, 0, 0)
+        header, _chunk = self._read_header_and_chunk(index, 0, 0)
         return SnapshotSummary(
             place=_place(header), body_bytes=header.body_bytes, body_crc=header.body_crc
         )
 
-    def read_piece(self, index: int, offset: int, max_bytes: int) -> bytes:
+    def read_chunk(self, index: int, offset: int, max_bytes: int) -> bytes:
         """Return an unverified, non-empty chunk of a finished snapshot's body. Safe in any thread.
 
         **Raises** Corrupt if the header is damaged, and LookupError if the snapshot has been
         removed or the offset is outside its body.
         """
-        header, piece = self._read_header_and_piece(index, offset, max_bytes)
-        if not piece:
+        header, chunk = self._read_header_and_chunk(index, offset, max_bytes)
+        if not chunk:
             raise LookupError(
                 f"offset {offset} is outside snapshot {index}, which has {header.body_bytes} bytes"
             )
-        return piece
+        return chunk
 
-    def _read_header_and_piece(
+    def _read_header_and_chunk(
         self, index: int, offset: int, max_bytes: int
     ) -> tuple[SnapshotHeader, bytes]:
         path = self._path(index)
@@ -182,10 +182,10 @@ class Snapshots:
             size = min(max_bytes, header.body_bytes - offset)
             if offset < 0 or size <= 0:
                 return header, b""
-            piece = file.pread(size, HEADER_BLOCK_BYTES + offset)
+            chunk = file.pread(size, HEADER_BLOCK_BYTES + offset)
         finally:
             file.close()
-        return header, piece
+        return header, chunk
 
     def _write_file(self, file: File, place: SnapshotPoint, chunks: Iterable[bytes]) -> None:
         length = crc = 0
@@ -209,8 +209,11 @@ class Snapshots:
             file.fdatasync()
 
     def drop_old(self) -> None:
-        """Remove all snapshots except the newest `KEPT`."""
-        obsolete_indices, self._indices = self._indices[:-KEPT], self._indices[-KEPT:]
+        """Remove all snapshots except the newest `RETAINED_SNAPSHOTS`."""
+        obsolete_indices, self._indices = (
+            self._indices[:-RETAINED_SNAPSHOTS],
+            self._indices[-RETAINED_SNAPSHOTS:],
+        )
         for index in obsolete_indices:
             self._files.remove(self._path(index))
 
@@ -255,7 +258,7 @@ def open_snapshots(files: FileSystem, directory: str, identity: Identity) -> Sna
             )
         finished.append(index)
     snapshots = Snapshots(files, directory, identity, finished)
-    if len(finished) > KEPT:
+    if len(finished) > RETAINED_SNAPSHOTS:
         files.fsync_directory(directory)  # The newest snapshot's name may not be durable yet.
         snapshots.drop_old()
     return snapshots

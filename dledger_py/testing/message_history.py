@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from dledger_py.broker.state import names
-from dledger_py.broker.state.timer_wheel import LEVELS_MS, WAITING_TOPICS
+from dledger_py.broker.state.timer_wheel import DELAY_TOPICS, LEVELS_MS
 from dledger_py.client import ClientError, Message
 from dledger_py.client.messages import as_datetime
 from dledger_py.embedded.journal import destination, failures
@@ -45,7 +45,7 @@ def _history_lines(copies: Sequence[Message], snapshot: ClusterSnapshot) -> Iter
             if offset_id in passed:
                 failed = (copy.message_id, copy.reconsume_times) in failures(group, copies)
                 parts.append(f"failed in {group}" if failed else f"acknowledged by {group}")
-        if offset_id in snapshot.deleted and copy.queue.topic not in WAITING_TOPICS:
+        if offset_id in snapshot.deleted and copy.queue.topic not in DELAY_TOPICS:
             parts.append("later deleted")
         if parts != last:  # A long delay moves the message through several delay queues.
             yield f"  {_time(copy.stored_at, snapshot)}  {'; '.join(parts)}"
@@ -65,7 +65,7 @@ def _heading(message: Message) -> str:
 
 def _step(copy: Message, snapshot: ClusterSnapshot) -> str:
     topic, target = copy.queue.topic, destination(copy)
-    if topic in WAITING_TOPICS:
+    if topic in DELAY_TOPICS:
         what = f"retry {copy.reconsume_times}" if names.is_retry_topic(target) else "delayed,"
         return f"{what} waits for {target} until {_time(_due(copy), snapshot)}"
     if topic == names.HALF_TOPIC:

@@ -8,7 +8,7 @@ from structlog.testing import capture_logs
 from dledger_py.access import users
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import BORN_HOST, forwarded_fields
-from dledger_py.access.refusals import FAILURES_MAX, LINES_MAX
+from dledger_py.access.refusals import FAILURES_MAX, LOG_LINES_MAX
 from dledger_py.access.settings import AccessSettings
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.client.credentials import Credentials
@@ -31,7 +31,7 @@ from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame
-from dledger_py.remoting.wire.schema import encode, spellings
+from dledger_py.remoting.wire.schema import encode, request_variants
 from tests.access.acls import acl
 from tests.broker.harness import BrokerHarness, header
 from tests.broker.test_check_back import CheckBackHarness
@@ -105,7 +105,7 @@ def test_user_without_policies_is_denied_almost_all_requests_and_changes_nothing
     row = names | {"topicName": "t", "r": "0", "so": 0, "q": 0, "pt": 0}
     lists = ("consumerDataSet", "acks", "topicConfigList", "groupConfigList")
     body = json.dumps(names | {list_name: [row] for list_name in lists}).encode()
-    wire_names = {spelling.code: spelling.names.values() for spelling in spellings()}
+    wire_names = {spelling.code: spelling.names.values() for spelling in request_variants()}
     before = broker.ledger.entries
     for code in {*RequestCode, *broker.routes.by_code, 12345}:
         fields = dict.fromkeys(wire_names.get(code, ()), "1")
@@ -202,10 +202,10 @@ def test_wrong_signatures_lock_out_new_connections_from_that_address_for_the_min
 
 def test_denied_requests_cannot_flood_the_log(broker):
     with capture_logs() as logs:
-        for number in range(2 * LINES_MAX):
+        for number in range(2 * LOG_LINES_MAX):
             send(broker, connect(broker, f"\n{number}" + "x" * 1000))
 
-    assert LINES_MAX == len(logs)
+    assert LOG_LINES_MAX == len(logs)
     assert all(event["user"].isprintable() and len(event["user"]) < 200 for event in logs)
 
 

@@ -13,7 +13,7 @@ from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.codes import RequestCode as Code
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import offset_message_id
-from dledger_py.remoting.wire.schema import Malformed, spellings
+from dledger_py.remoting.wire.schema import Malformed, request_variants
 from tests.access import payroll
 from tests.access.payroll import DEAD, HALF, RETRY, SECRET, TIMER, TRACE, bodies, eve, send
 from tests.access.test_guard import user
@@ -47,7 +47,7 @@ async def responses(broker, by):
     by.answers.clear()
     places = list(payroll.stored_places(broker))
     queues = {place[:2]: place for place in reversed(places)}.values()
-    for spelling in spellings():
+    for spelling in request_variants():
         names = set(spelling.names.values())
         if spelling.code not in broker.routes.by_code or spelling.code in DESTRUCTIVE:
             continue

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dledger_py.admin.health import Health, Severity, evaluate_health
-from dledger_py.admin.membership import identified, merged, unregistered
+from dledger_py.admin.membership import identify_members, merge_cluster_info, unregistered_members
 from dledger_py.admin.records import NOT_REGISTERED_ID, MemberState, NameServerState
 from dledger_py.client.errors import Unreachable
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
@@ -60,7 +60,7 @@ def silent(address: str) -> NameServerState:
 
 
 def judged(*members: MemberState, at: tuple[NameServerState, ...] = (), **more: Any) -> Health:
-    return evaluate_health(at or (name_server(0, 1, 2),), identified(members), **more)
+    return evaluate_health(at or (name_server(0, 1, 2),), identify_members(members), **more)
 
 
 LEARNER = f"{VOTERS},n3:learner"
@@ -238,8 +238,8 @@ def test_the_health_of_a_broker_without_raft_depends_on_its_master() -> None:
 
 
 def test_unregistered_members_are_found_in_the_log() -> None:
-    known = identified((member(0), down(1)))
-    (missing,) = unregistered(known)
+    known = identify_members((member(0), down(1)))
+    (missing,) = unregistered_members(known)
 
     assert [("n0", "voter"), ("n1", "voter")] == [(state.node, state.membership) for state in known]
     assert ("n2", "h:2", NOT_REGISTERED_ID) == (missing.node, missing.address, missing.broker_id)
@@ -249,10 +249,13 @@ def test_one_node_name_is_inferred_if_an_old_version_reports_no_addresses() -> N
     leader = member(0, raftClientAddresses="")
 
     assert ["n0", "n1", "n2"] == [
-        state.node for state in identified((leader, member(1, raftClientAddresses=""), down(2)))
+        state.node
+        for state in identify_members((leader, member(1, raftClientAddresses=""), down(2)))
     ]
-    assert ["n0", ""] == [state.node for state in identified((leader, down(2)))]
-    assert [""] * 2 == [state.address for state in unregistered(identified((leader,)))]
+    assert ["n0", ""] == [state.node for state in identify_members((leader, down(2)))]
+    assert [""] * 2 == [
+        state.address for state in unregistered_members(identify_members((leader,)))
+    ]
 
 
 def test_members_registered_at_either_name_server_are_included() -> None:
@@ -265,7 +268,7 @@ def test_members_registered_at_either_name_server_are_included() -> None:
     info = name_server(0, 1).info
     assert info is not None
 
-    both = merged((info, stale))
+    both = merge_cluster_info((info, stale))
 
     assert {0: "h:0", 1: "h:1", 4: "h:4"} == both.broker_addr_table["broker-a"].broker_addrs
     assert {"c": ("broker-a",)} == both.cluster_addr_table

@@ -138,7 +138,11 @@ async def test_a_client_that_reaches_only_a_follower_gets_up_to_date_results(tmp
                 progress = await admin.consumer_progress("billing", topic="Orders")
         assert (1, 1) == (progress.lag, progress.inflight)
         for member in group.members.values():  # Each member does this every few seconds.
-            list(member.broker.context.rates.sampling(int(trio.current_time()) + HISTORY_UPDATE_S))
+            list(
+                member.broker.context.rates.sample_steps(
+                    int(trio.current_time()) + HISTORY_UPDATE_S
+                )
+            )
         for name, key in (("TOPIC_PUT_NUMS", "Orders"), ("GROUP_GET_NUMS", "Orders@billing")):
             reply = await admin.ask(balancer.address, ViewStatistic(stats_name=name, stats_key=key))
             assert 1 == decode_response(StatisticReply, reply.body, "").stats_day.sum

@@ -4,9 +4,9 @@ import pytest
 from attrs import evolve
 
 from dledger_py.admin.health import Severity, evaluate_health
-from dledger_py.admin.membership import identified, merged
+from dledger_py.admin.membership import identify_members, merge_cluster_info
 from dledger_py.admin.records import StableAddressState
-from dledger_py.admin.stable_addresses import addresses_of, describe_failure, wrong_destination
+from dledger_py.admin.stable_addresses import addresses_of, describe_failure, describe_wrong_broker
 from dledger_py.client.errors import TlsFailed
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from tests.admin.test_health import down, member, name_server
@@ -16,7 +16,7 @@ NOTE, DEGRADED, UNAVAILABLE = Severity
 
 
 def members(*addresses):
-    return identified(
+    return identify_members(
         [
             member(number, stableAddress=address, memberAddress=f"h:{number}")
             for number, address in enumerate(addresses)
@@ -111,16 +111,16 @@ def test_addresses_from_name_servers_and_members_are_each_tried_once():
 def test_a_broker_of_the_same_name_in_another_cluster_is_not_a_member():
     stranger = member(1, memberAddress="staging:1", brokerName="broker-a").runtime
 
-    assert "n1 of broker-a at staging:1" in wrong_destination(stranger, AGREEING)
-    assert wrong_destination(AGREEING[1].runtime, AGREEING) is None
+    assert "n1 of broker-a at staging:1" in describe_wrong_broker(stranger, AGREEING)
+    assert describe_wrong_broker(AGREEING[1].runtime, AGREEING) is None
 
 
 def test_a_member_of_an_earlier_release_is_recognised_by_its_node():
     earlier = member(1)
-    mixed = identified([AGREEING[0], earlier, AGREEING[2]])
+    mixed = identify_members([AGREEING[0], earlier, AGREEING[2]])
 
-    assert wrong_destination(earlier.runtime, mixed) is None
-    assert wrong_destination(earlier.runtime, AGREEING) is not None
+    assert describe_wrong_broker(earlier.runtime, mixed) is None
+    assert describe_wrong_broker(earlier.runtime, AGREEING) is not None
 
 
 def test_a_certificate_without_the_stable_host_name_is_explained():
@@ -134,6 +134,8 @@ def test_a_stable_address_is_not_merged_with_the_members_of_an_older_name_server
     older = BrokerData(broker_name="a", broker_addrs={0: "h:0", 2: "h:1"})
     newer = evolve(older, broker_addrs={0: VIP}, member_addrs=older.broker_addrs)
 
-    found = merged(ClusterInfo(broker_addr_table={"a": group}) for group in [older, newer][::order])
+    found = merge_cluster_info(
+        ClusterInfo(broker_addr_table={"a": group}) for group in [older, newer][::order]
+    )
 
     assert newer == found.broker_addr_table["a"]

@@ -80,7 +80,7 @@ def test_the_foreign_share_excludes_the_servers_and_the_benchmark(
 
     assert 3 == difference.server_cpu_s
     # We used 3 + 1 of the 6 s, so other programs used 2 s of the 8 s available.
-    assert 0.25 == difference.foreign_share
+    assert 0.25 == difference.background_cpu_share
 
 
 def test_the_setup_phase_of_a_load_is_excluded() -> None:

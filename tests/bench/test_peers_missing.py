@@ -14,7 +14,7 @@ from attrs import frozen
 from bench.peers.children import open_children, run_tool
 from bench.peers.kafka import Kafka
 from bench.peers.nats import Nats
-from bench.peers.peer import Peer, PeerFailed, PeerMissing, Running
+from bench.peers.peer import Peer, PeerFailed, PeerMissing, RunningCluster
 from bench.peers.rabbitmq import RabbitMQ
 from bench.peers.rocketmq import RocketMQ
 from bench.peers.rounds import Plan, Rounds
@@ -63,7 +63,7 @@ class Absent:
             raise PeerMissing("abacus is not installed: buy one")
 
     @asynccontextmanager
-    async def running(self, scratch: Path) -> AsyncIterator[Running]:
+    async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
         if self.name:
             raise PeerFailed("it fell over")
         yield

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
-from bench.peers.peer import Running
+from bench.peers.peer import RunningCluster
 from bench.peers.rounds import Plan, Rounds
 from bench.peers.workloads import BY_NAME
 
@@ -21,11 +21,11 @@ async def one_round(folder, workloads, **traits):
     generator.write_text(SCRIPT)
     generator.chmod(0o755)
     find = AsyncMock(return_value="leader")
-    running = Running(
+    running = RunningCluster(
         version="1",
         names={},
         pids={},
-        find_entry=find,
+        find_client_address=find,
         find_leader=find,
         kill=AsyncMock(),
         **traits,
@@ -49,13 +49,13 @@ async def one_round(folder, workloads, **traits):
 
 
 async def test_cold_sends_are_sequential_and_not_scaled(tmp_path):
-    calls, _ = await one_round(tmp_path, [], cold_sends=3_000)
+    calls, _ = await one_round(tmp_path, [], sequential_warm_up_sends=3_000)
 
     assert 3_000 == sum(map(int, re.findall(r"--count (\d+) .* --in-flight 1 ", calls)))
 
 
 async def test_the_load_runs_longer_for_a_system_that_detects_a_kill_slowly(tmp_path):
-    calls, (row,) = await one_round(tmp_path, [BY_NAME["leader-kill"]], gap_extra_s=9)
+    calls, (row,) = await one_round(tmp_path, [BY_NAME["leader-kill"]], leader_kill_extra_s=9)
 
     assert "--seconds 21 " in calls
     assert row["gap_ended"]

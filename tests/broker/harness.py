@@ -324,7 +324,7 @@ class BrokerHarness:
             config.ledger_config(),
         )
         self.context = context = self._context(config)
-        context.clock.review([context.clock.read_wall()], voters=1)
+        context.clock.synchronise([context.clock.read_wall()], voters=1)
         self.broker = broker = Broker(config, context=context)
         self.routes = context.routes
         self.polls, self.held_pops = context.long_polls, context.held_pops

@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from dledger_py.broker.settings.apache import MEANINGS
-from dledger_py.broker.settings.apache_view import shown_settings
+from dledger_py.broker.settings.apache import KEY_MAPPINGS
+from dledger_py.broker.settings.apache_view import rocketmq_settings
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.settings.live import CHANGEABLE
+from dledger_py.broker.settings.live import RUNTIME_SETTINGS
 
 EXPORTED = {
     *("brokerClusterName", "brokerId", "brokerName", "brokerRole", "fileReservedTime"),
@@ -19,18 +19,18 @@ BEFORE_4_8 = {"mapedFileSizeCommitLog"}
 
 
 def test_every_setting_that_tools_read_is_shown() -> None:
-    shown = shown_settings(BrokerConfig(), leads=True)
+    shown = rocketmq_settings(BrokerConfig(), leads=True)
 
     assert set() == EXPORTED - shown.keys()
-    assert set() == CHANGEABLE.keys() - shown.keys()
-    assert set() == MEANINGS.keys() - BEFORE_4_8 - shown.keys()
+    assert set() == RUNTIME_SETTINGS.keys() - shown.keys()
+    assert set() == KEY_MAPPINGS.keys() - BEFORE_4_8 - shown.keys()
 
 
 def test_shown_settings_load_back_with_the_same_values(tmp_path: Path) -> None:
     config = BrokerConfig(data_dir=tmp_path, flush="async", trace_topic=True, register_period_s=20)
-    shown = shown_settings(config, leads=False)
+    shown = rocketmq_settings(config, leads=False)
 
-    for name, meaning in MEANINGS.items():
+    for name, meaning in KEY_MAPPINGS.items():
         if name in BEFORE_4_8:
             continue
         expected: object = config

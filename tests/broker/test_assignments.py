@@ -7,14 +7,14 @@ import pytest
 import trio
 
 from dledger_py.broker.consume import topic_queues
-from dledger_py.broker.consume.assignments import shared_by_pop
+from dledger_py.broker.consume.assignments import assign_pop_queues
 from dledger_py.broker.consume.topic_queues import TopicQueues
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.client.consume.rebalance import allocate_evenly
 from dledger_py.client.errors import ResponseError, Unreachable
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.assignments import (
-    AssignmentQuestion,
+    AssignmentQuery,
     Assignments,
     GetRequestModes,
     QueryAssignment,
@@ -36,7 +36,7 @@ def harness(tmp_path) -> PopHarness:
 async def share(
     harness: PopHarness, client: str = "c1", **how
 ) -> list[tuple[str, int, str]] | None:
-    query = AssignmentQuestion(
+    query = AssignmentQuery(
         **({"topic": "orders", "consumer_group": GROUP, "client_id": client} | how)
     )
     answer = await harness.ask_async(QueryAssignment(), encode_body(query))
@@ -93,7 +93,7 @@ def test_a_popped_queue_is_shared_by_its_consumer_and_the_preceding_ones() -> No
         all_queues = [Queue("orders", "b", number) for number in range(queues)]
         names = [f"c{number}" for number in range(consumers)]
         return [
-            [q.queue_id for q in shared_by_pop(all_queues, names, name, shared, one_each)]
+            [q.queue_id for q in assign_pop_queues(all_queues, names, name, shared, one_each)]
             for name in names
         ]
 

@@ -23,7 +23,7 @@ from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.frame import Frame, Framer
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
-from dledger_py.remoting.wire.schema import spelling, value_type
+from dledger_py.remoting.wire.schema import find_request_variant, value_type
 from tests.broker.running_brokers import PATIENCE_S, brokers, dial, send
 
 ROUNDS: Final = 15
@@ -102,7 +102,7 @@ def _invalid_value(rng: random.Random, name: str, kind: Any) -> str:
 
 def _kinds(code: int) -> dict[str, Any]:
     """Return the wire names and types of a request's fields, or none if it is unsupported."""
-    found = spelling(code)
+    found = find_request_variant(code)
     if found is None:
         return {}
     kinds = {f.name: value_type(f.type)[0] for f in fields(found.request)}

@@ -303,7 +303,7 @@ async def test_a_failed_expiry_is_retried(checker) -> None:
 
 
 async def test_one_round_of_checks_does_a_bounded_amount_of_work(checker, monkeypatch) -> None:
-    monkeypatch.setattr(check_back, "FOUND_MAX", 2)
+    monkeypatch.setattr(check_back, "HANDLED_PER_SCAN_MAX", 2)
     for _ in range(5):
         prepared(checker.harness)
     checker.producer()
@@ -420,7 +420,7 @@ async def test_a_clock_step_on_a_single_node_does_not_expire_a_transaction(check
     harness.context.environment.host.now_ns = lambda: (harness.now_ms + 96 * HOUR_MS) * 1_000_000
     for _ in range(2):
         harness.now_ms += HOUR_MS
-        clock.review([clock.read_wall()], voters=1)
+        clock.synchronise([clock.read_wall()], voters=1)
 
     assert harness.now_ms + 96 * HOUR_MS == clock.now_ms()
     assert 1 == await checker.after(0)

@@ -6,7 +6,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from dledger_py.broker.clients import client_table
-from dledger_py.broker.clients.client_table import SILENCE_MS
+from dledger_py.broker.clients.client_table import HEARTBEAT_TIMEOUT_MS
 from dledger_py.broker.clients.subscriptions import normalise_expression
 from dledger_py.ledger.errors import NotLeader
 from dledger_py.remoting.commands.clients import (
@@ -201,7 +201,7 @@ def test_silent_clients_expire_according_to_the_monotonic_clock(harness) -> None
     harness.now_ms += 10**9
     harness.heartbeats.expire()
     before_expiry = ids(harness)
-    harness.ticks_ms += SILENCE_MS + 1
+    harness.ticks_ms += HEARTBEAT_TIMEOUT_MS + 1
     harness.heartbeats.expire()
 
     assert (["c1"], 1) == (before_expiry, ids(harness))
@@ -211,9 +211,9 @@ def test_a_heartbeat_without_subscriptions_keeps_them_or_requests_a_full_one(har
     short = b'{"clientID":"c1","consumerDataSet":[{"groupName":"shop"}],"withoutSub":true}'
     unknown = harness.ask(Heartbeat(), short)
     harness.beat("shop", "orders")
-    harness.ticks_ms += SILENCE_MS
+    harness.ticks_ms += HEARTBEAT_TIMEOUT_MS
     known = harness.ask(Heartbeat(), short)
-    harness.ticks_ms += SILENCE_MS
+    harness.ticks_ms += HEARTBEAT_TIMEOUT_MS
     harness.heartbeats.expire()
 
     assert ["true", "false"] == [beat.fields["IS_SUB_CHANGE"] for beat in (unknown, known)]
@@ -456,7 +456,7 @@ def test_a_heartbeat_with_an_overlong_field_is_rejected_and_not_stored(harness, 
 
 
 def test_the_total_size_of_subscriptions_is_limited(harness, monkeypatch) -> None:
-    monkeypatch.setattr(client_table, "KEPT_BYTES_MAX", 4_000)
+    monkeypatch.setattr(client_table, "SUBSCRIPTION_BYTES_MAX", 4_000)
     answers = [
         harness.beat(f"g{n}", "orders", client_id="c", by=harness.connect()) for n in range(9)
     ]

@@ -10,7 +10,7 @@ from tests.broker.test_stable_address import stable_group
 
 
 async def test_a_reply_reaches_a_requester_that_reconnects_after_it_was_sent(tmp_path, monkeypatch):
-    monkeypatch.setattr(replies, "RECONNECT_S", PATIENCE_S)
+    monkeypatch.setattr(replies, "RECONNECT_TIMEOUT_S", PATIENCE_S)
     pushed = []
 
     def take(connection, frame):

@@ -8,11 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dledger_py.broker.produce import deduplication_cache
-from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, Place
+from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, PayloadLocation
 from dledger_py.broker.produce.message_identity import (
+    destination_topic,
     identified_records,
     identity_of,
-    intended_topic,
 )
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic
@@ -65,7 +65,7 @@ class Log:
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
-        self.places: list[Place] = []
+        self.places: list[PayloadLocation] = []
         """For each message that was stored in a queue, the location of its entry."""
         self.end = 1_000_000
         self.topics, self.queues = Topics(), Queues()
@@ -208,9 +208,9 @@ def test_retries_are_not_cached(log, cache) -> None:
         assert 1 == len(candidate)
 
     data = record("U1", more=back)
-    assert intended_topic(data, 0, len(data), "SCHEDULE_TOPIC_XXXX") is None
-    assert intended_topic(data, 0, len(data), "%DLQ%shop") is None
-    assert intended_topic(record("U1"), 0, len(data), "SCHEDULE_TOPIC_XXXX") is None
+    assert destination_topic(data, 0, len(data), "SCHEDULE_TOPIC_XXXX") is None
+    assert destination_topic(data, 0, len(data), "%DLQ%shop") is None
+    assert destination_topic(record("U1"), 0, len(data), "SCHEDULE_TOPIC_XXXX") is None
 
 
 def test_messages_that_were_not_stored_in_a_queue_are_not_cached(log, cache) -> None:

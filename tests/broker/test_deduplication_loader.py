@@ -13,7 +13,7 @@ import trio.testing
 from attrs import define, field
 
 from dledger_py.actors import Child, FailStop, Supervisor, fail_stop_in
-from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, pack_place
+from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, pack_location
 from dledger_py.broker.produce.deduplication_loader import DeduplicationLoader
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.machine import RoleView
@@ -58,7 +58,7 @@ class Threads:
         await self.may_end.wait()
         if self.error is not None:
             raise self.error
-        older._add({last: pack_place(last, 1)})
+        older._add({last: pack_location(last, 1)})
 
 
 @define(eq=False)

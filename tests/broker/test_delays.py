@@ -7,7 +7,7 @@ import trio
 
 from dledger_py.broker.delay.deliveries import BYTES_MAX, PAUSE_MS
 from dledger_py.broker.delay.requested_delays import RecallHandle, decode_handle
-from dledger_py.broker.errors import MessagesGone, TooBusy
+from dledger_py.broker.errors import MessagesTrimmed, TooBusy
 from dledger_py.broker.leadership.scheduler import IN_FLIGHT_MAX, SLEEP_MAX_S
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.delay_levels import parse_levels
@@ -16,7 +16,7 @@ from dledger_py.broker.state.commands.delays import encode_move
 from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic as DropTopic
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
-from dledger_py.broker.state.timer_wheel import LEVELS_MS, WHEEL_QUEUES, until
+from dledger_py.broker.state.timer_wheel import LEVELS_MS, WHEEL_QUEUES, queue_for_time
 from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.progress import GetDelayOffsets
@@ -125,8 +125,8 @@ def test_delivered_and_moved_messages_are_counted(harness) -> None:
     advance_clock(harness, 24_000)
     in_the_end = harness.deliveries.statistics()
 
-    assert (1, 0) == (at_first.delivered, at_first.moved_on)
-    assert (2, 1) == (in_the_end.delivered, in_the_end.moved_on)
+    assert (1, 0) == (at_first.delivered, at_first.rescheduled)
+    assert (2, 1) == (in_the_end.delivered, in_the_end.rescheduled)
 
 
 def test_a_delay_level_above_the_maximum_uses_the_last_level(harness) -> None:
@@ -572,7 +572,7 @@ def test_a_trimmed_delayed_message_does_not_block_others(harness, monkeypatch) -
     send(harness, b"1", DELAY="1")
 
     def gone(*_args: object, **_how: object) -> None:
-        raise MessagesGone
+        raise MessagesTrimmed
 
     with monkeypatch.context() as without:
         without.setattr(FakeLedger, "read_bytes", gone)
@@ -887,7 +887,7 @@ def test_the_timer_wheel_delivers_on_time(ahead_ms, now_ms) -> None:
     """
     deliver_ms, places = now_ms + ahead_ms, 0
     while now_ms < deliver_ms:
-        waiting = until(deliver_ms, now_ms)
+        waiting = queue_for_time(deliver_ms, now_ms)
         assert now_ms < waiting.due_ms <= min(deliver_ms, now_ms + 12 * HOUR_MS)
         assert 0 <= waiting.queue_id < WHEEL_QUEUES
         assert waiting.due_ms == deliver_ms or deliver_ms - waiting.due_ms >= 2_000
@@ -911,7 +911,7 @@ def test_each_ring_of_the_timer_wheel_has_its_own_queues(ahead_ms, slot_ms, queu
     start_ms = 1_700_000_000_000
     moments = [start_ms + slot_ms * number for number in range(len(queues))]
 
-    assert set(queues) == {until(now_ms + ahead_ms, now_ms).queue_id for now_ms in moments}
+    assert set(queues) == {queue_for_time(now_ms + ahead_ms, now_ms).queue_id for now_ms in moments}
 
 
 def test_operators_can_see_the_delivery_progress_of_each_level(harness) -> None:

@@ -134,7 +134,7 @@ async def test_a_member_that_installed_a_snapshot_detects_duplicates(tmp_path, m
     It therefore copies their log and state before it becomes the leader.
     """
     monkeypatch.setattr(retention, "CHECK_INTERVAL_S", 0.01)
-    monkeypatch.setattr(retention, "HELD_BYTES_MAX", 0)
+    monkeypatch.setattr(retention, "LAGGING_MEMBER_BYTES_MAX", 0)
     monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.01)
     small = {"retention_bytes": 40_000, "retention_hours": 0}
     async with brokers(tmp_path, 3, **small) as group:

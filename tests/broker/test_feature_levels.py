@@ -8,7 +8,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.broker.admin.members import MemberHandler
-from dledger_py.broker.admin.unsupported import with_refusals
+from dledger_py.broker.admin.unsupported import with_unsupported_routes
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.leadership import feature_levels as level_keeper
 from dledger_py.broker.leadership.feature_levels import FeatureLevelUpgrader
@@ -65,8 +65,8 @@ async def test_the_feature_level_rises_once_all_members_support_it(
 ) -> None:
     """An older release rejects the request, and a member that is down may run an older release."""
     servers = {
-        "new": Server(with_refusals(routes((consensus(),))), (("127.0.0.1", 0),)),
-        "old": Server(with_refusals(routes(())), (("127.0.0.1", 0),)),
+        "new": Server(with_unsupported_routes(routes((consensus(),))), (("127.0.0.1", 0),)),
+        "old": Server(with_unsupported_routes(routes(())), (("127.0.0.1", 0),)),
     }
     addresses: dict[str, str | None] = {"unknown": None}
     # This listener never accepts connections.

@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dledger_py.broker.clock.group_clock import (
-    GROUP_PATIENCE_MS,
+    GROUP_STEP_DELAY_MS,
     NS_PER_MS,
-    SINGLE_NODE_PATIENCE_MS,
+    SINGLE_NODE_STEP_DELAY_MS,
     STEPS_MAX,
     ClockReading,
     GroupClock,
@@ -50,7 +50,7 @@ class Member:
     def error_ms(self):
         return self.clock.now_ms() - self.machine.true_ms
 
-    def review(self, *errors_ms, after_ms=0, peers_agreed=False):
+    def synchronise(self, *errors_ms, after_ms=0, peers_agreed=False):
         self.machine.true_ms += after_ms
         true_ns = self.machine.booted_ms * NS_PER_MS
         readings = [self.clock.read_wall()]
@@ -61,15 +61,15 @@ class Member:
                 readings.append(
                     ClockReading(wall_min_ns=wall_ns, wall_max_ns=wall_ns, agreed_ns=agreed_ns)
                 )
-        self.clock.review(readings, 1 + len(errors_ms))
+        self.clock.synchronise(readings, 1 + len(errors_ms))
 
     def jump(self, error_ms, *errors_ms, for_ms):
         self.machine.error_ms = error_ms
-        self.review(*errors_ms)
-        self.review(*errors_ms, after_ms=for_ms)
+        self.synchronise(*errors_ms)
+        self.synchronise(*errors_ms, after_ms=for_ms)
 
     def restart(self, *, error_ms, down_ms, reboot):
-        saved, machine = self.clock.to_save(), self.machine
+        saved, machine = self.clock.saved_state(), self.machine
         machine.true_ms += down_ms
         machine.error_ms = error_ms
         if reboot:
@@ -83,7 +83,7 @@ class Member:
 
 def started(*errors_ms):
     member = Member()
-    member.review(*errors_ms)
+    member.synchronise(*errors_ms)
     return member
 
 
@@ -108,8 +108,8 @@ def test_one_wrong_clock_never_moves_the_time_whichever_member_is_down(rounds):
 @pytest.mark.parametrize("error_ms", [4 * DAY_MS, -4 * DAY_MS])
 def test_a_member_that_starts_with_a_wrong_clock_adopts_the_time_of_the_others(error_ms):
     with_both, with_one = Member(error_ms), Member(error_ms)
-    with_both.review(0, 0)
-    with_one.review(0, None, peers_agreed=True)
+    with_both.synchronise(0, 0)
+    with_one.synchronise(0, None, peers_agreed=True)
 
     assert (with_both.error_ms, with_one.error_ms) == (0, 0)
     assert with_both.clock.skew_ms() == error_ms
@@ -118,7 +118,7 @@ def test_a_member_that_starts_with_a_wrong_clock_adopts_the_time_of_the_others(e
 def test_the_time_is_not_chosen_and_nothing_expires_before_a_majority_responds():
     member = started(None, None)
 
-    assert not member.clock.chosen
+    assert not member.clock.initialised
     assert not member.is_expired(0)
 
 
@@ -131,10 +131,10 @@ def test_clocks_that_drifted_apart_agree_on_their_median():
 def test_a_majority_changes_the_time_only_after_it_disagrees_for_long_enough():
     member = started(0, 0)
     stamp_ms = member.clock.now_ms()
-    member.jump(0, 4 * DAY_MS, 4 * DAY_MS, for_ms=GROUP_PATIENCE_MS - 1)
+    member.jump(0, 4 * DAY_MS, 4 * DAY_MS, for_ms=GROUP_STEP_DELAY_MS - 1)
     assert member.error_ms == 0
 
-    member.review(4 * DAY_MS, 4 * DAY_MS, after_ms=1)
+    member.synchronise(4 * DAY_MS, 4 * DAY_MS, after_ms=1)
     assert member.error_ms == 4 * DAY_MS
     assert member.is_expired(stamp_ms)
 
@@ -146,13 +146,13 @@ def test_two_members_whose_clocks_disagree_at_startup_expire_nothing(error_ms, h
     if has_history:
         member = started(0, 0)
         member.restart(error_ms=error_ms, down_ms=HOUR_MS, reboot=True)
-    member.review(0, None)
+    member.synchronise(0, None)
     stamp_ms = member.clock.now_ms()
 
-    assert (member.clock.chosen, member.clock.agreed) == (True, False)
+    assert (member.clock.initialised, member.clock.agreed) == (True, False)
     assert not member.is_expired(member.machine.true_ms - HOUR_MS)
     assert member.error_ms == (0 if has_history else max(0, error_ms))
-    member.review(0, 0)
+    member.synchronise(0, 0)
     assert member.error_ms == 0
     assert not member.is_expired(stamp_ms)
 
@@ -160,10 +160,10 @@ def test_two_members_whose_clocks_disagree_at_startup_expire_nothing(error_ms, h
 @pytest.mark.parametrize("error_ms", [4 * DAY_MS, -4 * DAY_MS])
 def test_a_single_node_ignores_a_jump_for_five_minutes(error_ms):
     node = started()
-    node.jump(error_ms, for_ms=SINGLE_NODE_PATIENCE_MS - 1)
+    node.jump(error_ms, for_ms=SINGLE_NODE_STEP_DELAY_MS - 1)
     assert (node.error_ms, node.clock.is_wrong()) == (0, True)
 
-    node.review(after_ms=1)
+    node.synchronise(after_ms=1)
     assert (node.error_ms, node.clock.is_wrong()) == (error_ms, False)
 
 
@@ -180,9 +180,9 @@ def test_messages_on_a_single_node_expire_by_real_elapsed_time(errors_ms):
         stamps_ms.append(node.clock.now_ms())
         assert not any(map(node.is_expired, stamps_ms))
 
-    node.review(after_ms=first_true_ms + RETENTION_MS - HOUR_MS - node.machine.true_ms)
+    node.synchronise(after_ms=first_true_ms + RETENTION_MS - HOUR_MS - node.machine.true_ms)
     assert not any(map(node.is_expired, stamps_ms))
-    node.review(after_ms=6 * HOUR_MS)
+    node.synchronise(after_ms=6 * HOUR_MS)
     assert node.is_expired(first_ms)
 
 
@@ -192,7 +192,7 @@ def test_a_single_node_that_starts_with_its_clock_ahead_expires_nothing(reboot):
     stamp_ms = node.clock.now_ms()
     for _ in range(2):
         node.restart(error_ms=4 * DAY_MS, down_ms=60_000, reboot=reboot)
-        node.review()
+        node.synchronise()
         assert not node.is_expired(stamp_ms)
 
 
@@ -200,7 +200,7 @@ def test_a_single_node_that_starts_with_its_clock_ahead_expires_nothing(reboot):
 def test_a_single_node_detects_a_clock_jump_that_happened_while_it_was_stopped(error_ms):
     node = started()
     node.restart(error_ms=error_ms, down_ms=60_000, reboot=False)
-    node.review()
+    node.synchronise()
 
     assert (node.error_ms, node.clock.is_wrong()) == (0, True)
 
@@ -208,7 +208,7 @@ def test_a_single_node_detects_a_clock_jump_that_happened_while_it_was_stopped(e
 def test_a_single_node_immediately_accepts_a_clock_correction_soon_after_boot():
     node = started()
     node.restart(error_ms=8 * HOUR_MS, down_ms=60_000, reboot=True)
-    node.review()
+    node.synchronise()
     node.jump(0, for_ms=0)
 
     assert node.error_ms == 0
@@ -217,7 +217,7 @@ def test_a_single_node_immediately_accepts_a_clock_correction_soon_after_boot():
 def test_a_single_node_that_boots_with_a_slow_clock_resumes_from_the_saved_time():
     node = started()
     node.restart(error_ms=-4000 * DAY_MS, down_ms=60_000, reboot=True)
-    node.review()
+    node.synchronise()
     assert (node.error_ms, node.clock.is_wrong()) == (-60_000, True)
 
     node.jump(0, for_ms=0)
@@ -228,7 +228,7 @@ def test_downtime_that_the_uptime_confirms_counts_as_age():
     node = started()
     stamp_ms = node.clock.now_ms()
     node.restart(error_ms=0, down_ms=RETENTION_MS, reboot=False)
-    node.review()
+    node.synchronise()
 
     assert node.is_expired(stamp_ms)
 
@@ -237,9 +237,9 @@ def test_many_clock_steps_use_bounded_memory_and_none_is_forgotten():
     node = started()
     stamp_ms = node.clock.now_ms()
     for days in range(1, 2 * STEPS_MAX):
-        node.jump(days * DAY_MS, for_ms=SINGLE_NODE_PATIENCE_MS)
+        node.jump(days * DAY_MS, for_ms=SINGLE_NODE_STEP_DELAY_MS)
 
-    assert len(node.clock.to_save().steps) == STEPS_MAX
+    assert len(node.clock.saved_state().steps) == STEPS_MAX
     assert not node.is_expired(stamp_ms)
 
 

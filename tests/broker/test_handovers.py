@@ -6,12 +6,7 @@ from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.locks import (
-    LockQueues,
-    QueuesLocked,
-    QueuesOfClient,
-    UnlockQueues,
-)
+from dledger_py.remoting.commands.locks import LockedQueues, LockQueues, QueueLockBody, UnlockQueues
 from dledger_py.remoting.commands.pop import ChangeInvisibleTime, Handle
 from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.commands.statistics import MessageQueue
@@ -36,12 +31,12 @@ def queues_of(client_id: str, queue_ids: Iterable[int] = (0,)) -> bytes:
         MessageQueue(topic="orders", broker_name="broker-a", queue_id=queue_id)
         for queue_id in queue_ids
     )
-    return encode_body(QueuesOfClient(client_id=client_id, consumer_group=GROUP, mq_set=queues))
+    return encode_body(QueueLockBody(client_id=client_id, consumer_group=GROUP, mq_set=queues))
 
 
 async def locked(client: Connection, client_id: str) -> list[int]:
     reply = await client.call(LockQueues(), queues_of(client_id))
-    return [queue.queue_id for queue in decode_body(QueuesLocked, reply.body).queues]
+    return [queue.queue_id for queue in decode_body(LockedQueues, reply.body).queues]
 
 
 async def change(client: Connection, handle: Handle, ms: int) -> int:

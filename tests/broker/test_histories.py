@@ -68,7 +68,7 @@ def test_a_dropped_meter_is_still_recorded_in_the_history() -> None:
     for second in range(30):
         if second == 1:
             rates.stored("orders", 5, 500)
-        list(rates.sampling(START_S + second))
+        list(rates.sample_steps(START_S + second))
 
     assert "orders" not in rates.put_by_topic.meters
     assert TrafficWindows(minute=5, hour=5, day=5) == rates.put_by_topic.recent("orders")
@@ -81,7 +81,7 @@ def test_topics_may_be_added_and_removed_between_sampling_steps() -> None:
     rates = Rates()
     for topic in ("a", "b", "c"):
         rates.stored(topic, 1, 10)
-    steps = rates.sampling(START_S)
+    steps = rates.sample_steps(START_S)
     next(steps)
     rates.forget_topic("b")
     rates.stored("d", 1, 10)
@@ -114,7 +114,7 @@ def harness(tmp_path) -> BrokerHarness:
     harness.rates.count_delivered("orders", "shop", 3, 300)
     harness.rates.count_delivered("orders", "audit", 1, 100)
     harness.rates.sent_back_by_group.of(("orders", "shop")).total += 2
-    list(harness.rates.sampling(START_S))
+    list(harness.rates.sample_steps(START_S))
     return harness
 
 

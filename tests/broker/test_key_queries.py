@@ -51,8 +51,8 @@ def small_index(monkeypatch):
     for module in (key_ranges, key_index):
         monkeypatch.setattr(module, "RANGE_BYTES", 1000)
     monkeypatch.setattr(key_index, "FILE_RANGES", 3)
-    monkeypatch.setattr(key_index, "ROUND_S", 0.001)
-    monkeypatch.setattr(key_index, "IDLE_S", 0.005)
+    monkeypatch.setattr(key_index, "ROUND_INTERVAL_S", 0.001)
+    monkeypatch.setattr(key_index, "IDLE_INTERVAL_S", 0.005)
 
 
 async def wait_indexed(member) -> None:

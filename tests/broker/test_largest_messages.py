@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.broker.delay.waiting_records import PACKED
+from dledger_py.broker.delay.delayed_records import PACKED
 from dledger_py.broker.record_copies import fit_properties
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
 from dledger_py.client.messages import render_properties

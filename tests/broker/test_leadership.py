@@ -348,7 +348,7 @@ async def test_connecting_to_a_leader_that_drops_all_packets_times_out(
         yield
 
     monkeypatch.setattr("dledger_py.broker.dialer.open_connection", black_hole)
-    monkeypatch.setattr(module, "DIAL_S", 0.05)
+    monkeypatch.setattr(module, "DIAL_TIMEOUT_S", 0.05)
     async with gate(addresses=("127.0.0.1:9",), wait_ms=100) as member:
         for _ in range(20):
             member.relay()

@@ -5,12 +5,7 @@ import pytest
 from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.locks import (
-    LockQueues,
-    QueuesLocked,
-    QueuesOfClient,
-    UnlockQueues,
-)
+from dledger_py.remoting.commands.locks import LockedQueues, LockQueues, QueueLockBody, UnlockQueues
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.commands.topics import CreateTopic
 from tests.broker.harness import BROKER, BrokerHarness
@@ -30,15 +25,13 @@ def body(client: str, *queues: int, broker: str = BROKER, group: str = "shop") -
     message_queues = tuple(
         MessageQueue(topic="orders", broker_name=broker, queue_id=queue_id) for queue_id in queues
     )
-    return encode_body(
-        QueuesOfClient(client_id=client, consumer_group=group, mq_set=message_queues)
-    )
+    return encode_body(QueueLockBody(client_id=client, consumer_group=group, mq_set=message_queues))
 
 
 def lock(harness: BrokerHarness, client: str, *queues: int, **how: str) -> list[int]:
     answer = harness.ask(LockQueues(), body(client, *queues, **how))
     assert answer.code == 0, answer.remark
-    owned = decode_body(QueuesLocked, answer.body).queues
+    owned = decode_body(LockedQueues, answer.body).queues
     assert all((queue.topic, queue.broker_name) == ("orders", BROKER) for queue in owned)
     return [queue.queue_id for queue in owned]
 

@@ -10,7 +10,7 @@ import trio
 from dledger_py import __version__
 from dledger_py.actors import FailStop
 from dledger_py.broker.consume.long_polls import LongPolls
-from dledger_py.broker.formats import UNIT, UNIT_PLACE
+from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.client.errors import ConnectionLost, ResponseError
 from dledger_py.client.transport.connection import open_connection
@@ -324,7 +324,7 @@ async def test_a_corrupt_message_stops_the_process(tmp_path) -> None:
         async with dial(member) as client:
             await send(client, "orders")
             unit = member.broker.context.queues.range("orders", 0, 0, 1)
-            wrong = UNIT.pack(UNIT_PLACE.unpack(unit)[0] + 1, UNIT_PLACE.unpack(unit)[1], 0)
+            wrong = UNIT.pack(UNIT_LOCATION.unpack(unit)[0] + 1, UNIT_LOCATION.unpack(unit)[1], 0)
             member.broker.context.queues.index("orders", 0, 1, wrong)
             with pytest.raises((ConnectionLost, ResponseError)):
                 await pull(client, "orders")

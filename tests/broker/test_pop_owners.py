@@ -3,7 +3,7 @@
 import pytest
 
 from dledger_py.broker.pop import owners as pop_owners
-from dledger_py.broker.pop.owners import RETURN_MS
+from dledger_py.broker.pop.owners import RECONNECT_GRACE_MS
 from dledger_py.remoting.commands.clients import UnregisterClient
 from tests.broker.pop_harness import GROUP, PopHarness, pop
 
@@ -58,7 +58,7 @@ def test_messages_of_a_lost_connection_return_unless_its_client_reconnects(
     harness.pop(invisible_time=3_600_000)
     harness.client.close()
     harness.client = harness.connect()
-    advance_clock(harness, RETURN_MS - 1)
+    advance_clock(harness, RECONNECT_GRACE_MS - 1)
     early = harness.pop().bodies
     if returns:
         harness.beat(GROUP, "orders")
@@ -75,7 +75,7 @@ def test_a_closed_proxy_connection_returns_no_messages(harness) -> None:
     harness.send(b"x")
     harness.pop(by=proxy, invisible_time=3_600_000)
     proxy.close()
-    advance_clock(harness, 2 * RETURN_MS)
+    advance_clock(harness, 2 * RECONNECT_GRACE_MS)
 
     assert [] == harness.pop().bodies
 

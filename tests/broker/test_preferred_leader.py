@@ -11,15 +11,15 @@ from attrs import define, evolve, field
 
 from dledger_py.actors import Child, Supervisor
 from dledger_py.broker.leadership.preferred_leader import (
+    BACKOFF_RESET_S,
+    FAILURE_PAUSE_S,
     INITIAL_PAUSE_S,
     LAG_ENTRIES_MAX,
-    LOST_PAUSE_S,
     PAUSE_MAX_S,
-    STEADY_S,
     HandoverPolicy,
     Observation,
     PreferredLeader,
-    in_step,
+    can_take_over,
 )
 from dledger_py.ledger.errors import TransferFailed
 from dledger_py.ledger.ledger import LedgerStatistics
@@ -27,9 +27,9 @@ from dledger_py.ledger.machine import RoleView
 from tests.broker.running_brokers import brokers, dial, send
 from tests.polling import wait_next_poll
 
-LEADS = Observation(leader="n1", leads=True, in_step=True)
-FOLLOWS = Observation(leader="n0", leads=False, in_step=False)
-NO_LEADER = Observation(leader=None, leads=False, in_step=False)
+LEADS = Observation(leader="n1", leads=True, can_take_over=True)
+FOLLOWS = Observation(leader="n0", leads=False, can_take_over=False)
+NO_LEADER = Observation(leader=None, leads=False, can_take_over=False)
 
 
 def waits(policy: HandoverPolicy, observation: Observation, from_s: float) -> float:
@@ -52,16 +52,18 @@ def test_the_handover_delay_is_longer_after_the_preferred_member_lost_leadership
     policy.update(FOLLOWS, 0)
     policy.update(NO_LEADER, 10)
 
-    assert LOST_PAUSE_S == waits(policy, LEADS, 11)
+    assert FAILURE_PAUSE_S == waits(policy, LEADS, 11)
 
 
 @pytest.mark.parametrize(
     "interruption",
     [
-        pytest.param(evolve(LEADS, in_step=False), id="the preferred one is not in step"),
+        pytest.param(evolve(LEADS, can_take_over=False), id="the preferred one is not in step"),
         pytest.param(evolve(LEADS, leads=False), id="this one is not ready"),
         pytest.param(NO_LEADER, id="no leader"),
-        pytest.param(Observation(leader="n2", leads=False, in_step=False), id="a third one leads"),
+        pytest.param(
+            Observation(leader="n2", leads=False, can_take_over=False), id="a third one leads"
+        ),
     ],
 )
 def test_the_handover_delay_restarts_after_an_interruption(interruption) -> None:
@@ -83,7 +85,7 @@ def test_each_failed_handover_increases_the_delay_up_to_a_limit() -> None:
         pauses.append(pause_s)
         policy.failed()
 
-    assert [LOST_PAUSE_S, 20, 80, 320, PAUSE_MAX_S, PAUSE_MAX_S] == pauses
+    assert [FAILURE_PAUSE_S, 20, 80, 320, PAUSE_MAX_S, PAUSE_MAX_S] == pauses
 
 
 def test_the_delay_grows_if_the_preferred_member_keeps_giving_up_leadership() -> None:
@@ -98,14 +100,14 @@ def test_the_delay_grows_if_the_preferred_member_keeps_giving_up_leadership() ->
         now_s += pause_s
         pauses.append(pause_s)
 
-    assert [LOST_PAUSE_S, 20, 80, 320, PAUSE_MAX_S] == pauses
+    assert [FAILURE_PAUSE_S, 20, 80, 320, PAUSE_MAX_S] == pauses
 
 
 def test_every_member_counts_how_often_the_preferred_member_lost_leadership() -> None:
     policy = HandoverPolicy("n0")
     for start_s in (0, 10):
         policy.update(FOLLOWS, start_s)
-        policy.update(Observation(leader="n2", leads=False, in_step=False), start_s + 5)
+        policy.update(Observation(leader="n2", leads=False, can_take_over=False), start_s + 5)
 
     assert 20 == waits(policy, LEADS, 30)
 
@@ -117,10 +119,12 @@ def test_an_election_won_by_the_preferred_member_is_not_counted_as_a_loss() -> N
         policy.update(NO_LEADER, now_s + 0.5)
     policy.update(FOLLOWS, 10)
 
-    assert LOST_PAUSE_S == waits(policy, LEADS, 11)
+    assert FAILURE_PAUSE_S == waits(policy, LEADS, 11)
 
 
-@pytest.mark.parametrize("led_s, pause_s", [(STEADY_S - 1, 80), (STEADY_S, LOST_PAUSE_S)])
+@pytest.mark.parametrize(
+    "led_s, pause_s", [(BACKOFF_RESET_S - 1, 80), (BACKOFF_RESET_S, FAILURE_PAUSE_S)]
+)
 def test_stable_leadership_resets_the_handover_delay(led_s, pause_s) -> None:
     policy = HandoverPolicy("n0", failures=2)
     policy.update(FOLLOWS, 1000)
@@ -185,7 +189,7 @@ def figures(*, links: Any = None, **raft: Any) -> LedgerStatistics:
     ],
 )
 def test_readiness_to_take_over_is_derived_from_ledger_statistics(seen, expected) -> None:
-    assert expected == in_step(seen, "n0", silence_ticks_max=25)
+    assert expected == can_take_over(seen, "n0", silence_ticks_max=25)
 
 
 # --- the actor -----------------------------------------------------------------------------------
@@ -259,7 +263,7 @@ async def test_handovers_to_a_member_that_does_not_take_over_back_off(
     await member.lives(3600)
     times = [at_s for _, at_s in member.transfers]
     pauses = [deferred - sooner for sooner, deferred in pairwise(times)]
-    expected = [LOST_PAUSE_S, 20, 80, 320, *[PAUSE_MAX_S] * 5]
+    expected = [FAILURE_PAUSE_S, 20, 80, 320, *[PAUSE_MAX_S] * 5]
 
     assert len(expected) == len(pauses)
     assert all(wanted <= got <= wanted + 1 for wanted, got in zip(expected, pauses, strict=True))
@@ -271,12 +275,12 @@ async def test_leadership_lost_between_two_checks_is_counted(autojump_clock) -> 
         nursery.start_soon(member.lives, 60)
         await trio.sleep(INITIAL_PAUSE_S + 0.6)
         member.become("n1")  # n0 was briefly the leader.
-        await trio.sleep(LOST_PAUSE_S + 1.1)
+        await trio.sleep(FAILURE_PAUSE_S + 1.1)
         member.become("n0")  # An operator, for example, does this between two checks.
         member.become("n1")
 
     first, second, third = (at_s for _, at_s in member.transfers)
-    assert LOST_PAUSE_S <= second - first <= LOST_PAUSE_S + 2
+    assert FAILURE_PAUSE_S <= second - first <= FAILURE_PAUSE_S + 2
     assert 20 <= third - second <= 28
 
 
@@ -299,7 +303,7 @@ async def test_the_preferred_member_eventually_becomes_the_leader(tmp_path) -> N
 async def test_leadership_returns_to_the_preferred_member_after_an_outage(
     tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr("dledger_py.broker.leadership.preferred_leader.LOST_PAUSE_S", 0.5)
+    monkeypatch.setattr("dledger_py.broker.leadership.preferred_leader.FAILURE_PAUSE_S", 0.5)
     async with brokers(tmp_path, 3, preferred_leader="n1") as group:
         await group.start()
         await group.wait_until(lambda: group.members["n1"].leads)

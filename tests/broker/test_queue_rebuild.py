@@ -145,7 +145,7 @@ def test_rebuilt_queues_have_the_same_offsets(tmp_path_factory, steps, kept) -> 
     rebuild_queues(again, machine, lambda: log[kept:])
 
     for topic in machine.topics.names():
-        for queue_id in machine.queues.written(topic):
+        for queue_id in machine.queues.queue_ids(topic):
             first = firsts.get((topic, queue_id))
             reached = machine.queues.next_offset(topic, queue_id)
             first = reached if first is None else first
@@ -192,7 +192,7 @@ def test_a_rebuild_indexes_moved_messages_and_skips_declined_ones(
     again = ConsumeQueues.create(folder / "again")
     rebuild_queues(again, restored, lambda: log[kept:])
 
-    for queue_id in machine.queues.written("a"):
+    for queue_id in machine.queues.queue_ids("a"):
         reached = machine.queues.next_offset("a", queue_id)
         first = again.min_offset("a", queue_id)
         assert reached == again.next_offset("a", queue_id)
@@ -242,7 +242,7 @@ def test_a_rebuild_indexes_redelivered_messages_and_skips_declined_ones(
     again = ConsumeQueues.create(folder / "again")
     rebuild_queues(again, restored, lambda: log[kept:])
 
-    for queue_id in machine.queues.written("a"):
+    for queue_id in machine.queues.queue_ids("a"):
         reached = machine.queues.next_offset("a", queue_id)
         first = again.min_offset("a", queue_id)
         assert reached == again.next_offset("a", queue_id)

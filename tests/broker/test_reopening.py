@@ -96,7 +96,7 @@ class Nodes:
 async def test_a_member_with_a_corrupt_log_repairs_it_and_serves_all_messages(
     tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(scrubber, "PASS_S", 0.0)
+    monkeypatch.setattr(scrubber, "PASS_INTERVAL_S", 0.0)
     async with brokers(tmp_path, 3) as group:
         nodes = Nodes(group)
         victim = await _start_and_store(nodes)
@@ -203,7 +203,7 @@ async def test_infrequent_repairs_do_not_stop_the_process(autojump_clock) -> Non
 
     class Slow(FailingNode):
         async def run(self, task_status) -> None:
-            await trio.sleep(node.REOPENINGS_S / node.REOPENINGS_MAX + 1)
+            await trio.sleep(node.REOPENING_WINDOW_S / node.REOPENINGS_MAX + 1)
             await super().run(task_status)
 
     def make():

@@ -427,7 +427,7 @@ def test_a_clone_replaces_existing_offsets(harness) -> None:
 
 
 def test_cloning_many_offsets_is_split_into_entries_that_fit_the_log(harness, monkeypatch) -> None:
-    monkeypatch.setattr("dledger_py.broker.admin.resets.COPIED_MAX", 1)
+    monkeypatch.setattr("dledger_py.broker.admin.resets.OFFSETS_PER_ENTRY_MAX", 1)
     for queue_id in (0, 1):
         harness.ask(commit(queue_id + 5, queue_id=queue_id))
     before = harness.ledger.entries

@@ -11,7 +11,7 @@ from dledger_py.broker.retention import retention
 from dledger_py.broker.retention.retention import (
     Retention,
     RetentionLimits,
-    choose,
+    choose_trim_point,
     last_safe_boundary,
 )
 from dledger_py.broker.retention.unread_losses import UnreadLosses
@@ -47,13 +47,15 @@ STAMPS = {10: 1 * HOUR_MS, 20: 2 * HOUR_MS, 30: 3 * HOUR_MS}
     ],
 )
 def test_retention_selects_segments_over_the_age_or_size_limit(limits, index):
-    chosen = choose(BOUNDARIES, 3500, STAMPS, limits, 4 * HOUR_MS)
+    chosen = choose_trim_point(BOUNDARIES, 3500, STAMPS, limits, 4 * HOUR_MS)
 
     assert index == (chosen and chosen.index)
 
 
 def test_a_segment_without_a_known_timestamp_does_not_expire():
-    chosen = choose(BOUNDARIES, 3500, {10: 0}, RetentionLimits(age_ms=1, bytes=0), 4 * HOUR_MS)
+    chosen = choose_trim_point(
+        BOUNDARIES, 3500, {10: 0}, RetentionLimits(age_ms=1, bytes=0), 4 * HOUR_MS
+    )
 
     assert chosen == BOUNDARIES[0]
 
@@ -70,7 +72,7 @@ def test_wrong_timestamps_neither_expire_new_files_nor_keep_old_ones(stamps_h, i
     stamps = {10 * number: hours * HOUR_MS for number, hours in enumerate(stamps_h, 1)}
     limits = RetentionLimits(age_ms=2 * HOUR_MS, bytes=0)
 
-    chosen = choose(BOUNDARIES, 3500, stamps, limits, 4 * HOUR_MS)
+    chosen = choose_trim_point(BOUNDARIES, 3500, stamps, limits, 4 * HOUR_MS)
 
     assert index == (chosen and chosen.index)
 
@@ -165,7 +167,7 @@ async def test_a_lagging_member_is_waited_for_and_eventually_ignored(monkeypatch
     assert [10] == [command.index for command in fakes.proposed]
     assert "retention.waits_for_a_member" in capsys.readouterr().out
 
-    monkeypatch.setattr(retention, "HELD_BYTES_MAX", 2999)
+    monkeypatch.setattr(retention, "LAGGING_MEMBER_BYTES_MAX", 2999)
     await fakes.make(RetentionLimits(age_ms=0, bytes=100)).check()
     assert [10, 30] == [command.index for command in fakes.proposed]
     assert "retention.passed_a_member" in capsys.readouterr().out

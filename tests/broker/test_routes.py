@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dledger_py.broker.admin.unsupported import UNSUPPORTED, with_refusals
+from dledger_py.broker.admin.unsupported import UNSUPPORTED, with_unsupported_routes
 from dledger_py.broker.app import Broker
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.remoting.wire.frame import Framer, encode_request
@@ -66,4 +66,4 @@ def test_every_rocketmq_broker_request_is_supported_or_rejected_by_name(broker) 
 
 def test_a_supported_code_cannot_be_listed_as_unsupported(broker) -> None:
     with pytest.raises(TypeError, match="513"):
-        with_refusals(broker.context.routes)
+        with_unsupported_routes(broker.context.routes)

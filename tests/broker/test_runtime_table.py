@@ -69,7 +69,7 @@ def test_disk_space_reserved_for_root_counts_as_used(monkeypatch) -> None:
     """The disk has a size of 100, with 60 used and 20 more available to the broker."""
     usage = shutil._ntuple_diskusage(total=100, used=60, free=20)
 
-    assert "0.7500" == runtime_table.used_text(usage)
+    assert "0.7500" == runtime_table.format_disk_usage(usage)
 
 
 def test_durations_are_collected_for_one_minute_and_reported_during_the_next() -> None:

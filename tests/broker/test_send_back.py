@@ -187,7 +187,7 @@ def test_all_queues_of_the_retry_topic_are_used(harness) -> None:
         send_back(harness, record)
     advance_clock(harness, 10_000)
 
-    assert (0, 1, 2, 3) == harness.machine.queues.written(RETRY)
+    assert (0, 1, 2, 3) == harness.machine.queues.queue_ids(RETRY)
 
 
 def test_a_retry_topic_may_have_fewer_queues_than_the_group_setting(harness) -> None:

@@ -4,7 +4,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.broker.clients import shared_table
-from dledger_py.broker.clients.client_table import RETURN_MS, SILENCE_MS
+from dledger_py.broker.clients.client_table import HEARTBEAT_TIMEOUT_MS, RECONNECT_GRACE_MS
 from dledger_py.broker.clients.shared_table import ClientIdentity, SharedTable
 from dledger_py.remoting.commands.shared_clients import Presence, SharedClient
 
@@ -19,7 +19,7 @@ def report(presence: Presence, connection: str = "old", *, age_ms: int = 0) -> S
         presence=presence,
         connection=connection,
         age_ms=age_ms,
-        left_ms=SILENCE_MS,
+        left_ms=HEARTBEAT_TIMEOUT_MS,
     )
 
 
@@ -56,7 +56,7 @@ def test_clients_of_another_member_are_shared_only_after_it_is_lost() -> None:
 
     assert () == before.clients
     assert (UNCERTAIN, 3000) == (passed_on.presence, passed_on.age_ms)
-    assert RETURN_MS - 2000 == passed_on.left_ms
+    assert RECONNECT_GRACE_MS - 2000 == passed_on.left_ms
 
 
 def test_an_uncertain_client_expires_if_it_does_not_return() -> None:
@@ -64,8 +64,8 @@ def test_an_uncertain_client_expires_if_it_does_not_return() -> None:
     table.merge(report(CONNECTED), "n1", NOW_MS)
     table.lost("n1", NOW_MS)
 
-    assert [] == table.expire(NOW_MS + RETURN_MS - 1)
-    assert ["c1"] == [entry.client.client_id for entry in table.expire(NOW_MS + RETURN_MS)]
+    assert [] == table.expire(NOW_MS + RECONNECT_GRACE_MS - 1)
+    assert ["c1"] == [entry.client.client_id for entry in table.expire(NOW_MS + RECONNECT_GRACE_MS)]
     assert table.get(IDENTITY) is None
 
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dledger_py.broker import client_listener
-from dledger_py.broker.consume.lost_pulls import OTHER_CONSUMER
+from dledger_py.broker.consume.lost_pulls import PLACEHOLDER_CONSUMER_ID
 from dledger_py.broker.produce import deduplication_loader
 from dledger_py.broker.settings.config import BrokerConfig, GroupSettings
 from dledger_py.client.errors import ResponseError
@@ -55,7 +55,7 @@ HELD_PULL = PullMessage(
 
 @pytest.fixture(autouse=True)
 def short_steps(monkeypatch) -> None:
-    monkeypatch.setattr(client_listener, "STEP_S", 0.01)
+    monkeypatch.setattr(client_listener, "DRAIN_STEP_S", 0.01)
 
 
 @asynccontextmanager
@@ -309,7 +309,7 @@ async def test_a_consumer_that_may_have_lost_pulls_is_made_to_rebalance(
                 await client.call(QueryConsumerOffset(**QUEUE))
             await client.call(UpdateConsumerOffset(**QUEUE, commit_offset=1))
             lists = [decode_body(ConsumerIds, (await client.call(CONSUMER_IDS)).body)]
-            while restarts and lists[-1].consumer_id_list != (OTHER_CONSUMER,):
+            while restarts and lists[-1].consumer_id_list != (PLACEHOLDER_CONSUMER_ID,):
                 await client.receive()  # On a slow machine, a later attempt is needed.
                 lists.append(decode_body(ConsumerIds, (await client.call(CONSUMER_IDS)).body))
             other_ids = decode_body(ConsumerIds, (await other.call(CONSUMER_IDS)).body)
@@ -351,7 +351,7 @@ async def test_a_go_consumer_is_not_notified_after_a_planned_shutdown(tmp_path) 
 async def test_a_stopping_member_rejects_the_next_pull_and_resets_the_connection(
     tmp_path, monkeypatch, language, version, code
 ) -> None:
-    monkeypatch.setattr(client_listener, "STEP_S", PATIENCE_S)
+    monkeypatch.setattr(client_listener, "DRAIN_STEP_S", PATIENCE_S)
     async with stable_group(tmp_path, 1) as group:
         member = await group.wait_leader()
         async with raw_client(member, language, version) as client:
@@ -373,7 +373,7 @@ async def test_a_stopping_member_rejects_the_next_pull_and_resets_the_connection
 async def test_a_member_isolated_from_its_group_disconnects_its_clients(
     tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(client_listener, "ISOLATED_S", (1,))
+    monkeypatch.setattr(client_listener, "ISOLATION_DRAIN_TIMES_S", (1,))
     async with brokers(tmp_path, 3, stable_address=STABLE, drain_ms=0, join_wait_ms=0) as group:
         group.ledger_settings["election_timeout_ms"] = 200
         await group.start("n0")
@@ -446,7 +446,7 @@ async def test_a_successor_loads_its_deduplication_cache_before_it_leads(tmp_pat
 
 
 async def test_a_prepared_member_drops_its_cache_if_no_handover_follows(tmp_path, monkeypatch):
-    monkeypatch.setattr(deduplication_loader, "PREPARED_S", 0.05)
+    monkeypatch.setattr(deduplication_loader, "PREPARE_TIMEOUT_S", 0.05)
     async with stable_group(tmp_path) as group:
         follower, _ = await group.wait_followers()
         async with dial(follower) as leader:

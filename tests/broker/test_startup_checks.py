@@ -14,7 +14,7 @@ from dledger_py.actors import FailStop
 from dledger_py.broker.node import serve
 from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.broker.settings.start_checks import check_start
-from dledger_py.cluster.ports import VIP_BELOW, PortReservations
+from dledger_py.cluster.ports import VIP_PORT_OFFSET, PortReservations
 from dledger_py.storage import RealFiles
 
 NOT_HERE = "198.51.100.1"  # This address is reserved for documentation.
@@ -24,7 +24,7 @@ NOT_HERE = "198.51.100.1"  # This address is reserved for documentation.
 def taken() -> Iterator[int]:
     """Yield a port that this process listens on. That port plus two remains free."""
     with closing(PortReservations()) as ports:
-        port = ports.take_any_with_vip() - VIP_BELOW
+        port = ports.take_any_with_vip() - VIP_PORT_OFFSET
         with socket.create_server(("127.0.0.1", port)):
             yield port
 

@@ -23,7 +23,7 @@ from dledger_py.broker import formats
 from dledger_py.broker.formats import UNIT, queue_file_name
 from dledger_py.broker.store.checkpoints import CannotResume, OffsetRange, QueueCheckpoint
 from dledger_py.broker.store.consume_queues import ConsumeQueues
-from dledger_py.broker.store.queue_files import ASIDE, QueueFiles
+from dledger_py.broker.store.queue_files import ASIDE_DIRECTORY, QueueFiles
 
 Key = tuple[str, int]
 
@@ -444,7 +444,7 @@ def test_a_topic_deleted_after_the_checkpoint_is_restored(
     after = life.reborn(ConsumeQueues.open(directory, saved.reached, below=saved.below), saved)
 
     after.check()
-    assert not (directory / ASIDE).exists()
+    assert not (directory / ASIDE_DIRECTORY).exists()
     after.replay(saved)
     after.check()
     assert life.model == after.model
@@ -469,7 +469,7 @@ def test_a_snapshot_restores_the_latest_earlier_incarnation_of_a_topic(
 def test_topics_set_aside_are_removed_when_no_snapshot_needs_them(
     tmp_path: Path, life: ModelledQueues
 ) -> None:
-    aside = tmp_path / "life" / "q" / ASIDE
+    aside = tmp_path / "life" / "q" / ASIDE_DIRECTORY
     life.index("orders", 0, 6)
     life.index("bills", 0, 6)
     finish(life.queues, life.queues.checkpoint())
@@ -626,7 +626,7 @@ def test_queues_that_cannot_resume_can_be_rebuilt(tmp_path: Path, life: Modelled
     queues.index("orders", 0, 0, units([1] * 5))
     assert units([1] * 5) == queues.range("orders", 0, 0, 9)
     queues.drop("orders")
-    assert not (directory / ASIDE).exists()
+    assert not (directory / ASIDE_DIRECTORY).exists()
 
 
 def test_the_open_file_limit_also_applies_after_a_restart(

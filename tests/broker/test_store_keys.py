@@ -16,13 +16,13 @@ from dledger_py.broker.state.commands.transactions import (
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.store import key_files
 from dledger_py.broker.store.key_files import (
-    DamagedFile,
+    CorruptKeyFile,
     KeyFile,
     candidate_ranges_in_file,
     write_key_file,
 )
 from dledger_py.broker.store.key_ranges import (
-    STAMP_SLACK_MS,
+    TIMESTAMP_TOLERANCE_MS,
     KeyRange,
     find_hash,
     hash_of,
@@ -150,7 +150,7 @@ def key_range(first: int, last: int, *keys: str, ms: int = NOW_MS) -> KeyRange:
 
 
 def test_a_key_file_lists_candidate_ranges_newest_first(tmp_path) -> None:
-    late_ms = NOW_MS + 3 * STAMP_SLACK_MS
+    late_ms = NOW_MS + 3 * TIMESTAMP_TOLERANCE_MS
     file = write_key_file(
         tmp_path,
         [
@@ -168,9 +168,9 @@ def test_a_key_file_lists_candidate_ranges_newest_first(tmp_path) -> None:
     assert [(5, 6)] == of("b")
     assert [] == of("c")
     assert [(8, 9), (5, 6)] == of("a", end_ms=NOW_MS)
-    assert [(10, 11), (8, 9), (5, 6)] == of("a", begin_ms=NOW_MS + STAMP_SLACK_MS)
-    assert [(10, 11)] == of("a", begin_ms=NOW_MS + STAMP_SLACK_MS + 1)
-    assert [] == of("a", begin_ms=late_ms + STAMP_SLACK_MS + 1)
+    assert [(10, 11), (8, 9), (5, 6)] == of("a", begin_ms=NOW_MS + TIMESTAMP_TOLERANCE_MS)
+    assert [(10, 11)] == of("a", begin_ms=NOW_MS + TIMESTAMP_TOLERANCE_MS + 1)
+    assert [] == of("a", begin_ms=late_ms + TIMESTAMP_TOLERANCE_MS + 1)
     assert [file] == key_files.key_files(tmp_path)
 
 
@@ -212,18 +212,18 @@ def test_a_changed_byte_is_detected(tmp_path, at) -> None:
     raw[at] ^= 1
     file.path.write_bytes(raw)
 
-    with pytest.raises(DamagedFile):
+    with pytest.raises(CorruptKeyFile):
         candidate_ranges_in_file(
             file if at in (64, -1) else reopened(tmp_path, file), hash_of("a"), *FOR_EVER
         )
 
 
 def reopened(folder, file: KeyFile) -> KeyFile:
-    """Open the file as startup does. Raise `DamagedFile` if startup would remove it."""
+    """Open the file as startup does. Raise `CorruptKeyFile` if startup would remove it."""
     found = key_files.key_files(folder)
     if not found:
         assert not file.path.exists()
-        raise DamagedFile
+        raise CorruptKeyFile
     return found[0]
 
 

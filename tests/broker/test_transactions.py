@@ -219,7 +219,7 @@ def test_a_delay_is_measured_from_the_commit(
     harness.ask(verdict(reply))
     due_ms = harness.now_ms + after_ms
     if queue_id is None:
-        (queue_id,) = harness.machine.queues.written(topic_name)
+        (queue_id,) = harness.machine.queues.queue_ids(topic_name)
     units = harness.queues.range(topic_name, queue_id, 0, 1)
     before = stored(harness)
     harness.deliveries.role_changed()

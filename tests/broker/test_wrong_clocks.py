@@ -27,9 +27,9 @@ class SkewedHost(RealHost):
 
 @pytest.fixture(autouse=True)
 def quick_rounds(monkeypatch):
-    monkeypatch.setattr(clock_monitor, "ROUND_S", 0.02)
+    monkeypatch.setattr(clock_monitor, "ROUND_INTERVAL_S", 0.02)
     monkeypatch.setattr(monitor, "CHECK_INTERVAL_S", 0.02)
-    monkeypatch.setattr(group_clock, "GROUP_PATIENCE_MS", 100)
+    monkeypatch.setattr(group_clock, "GROUP_STEP_DELAY_MS", 100)
 
 
 def give_hosts(group):

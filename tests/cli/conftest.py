@@ -16,7 +16,7 @@ from tests.admin.fake_cluster import FakeCluster, fake_cluster
 
 
 @frozen
-class Ended:
+class CommandResult:
     """The exit code and output of a command."""
 
     code: int
@@ -24,7 +24,7 @@ class Ended:
     err: str
 
 
-Dledger = Callable[..., Ended]
+Dledger = Callable[..., CommandResult]
 
 
 @pytest.fixture
@@ -41,12 +41,12 @@ def dledger(
     monkeypatch.setattr(sys, "argv", sys.argv)  # Starting a server replaces `sys.argv`.
     assert not sys.stdout.isatty()
 
-    def run(*arguments: str) -> Ended:
+    def run(*arguments: str) -> CommandResult:
         with pytest.raises(SystemExit) as end:
             main(arguments)
         code = end.value.code
         out, err = capsys.readouterr()
-        return Ended(code if isinstance(code, int) else 0, out, err)
+        return CommandResult(code if isinstance(code, int) else 0, out, err)
 
     return run
 

@@ -14,7 +14,7 @@ import pytest
 
 from dledger_py.cluster.processes import ProcessId
 from dledger_py.cluster.state import read_state
-from tests.cli.conftest import Dledger, Ended
+from tests.cli.conftest import CommandResult, Dledger
 from tests.dev.running import wait_page
 
 pytestmark = pytest.mark.e2e
@@ -23,12 +23,12 @@ DLEDGER = [sys.executable, "-m", "dledger_py.cli"]
 TIMEOUT_S = 120
 
 
-def in_shell(*arguments: str) -> Ended:
+def in_shell(*arguments: str) -> CommandResult:
     """Run `dledger` in a separate process, which a detached cluster outlives."""
     ended = subprocess.run(
         [*DLEDGER, *arguments], capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )
-    return Ended(ended.returncode, ended.stdout, ended.stderr)
+    return CommandResult(ended.returncode, ended.stdout, ended.stderr)
 
 
 def processes(directory: Path) -> list[ProcessId]:

@@ -73,7 +73,7 @@ async def locking(
             yield locks, mq
 
 
-async def nothing_comes(messages: Consumer) -> bool:
+async def receives_nothing(messages: Consumer) -> bool:
     with anyio.move_on_after(0.03) as scope:
         (await anext(messages)).nack(retry_after=3600)
     return scope.cancelled_caught

@@ -79,7 +79,7 @@ class FakeServer:
         while not condition():
             await self._news.wait()
 
-    def tell_news(self) -> None:
+    def notify_waiters(self) -> None:
         self._news.set()
         self._news = anyio.Event()
 
@@ -109,7 +109,7 @@ class FakeServer:
                 while True:
                     data = await stream.receive()
                     answers = [self._answer(peer, frame) for frame in framer.feed(data)]
-                    self.tell_news()
+                    self.notify_waiters()
                     if out := b"".join(filter(None, answers)):
                         await peer.send(out)
         except (anyio.EndOfStream, anyio.BrokenResourceError, anyio.ClosedResourceError) as end:
@@ -117,7 +117,7 @@ class FakeServer:
         finally:
             self.peers.remove(peer)
             self.gone(peer)
-            self.tell_news()
+            self.notify_waiters()
 
     def gone(self, peer: Peer) -> None:
         """Handle the end of *peer*'s connection."""

@@ -17,7 +17,7 @@ SEND_BACK = 36
 
 @pytest.fixture(autouse=True)
 def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(assignment, "UNBALANCED_S", 0.01)
+    monkeypatch.setattr(assignment, "REBALANCE_RETRY_S", 0.01)
     monkeypatch.setattr(retry, "REDELIVERY_BACK_OFF", BackOff(0.001, 0.01))
 
 

@@ -127,7 +127,7 @@ async def test_a_timeout_is_indefinite_and_the_connection_stays_open() -> None:
 async def test_a_connection_to_a_silent_server_is_aborted() -> None:
     """A call with a long timeout, such as a long poll, fails when a shorter call times out."""
     server = make_server()
-    connection_module.SILENT_S, before = 0.05, connection_module.SILENT_S
+    connection_module.SILENCE_TIMEOUT_S, before = 0.05, connection_module.SILENCE_TIMEOUT_S
     try:
         async with running(server):
             async with (
@@ -145,7 +145,7 @@ async def test_a_connection_to_a_silent_server_is_aborted() -> None:
                 await connection.wait_closed()
             await server.wait_for(lambda: server.ends == [anyio.BrokenResourceError])
     finally:
-        connection_module.SILENT_S = before
+        connection_module.SILENCE_TIMEOUT_S = before
 
 
 @on_both_loops
@@ -176,7 +176,7 @@ async def test_an_aborted_connection_is_reset_and_a_closed_connection_is_not() -
 @on_both_loops
 async def test_a_connection_is_not_aborted_while_other_calls_get_responses() -> None:
     server = make_server()
-    connection_module.SILENT_S, before = 0.05, connection_module.SILENT_S
+    connection_module.SILENCE_TIMEOUT_S, before = 0.05, connection_module.SILENCE_TIMEOUT_S
     try:
         async with (
             running(server),
@@ -195,7 +195,7 @@ async def test_a_connection_is_not_aborted_while_other_calls_get_responses() -> 
 
             assert not connection.closed
     finally:
-        connection_module.SILENT_S = before
+        connection_module.SILENCE_TIMEOUT_S = before
 
 
 @on_both_loops

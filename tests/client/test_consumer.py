@@ -35,7 +35,7 @@ from tests.client.fake_servers import Peer, on_both_loops, running
 @pytest.fixture(autouse=True)
 def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the pauses, which would otherwise take seconds."""
-    monkeypatch.setattr(assignment, "UNBALANCED_S", 0.01)
+    monkeypatch.setattr(assignment, "REBALANCE_RETRY_S", 0.01)
     monkeypatch.setattr(retry, "REDELIVERY_BACK_OFF", BackOff(0.001, 0.01))
     monkeypatch.setattr(retry, "CONSUME_BACK_OFF", BackOff(0.001, 0.01))
 
@@ -414,7 +414,7 @@ async def test_a_client_cancelled_with_its_consumer_still_commits() -> None:
 async def test_offsets_are_committed_while_consuming() -> None:
     async with connected() as (cluster, mq):
         fill(cluster, 3)
-        assignment.COMMIT_S, before = 0.01, assignment.COMMIT_S
+        assignment.COMMIT_INTERVAL_S, before = 0.01, assignment.COMMIT_INTERVAL_S
         try:
             async with mq.consumer("g", "t", from_="first") as messages:
                 await take(messages, 2)
@@ -423,7 +423,7 @@ async def test_offsets_are_committed_while_consuming() -> None:
 
                 assert cluster.broker.requests_of(COMMIT)
         finally:
-            assignment.COMMIT_S = before
+            assignment.COMMIT_INTERVAL_S = before
 
 
 @on_both_loops

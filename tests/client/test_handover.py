@@ -8,7 +8,7 @@ from dledger_py.client.consume import assignment, handover
 from dledger_py.client.consume.handover import lock_group
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import COMMIT, MEMBERS, NOTIFY, FakeBroker, connected
-from tests.client.fake_locks import Locks, locking, nothing_comes
+from tests.client.fake_locks import Locks, locking, receives_nothing
 from tests.client.fake_servers import Peer, on_both_loops, running
 
 SEND_BACK = 36
@@ -16,7 +16,7 @@ SEND_BACK = 36
 
 @pytest.fixture(autouse=True)
 def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(assignment, "UNBALANCED_S", 0.01)
+    monkeypatch.setattr(assignment, "REBALANCE_RETRY_S", 0.01)
     monkeypatch.setattr(handover, "FIRST_PAUSE_S", 0.001)
 
 
@@ -39,8 +39,8 @@ async def test_a_new_consumer_reads_a_queue_after_its_last_offset_is_committed()
                 await broker.wait_for(lambda: len(broker.groups["g"]) == 2)
                 await tell_members(locks)
                 await broker.wait_for(lambda: bool(broker.requests_of(COMMIT)))
-                assert await nothing_comes(new)
-                assert await nothing_comes(old)
+                assert await receives_nothing(new)
+                assert await receives_nothing(old)
 
                 in_work.ack()
                 assert (await anext(new)).queue_offset == 2

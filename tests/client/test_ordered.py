@@ -9,7 +9,7 @@ from dledger_py.client.transport import retry
 from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import NOTIFY, PULL
-from tests.client.fake_locks import LOCK, locking, nothing_comes, place
+from tests.client.fake_locks import LOCK, locking, place, receives_nothing
 from tests.client.fake_servers import Peer, on_both_loops
 
 SEND_BACK = 36
@@ -17,7 +17,7 @@ SEND_BACK = 36
 
 @pytest.fixture(autouse=True)
 def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(assignment, "UNBALANCED_S", 0.01)
+    monkeypatch.setattr(assignment, "REBALANCE_RETRY_S", 0.01)
     monkeypatch.setattr(queue_reader, "LOCKED_PAUSE_S", 0.01)
     monkeypatch.setattr(retry, "REDELIVERY_BACK_OFF", BackOff(0.001, 0.01))
     monkeypatch.setattr(retry, "CONSUME_BACK_OFF", BackOff(0.001, 0.01))
@@ -29,7 +29,7 @@ async def test_the_next_message_is_delivered_after_the_previous_one_is_acknowled
         async with mq.consumer("g", "t", from_="first", ordered=True) as messages:
             first = sorted([await anext(messages), await anext(messages)], key=place)
             assert [place(message) for message in first] == [(0, 0), (1, 0)]
-            assert await nothing_comes(messages)
+            assert await receives_nothing(messages)
 
             first[1].ack()
             assert place(await anext(messages)) == (1, 1)
@@ -115,7 +115,7 @@ async def test_a_reassigned_queue_is_unlocked_after_its_last_message() -> None:
             (kept,) = [queue.queue_id for queue in one.queues if queue.topic == "t"]
             moved = 1 - kept
             assert locks.of(mq1) == [0, 1]
-            assert await nothing_comes(two)
+            assert await receives_nothing(two)
 
             first[moved].ack()
             # The first consumer's progress was committed.
@@ -135,7 +135,7 @@ async def test_a_consumer_without_the_lock_delivers_and_commits_nothing() -> Non
             kept._until[first.queue] = anyio.current_time()  # The lock expires.
             locks.owners["t", 0] = "another client"
             first.ack()
-            assert await nothing_comes(messages)
+            assert await receives_nothing(messages)
             await messages._assignment._commit(messages._assignment._readers.values())
             assert ("g", "t", 0) not in locks.cluster.store.committed
 

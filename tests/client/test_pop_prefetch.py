@@ -44,7 +44,7 @@ class Broker:
         self.takes_zero_for_now = True
         self._stamps = count(1)
 
-    async def once(self, queue, pop, _timeout_s, _accepted):
+    async def request_once(self, queue, pop, _timeout_s, _accepted):
         await trio.sleep(LATENCY_S)
         born_ms = pop.born_time or (EPOCH_MS if self.takes_zero_for_now else 0)
         deadline = trio.current_time() + (born_ms + pop.poll_time - EPOCH_MS) / 1000
@@ -119,7 +119,7 @@ async def client(broker: Broker, *, clock_error_s: float = 0):
 
     async with open_tasks() as tasks:
         services = SimpleNamespace(
-            asker=broker,
+            requester=broker,
             tasks=tasks,
             pool=SimpleNamespace(watch=None),
             routes=SimpleNamespace(get=route),

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.client.consume.rebalance import allocate_evenly, change
+from dledger_py.client.consume.rebalance import allocate_evenly, diff_assignment
 from dledger_py.client.queues import Queue
 
 
@@ -78,7 +78,7 @@ def test_every_queue_has_exactly_one_consumer_regardless_of_input_order(
 def test_a_change_lists_lost_and_gained_queues() -> None:
     q0, q1, q2 = queues_of(3)
 
-    found = change([q0, q1], [q2, q1])
+    found = diff_assignment([q0, q1], [q2, q1])
 
     assert (found.lost, found.gained) == ((q0,), (q2,))
-    assert not change([q0, q1], [q1, q0])
+    assert not diff_assignment([q0, q1], [q1, q0])

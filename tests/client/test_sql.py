@@ -17,7 +17,7 @@ WRONG = "parse the consumer's subscription failed: line 1, column 9: a number is
 
 @pytest.fixture(autouse=True)
 def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(assignment, "UNBALANCED_S", 0.01)
+    monkeypatch.setattr(assignment, "REBALANCE_RETRY_S", 0.01)
 
 
 @on_both_loops

@@ -56,9 +56,9 @@ async def test_an_idle_producer_reconnects_even_if_its_heartbeat_was_pending():
 
 
 async def test_an_idle_producer_disconnects_from_an_unresponsive_member(monkeypatch):
-    monkeypatch.setattr(stable_addresses, "PROBE_S", 0.02)
-    monkeypatch.setattr(stable_addresses, "SILENT_S", 0.02)
-    monkeypatch.setattr(connection_module, "SILENT_S", 0.02)
+    monkeypatch.setattr(stable_addresses, "PROBE_INTERVAL_S", 0.02)
+    monkeypatch.setattr(stable_addresses, "SILENCE_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(connection_module, "SILENCE_TIMEOUT_S", 0.02)
     async with open_cluster() as cluster:
         cluster.broker.handlers[PROBE] = lambda peer, frame: None
         async with connect_idle_producer(cluster):
@@ -91,8 +91,8 @@ async def test_a_consumer_moves_to_a_new_connection_when_the_old_one_is_about_to
 
 
 async def test_a_server_that_hangs_just_after_a_response_is_abandoned(monkeypatch):
-    monkeypatch.setattr(connection_module, "SILENT_S", 0.02)
-    monkeypatch.setattr(connection_module, "ALIVE_S", 0.0)
+    monkeypatch.setattr(connection_module, "SILENCE_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(connection_module, "LIVENESS_WINDOW_S", 0.0)
     server = FakeServer()
 
     def respond_to_another_call(peer, frame):

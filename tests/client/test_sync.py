@@ -31,7 +31,7 @@ from dledger_py.client.transport import retry
 from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.wire.frame import encode_response
 from tests.client.fake_broker import BEAT, SEND, Cluster, running_cluster
-from tests.client.test_replying import SEND_REPLY
+from tests.client.test_request_reply import SEND_REPLY
 from tests.client.test_transactions import COMMIT, ROLLBACK, TransactionBroker
 
 BACKENDS = pytest.mark.parametrize("backend", ["trio", "asyncio"])
@@ -39,7 +39,7 @@ BACKENDS = pytest.mark.parametrize("backend", ["trio", "asyncio"])
 
 @pytest.fixture(autouse=True)
 def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(assignment, "UNBALANCED_S", 0.01)
+    monkeypatch.setattr(assignment, "REBALANCE_RETRY_S", 0.01)
     monkeypatch.setattr(retry, "REDELIVERY_BACK_OFF", BackOff(0.001, 0.01))
 
 

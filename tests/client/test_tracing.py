@@ -23,7 +23,7 @@ from tests.client.fake_servers import on_both_loops
 
 @pytest.fixture(autouse=True)
 def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(assignment, "UNBALANCED_S", 0.01)
+    monkeypatch.setattr(assignment, "REBALANCE_RETRY_S", 0.01)
 
 
 @asynccontextmanager

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from dledger_py.cluster.errors import PortTaken
-from dledger_py.cluster.ports import PortReservations, holder_of
+from dledger_py.cluster.ports import PortReservations, port_owner
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def test_a_port_in_use_is_explained(reservations: PortReservations) -> None:
 
 
 def test_a_free_port_has_no_holder(reservations: PortReservations) -> None:
-    assert holder_of(reservations.take_any()) is None
+    assert port_owner(reservations.take_any()) is None
 
 
 def test_reserving_several_ports_is_all_or_nothing(reservations: PortReservations) -> None:

@@ -138,7 +138,7 @@ async def test_the_console_waits_for_a_hung_server_only_once(nursery, autojump_c
             await connections.ask("n0", None, b"", 1)
 
     assert 1 == trio.current_time()  # This is virtual time.
-    assert {1: "n1"} == connections.answering([group])[0].broker_addrs
+    assert {1: "n1"} == connections.responsive_members([group])[0].broker_addrs
     pool.resumed.set()
     await trio.sleep(1)
     assert "answer" == await connections.ask("n0", None, b"", 1)

@@ -96,7 +96,7 @@ def check_stream(stream: bytes, options: int) -> None:
         (again,) = Framer().feed(encode_frame(frame))
         assert (frame.opaque, frame.fields, frame.body) == (again.opaque, again.fields, again.body)
         try:
-            if schema.spelling(frame.code):
+            if schema.find_request_variant(frame.code):
                 request = schema.decode_request(frame.code, frame.fields)
                 fields = schema.encode(request, frame.code)
                 assert request == schema.decode_request(frame.code, fields)
@@ -162,7 +162,7 @@ def example(kind):
 def seeds() -> list[bytes]:
     streams = [read(file.read_text()).data for file in sorted(FOLDER.rglob("*.txt"))]
     found = [inputs.join(RAW, b"".join(streams[:3]))]
-    for declared in schema.spellings():
+    for declared in schema.request_variants():
         fields = schema.encode(example(declared.request), declared.code)
         streams.append(encode_frame(Frame(code=declared.code, fields=fields)))
     for stream in streams:

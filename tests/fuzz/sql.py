@@ -13,7 +13,7 @@ from dledger_py.broker.filters.sql import compile_sql
 from tests.broker.test_filters import PROPERTIES, TRUE
 
 GUIDED_BY = ("dledger_py.broker.filters",)
-WORDS = [f" {word} ".encode() for word in sorted(grammar.WORDS)]
+WORDS = [f" {word} ".encode() for word in sorted(grammar.KEYWORDS)]
 WORDS += b"<> >= <= /* */ -- '' 1e308 2147483648 9223372036854775807 NaN Infinity 0x1p3".split()
 
 

@@ -149,7 +149,7 @@ async def test_call_beyond_the_advertised_stream_limit_is_rejected():
 
 
 async def test_burst_of_calls_is_started_in_batches(monkeypatch):
-    monkeypatch.setattr("dledger_py.grpc.server.READING_S", 1e-4)
+    monkeypatch.setattr("dledger_py.grpc.server.READ_SLICE_S", 1e-4)
     first = frame(f.HEADERS, f.END_HEADERS, 1, b"\x83\x84\x5f\x10application/grpc")
     tiny = [frame(f.HEADERS, f.END_HEADERS, n, b"\x83\x84\xbe") for n in range(3, 2000, 2)]
     async with serving() as running:

@@ -99,7 +99,7 @@ async def test_untrusted_repeated_and_malformed_proxy_headers_are_rejected():
 
 
 async def test_slow_proxy_header_is_subject_to_the_handshake_deadline(monkeypatch):
-    monkeypatch.setattr("dledger_py.grpc.server.SWEEP_S", 0.01)
+    monkeypatch.setattr("dledger_py.grpc.server.SWEEP_INTERVAL_S", 0.01)
     async with serving(handshake_timeout_s=0.02) as running:
         with capture_logs() as logs:
             await (await running.connect(v2()[:20])).closed()

@@ -12,7 +12,7 @@ from typing import Any, get_args, get_type_hints
 
 from dledger_py.remoting import commands
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.schema import spelling
+from dledger_py.remoting.wire.schema import find_request_variant
 
 for _module in iter_modules(commands.__path__):
     import_module(f"{commands.__name__}.{_module.name}")  # This declares its header classes.
@@ -86,7 +86,7 @@ def signature(random: Random) -> Question:
 def request(random: Random, code: int, java_types: Mapping[str, str]) -> Question:
     """Generate a request with every field of our header class and of Apache's."""
     fields = {name: _value(random, name, kind) for name, kind in java_types.items()}
-    ours = spelling(code)
+    ours = find_request_variant(code)
     assert ours is not None, f"no header class for {code!r}"
     hints = get_type_hints(ours.request)
     for attribute, name in ours.names.items():

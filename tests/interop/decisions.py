@@ -24,7 +24,7 @@ from decision_differences import Needs, expected_needs
 from programs import BuildFailed, Program
 from scenario import Result
 
-from dledger_py.access.permissions import needs_of
+from dledger_py.access.permissions import required_permissions
 from dledger_py.access.policies import Policies, parse_acl
 from dledger_py.remoting.commands.access import AclInfo
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -139,7 +139,7 @@ def _wrong_needs(apache: Apache, random: Random) -> Iterator[str]:
     for question, answer in zip(questions, apache.ask(questions), strict=True):
         code = RequestCode(question["code"])
         frame = Frame(code=code, fields=question["fields"], body=b64decode(question["body"]))
-        ours, theirs = _needs(needs_of(frame, CLUSTER)), _needs(answer)
+        ours, theirs = _needs(required_permissions(frame, CLUSTER)), _needs(answer)
         if ours != expected_needs(frame, theirs, apache.version):
             wrong[code] = f"{code.name}: we need {ours}, Apache {theirs}: {frame}"
     yield from wrong.values()

@@ -105,7 +105,7 @@ class Check:
             "log": self.folder / "client.log",
         }.items():
             command += [f"--{name}", str(value)]
-        granted = grants.of_check(self.program.name, self.name, self.topic)
+        granted = grants.grants_for_check(self.program.name, self.name, self.topic)
         env = await self.access.admit(self.topic, granted)
         with (self.folder / "stderr.log").open("wb") as stderr:
             process = await trio.lowlevel.open_process(

@@ -11,13 +11,13 @@ NAMESPACES = ("MQ_INST_1", "MQ_INST_2")
 """The namespaces that the checks use: one for Java and ali-ons, and one for Go."""
 
 
-def of_role(role: str, topic: str, group: str) -> Grants:
+def grants_for_role(role: str, topic: str, group: str) -> Grants:
     if role in ("consumer", "replier"):
         return {f"Topic:{topic}": "Sub", f"Group:{group}": "Sub"}
     return {f"Topic:{topic}": "Pub"}
 
 
-def of_check(client: str, check: str, topic: str) -> Grants:
+def grants_for_check(client: str, check: str, topic: str) -> Grants:
     """Return the grants for a check, whose consumer group names start with its topic's name."""
     own_topic, groups = f"Topic:{topic}", f"Group:{topic}-*"
     grants = {own_topic: "Pub Sub", groups: "Sub"}

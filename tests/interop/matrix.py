@@ -50,7 +50,7 @@ class Client:
     lacks: Mapping[str, str] = field(factory=dict)
     remarks: Mapping[str, str] = field(factory=dict)
     """Remarks on unexpected behaviour, keyed by scenario or check."""
-    only_calm: frozenset[str] = frozenset()
+    undisturbed_only: frozenset[str] = frozenset()
     """The scenarios that do not run with a leader kill. `remarks` gives the reason."""
     tracer_follows: bool = True
     """Whether the client's tracing resumes after a leader change."""
@@ -105,7 +105,7 @@ GO = Client(
         " if a connection breaks during a send (`sendAsync` in `producer.go` does not return after"
         " the error).",
     },
-    only_calm=frozenset({REQUEST}),
+    undisturbed_only=frozenset({REQUEST}),
     tracer_follows=False,
 )
 NODE = Client(

@@ -422,7 +422,9 @@ class MQAdminRun:
         for name, value in given.items():
             arguments += [f"--{name}", str(value)]
         command = [*self.java.command(folder), *arguments]
-        env = await self.access.admit(f"shop-{role}", grants.of_role(role, "orders", "shop"))
+        env = await self.access.admit(
+            f"shop-{role}", grants.grants_for_role(role, "orders", "shop")
+        )
         async with _killed_after(command, folder, self.known, env) as process:
             running = Running(f"java {role}", process, folder, self._hear)
             async with trio.open_nursery() as nursery:

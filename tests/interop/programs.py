@@ -68,7 +68,7 @@ class Program:
 
     def tries(self, scenario: str, *, killed: bool) -> bool:
         client = self.client
-        return scenario in client.proven and not (killed and scenario in client.only_calm)
+        return scenario in client.proven and not (killed and scenario in client.undisturbed_only)
 
     @property
     def missing_tools(self) -> list[str]:

@@ -33,7 +33,7 @@ from attrs import evolve
 from features import Check
 from grpc_clients import scenarios as grpc
 from grpc_clients.libraries import LIBRARIES
-from judge import History
+from history_checks import History
 from matrix import CLIENTS, REQUEST, SQL, STEADY, TRANSACTIONS, table
 from mqadmin import STEPS, MQAdminRun
 from mqadmin_access import ACCESS_STEPS

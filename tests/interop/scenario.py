@@ -11,7 +11,7 @@ from pathlib import Path
 import grants
 import trio
 from attrs import define, field, frozen
-from judge import History, conversation_problems, problems, transaction_problems
+from history_checks import History, conversation_problems, problems, transaction_problems
 from operator_calls import ask_consumers, send_one
 from programs import Program
 from security import OPEN, Access
@@ -272,7 +272,7 @@ class Scenario:
         command = [*self.program.command(folder), role]
         for name, value in arguments.items():
             command += [f"--{name}", str(value)]
-        env = await self.access.admit(group, grants.of_role(role, topic, group))
+        env = await self.access.admit(group, grants.grants_for_role(role, topic, group))
         with (folder / "stderr.log").open("wb") as stderr:
             process = await trio.lowlevel.open_process(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, env=env

@@ -29,4 +29,6 @@ def test_exactly_the_untested_features_have_a_reason() -> None:
 
 def test_a_scenario_without_a_leader_kill_has_a_reason() -> None:
     for client in CLIENTS:
-        assert client.only_calm <= SCENARIOS & client.proven & set(client.remarks), client.name
+        assert client.undisturbed_only <= SCENARIOS & client.proven & set(client.remarks), (
+            client.name
+        )

@@ -7,7 +7,7 @@ import trio
 
 from dledger_py.ledger import fetch_server
 from dledger_py.ledger.fetch_client import FetchFailed, open_fetch
-from dledger_py.ledger.fetch_frames import PIECE_MAX_BYTES, decode_refusal
+from dledger_py.ledger.fetch_frames import CHUNK_MAX_BYTES, decode_refusal
 from dledger_py.ledger.fetch_server import FetchRateLimiter
 from dledger_py.ledger.peer_frames import CHANNEL_FETCH, Hello, encode_hello
 from dledger_py.raft.membership import decode
@@ -57,7 +57,7 @@ async def test_committed_log_is_served_exactly_from_any_start_position(open_grou
 
         assert follower.ledger.committed_position >= description.commit_position > 6 * 100_000
         assert wanted == got
-        assert wanted[12345 : 12345 + PIECE_MAX_BYTES] == odd
+        assert wanted[12345 : 12345 + CHUNK_MAX_BYTES] == odd
         assert (0, 0, 0, 0) == (
             description.start_index,
             description.start_position,
@@ -195,7 +195,7 @@ async def test_all_fetchers_share_one_rate_limit(autojump_clock):
 
 
 async def test_idle_fetcher_is_disconnected(open_group, monkeypatch):
-    monkeypatch.setattr(fetch_server, "IDLE_S", 0.01)
+    monkeypatch.setattr(fetch_server, "IDLE_TIMEOUT_S", 0.01)
     async with open_group(2) as group:
         await group.start()
         await group.wait_heard()

@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dledger_py.ledger.fetch_frames import (
-    PIECE_MAX_BYTES,
+    CHUNK_MAX_BYTES,
     REASON_MAX_BYTES,
     DescribeLog,
-    LogDescribed,
-    LogRead,
+    DescribeLogResponse,
     ReadLog,
+    ReadLogResponse,
     ReadSnapshot,
-    SnapshotRead,
+    ReadSnapshotResponse,
     Unavailable,
     decode_fetch_response,
     decode_refusal,
@@ -29,8 +29,12 @@ from dledger_py.ledger.fetch_frames import (
 from dledger_py.ledger.peer_frames import FrameReader, PeerFrameError
 
 NUMBERS = st.integers(0, 2**63 - 1)
-SEVENS = LogDescribed(
-    **{field.name: 7 for field in attrs.fields(LogDescribed) if field.name != "configuration"},
+SEVENS = DescribeLogResponse(
+    **{
+        field.name: 7
+        for field in attrs.fields(DescribeLogResponse)
+        if field.name != "configuration"
+    },
     configuration=b"who",
 )
 
@@ -53,8 +57,8 @@ def test_fetch_request_round_trips(kind, numbers):
 def test_fetch_response_round_trips(number, body):
     answers = [
         attrs.evolve(SEVENS, commit_position=number, configuration=body),
-        LogRead(position=number, raw=body),
-        SnapshotRead(index=number, offset=5, crc=crc32c(body), piece=body),
+        ReadLogResponse(position=number, raw=body),
+        ReadSnapshotResponse(index=number, offset=5, crc=crc32c(body), chunk=body),
         Unavailable(reason=f"number {number}"),
     ]
 
@@ -65,15 +69,17 @@ def test_fetch_response_round_trips(number, body):
 
 
 def test_fetch_frame_encoding_is_stable():
-    piece = b"abc"
+    chunk = b"abc"
     parts = {
         "DescribeLog": encode_request(DescribeLog()),
         "ReadLog": encode_request(ReadLog(position=4096, max_bytes=10)),
         "ReadSnapshot": encode_request(ReadSnapshot(index=9, offset=3, max_bytes=10)),
-        "LogDescribed": b"".join(encode_fetch_response(SEVENS)),
-        "LogRead": b"".join(encode_fetch_response(LogRead(position=1, raw=b"raw"))),
-        "SnapshotRead": b"".join(
-            encode_fetch_response(SnapshotRead(index=9, offset=3, crc=crc32c(piece), piece=piece))
+        "DescribeLogResponse": b"".join(encode_fetch_response(SEVENS)),
+        "ReadLogResponse": b"".join(encode_fetch_response(ReadLogResponse(position=1, raw=b"raw"))),
+        "ReadSnapshotResponse": b"".join(
+            encode_fetch_response(
+                ReadSnapshotResponse(index=9, offset=3, crc=crc32c(chunk), chunk=chunk)
+            )
         ),
         "Unavailable": b"".join(encode_fetch_response(Unavailable(reason="no"))),
     }
@@ -82,9 +88,9 @@ def test_fetch_frame_encoding_is_stable():
         "DescribeLog": "00000006000000028101",
         "ReadLog": "0000000a0000000683021910000a",
         "ReadSnapshot": "0000000900000005840309030a",
-        "LogDescribed": "00000017000000108f0b" + "07" * 14 + b"who".hex(),
-        "LogRead": "0000000a00000003820c01" + b"raw".hex(),
-        "SnapshotRead": "0000001000000009840d09031a364b3fb7" + b"abc".hex(),
+        "DescribeLogResponse": "00000017000000108f0b" + "07" * 14 + b"who".hex(),
+        "ReadLogResponse": "0000000a00000003820c01" + b"raw".hex(),
+        "ReadSnapshotResponse": "0000001000000009840d09031a364b3fb7" + b"abc".hex(),
         "Unavailable": "0000000800000002810e" + b"no".hex(),
     } == {name: part.hex() for name, part in parts.items()}
 
@@ -127,7 +133,7 @@ def test_malformed_fetch_request_is_rejected(header, body):
     ("header", "body"),
     [
         (cbor2.dumps([12, 1]), b""),
-        (cbor2.dumps([12, 1]), bytes(PIECE_MAX_BYTES + 1)),
+        (cbor2.dumps([12, 1]), bytes(CHUNK_MAX_BYTES + 1)),
         (cbor2.dumps([12, 1, 2]), b"raw"),
         (cbor2.dumps([13, 9, 3, crc32c(b"abc") ^ 1]), b"abc"),
         (cbor2.dumps([13, 9, 3, crc32c(b"abc")]), b"abd"),
@@ -138,7 +144,7 @@ def test_malformed_fetch_request_is_rejected(header, body):
     ],
 )
 def test_malformed_fetch_response_is_rejected(header, body):
-    assert b"abc" == decode_fetch_response(cbor2.dumps([13, 9, 3, crc32c(b"abc")]), b"abc").piece
+    assert b"abc" == decode_fetch_response(cbor2.dumps([13, 9, 3, crc32c(b"abc")]), b"abc").chunk
     with pytest.raises(PeerFrameError):
         decode_fetch_response(header, body)
 

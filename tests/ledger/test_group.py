@@ -271,7 +271,7 @@ async def test_entries_committed_before_a_clean_shutdown_are_replayed_without_pe
 
 
 async def test_commit_index_is_persisted_under_load(open_group, monkeypatch, tmp_path):
-    monkeypatch.setattr("dledger_py.ledger.log_writer.COMMIT_HINT_S", 0.0)
+    monkeypatch.setattr("dledger_py.ledger.log_writer.COMMIT_HINT_INTERVAL_S", 0.0)
     disks = {}
 
     def files(name):
@@ -291,7 +291,7 @@ async def test_commit_index_is_persisted_under_load(open_group, monkeypatch, tmp
 
 
 async def test_commit_index_is_persisted_when_the_group_becomes_idle(open_group, monkeypatch):
-    monkeypatch.setattr("dledger_py.ledger.log_writer.COMMIT_HINT_S", 0.3)
+    monkeypatch.setattr("dledger_py.ledger.log_writer.COMMIT_HINT_INTERVAL_S", 0.3)
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()

@@ -11,9 +11,9 @@ from structlog.testing import capture_logs
 from dledger_py.actors import fail_stop_in
 from dledger_py.ledger import log_installer, snapshotter
 from dledger_py.ledger.errors import FellBehind, Reopen
-from dledger_py.ledger.fetch_client import Fetch, FetchFailed
+from dledger_py.ledger.fetch_client import FetchConnection, FetchFailed
 from dledger_py.raft.membership import Configuration, encode
-from dledger_py.storage import Identity, fault_injection, recover, want_installation
+from dledger_py.storage import Identity, fault_injection, mark_for_replacement, recover
 from tests.ledger.test_group import commit_all
 from tests.ledger.test_membership import (
     INITIAL_MEMBERS,
@@ -31,7 +31,7 @@ SETTINGS = {"machine": SnapshotRecorder, "segment_size_bytes": SEGMENT_BYTES}
 
 @pytest.fixture(autouse=True)
 def short_retry_delays(monkeypatch):
-    monkeypatch.setattr(log_installer, "RETRY_S", 0.01)
+    monkeypatch.setattr(log_installer, "RETRY_DELAY_S", 0.01)
     monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.005)
 
 
@@ -156,7 +156,7 @@ async def test_install_preserves_term_and_vote(open_group):
         opened = disks.opened(group, name)
         opened.hard_state_file.save(99, name, 1)
         opened.close()
-        want_installation(disks(name), disks.folder(group, name))
+        mark_for_replacement(disks(name), disks.folder(group, name))
         member = group.make(name)
         await group.nursery.start(member.run)
         hard = member.ledger.parts.writer._hard_state.load()
@@ -184,7 +184,7 @@ async def test_member_that_no_peer_can_repair_installs_a_log_copy(open_group):
 async def test_corrupt_log_is_not_replaced_by_a_copy_that_may_miss_its_entries(
     open_group, monkeypatch
 ):
-    monkeypatch.setattr(log_installer, "LOG_DELAY_S", 0.0)
+    monkeypatch.setattr(log_installer, "WARNING_INTERVAL_S", 0.0)
     disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks, before=60, after=0)
@@ -213,7 +213,7 @@ async def test_member_that_is_up_to_date_copies_nothing(open_group):
         await group.wait_applied(20)
         name = group.follower().name
         await group.stop(name)
-        want_installation(disks(name), disks.folder(group, name))
+        mark_for_replacement(disks(name), disks.folder(group, name))
         with capture_logs() as logs:
             await group.start(name)
         await group.wait_applied(20)
@@ -245,7 +245,7 @@ async def test_install_resumes_from_another_member_when_the_first_source_fails(
         await group.wait_leader()
         await fall_behind(group, name)
         asked = []
-        read_log = Fetch.read_log
+        read_log = FetchConnection.read_log
 
         async def once(fetch, position):
             if asked and asked[-1][0] == fetch.peer:
@@ -253,7 +253,7 @@ async def test_install_resumes_from_another_member_when_the_first_source_fails(
             asked.append((fetch.peer, position))
             return await read_log(fetch, position)
 
-        monkeypatch.setattr(Fetch, "read_log", once)
+        monkeypatch.setattr(FetchConnection, "read_log", once)
         await group.start(name)
         await group.wait_applied(8)
 
@@ -296,13 +296,13 @@ async def test_install_restarts_if_the_source_trims_the_remaining_bytes(open_gro
         name = await left_behind(group, disks)
         await fall_behind(group, name)
         asked = []
-        read_log = Fetch.read_log
+        read_log = FetchConnection.read_log
 
         async def never(fetch, position):
             asked.append(position)
             raise FetchFailed("not now")
 
-        monkeypatch.setattr(Fetch, "read_log", never)
+        monkeypatch.setattr(FetchConnection, "read_log", never)
         member = group.make(name)
         group.nursery.start_soon(member.run, trio.TASK_STATUS_IGNORED)
         while not asked:
@@ -315,7 +315,7 @@ async def test_install_restarts_if_the_source_trims_the_remaining_bytes(open_gro
         await stop_and_drop(group, disks, others, 95)
         await group.start(*others)
         await group.wait_leader()
-        monkeypatch.setattr(Fetch, "read_log", read_log)
+        monkeypatch.setattr(FetchConnection, "read_log", read_log)
         with capture_logs() as logs:
             await group.start(name)
         await check_caught_up(group, disks, name, 100)
@@ -330,13 +330,13 @@ async def test_corrupt_snapshot_is_not_installed(open_group, monkeypatch):
         name = await left_behind(group, disks)
         await fall_behind(group, name)
         bad, good = others_than(group, name)
-        read_snapshot = Fetch.read_snapshot
+        read_snapshot = FetchConnection.read_snapshot
 
         async def flipped(fetch, index, offset):
             piece = await read_snapshot(fetch, index, offset)
             return bytes([piece[0] ^ 1]) + piece[1:] if fetch.peer == bad else piece
 
-        monkeypatch.setattr(Fetch, "read_snapshot", flipped)
+        monkeypatch.setattr(FetchConnection, "read_snapshot", flipped)
         with capture_logs() as logs:
             await group.start(name)
         await check_caught_up(group, disks, name, 60)
@@ -367,7 +367,7 @@ async def test_derived_state_is_rebuilt_from_the_installed_log(
 
 
 async def test_delayed_install_is_logged_and_can_be_stopped(open_group, monkeypatch):
-    monkeypatch.setattr(log_installer, "LOG_DELAY_S", 0.0)
+    monkeypatch.setattr(log_installer, "WARNING_INTERVAL_S", 0.0)
     disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks)

@@ -12,7 +12,7 @@ from attrs import define, field
 from dledger_py.actors import FailStop
 from dledger_py.ledger import log_writer
 from dledger_py.ledger.log_writer import (
-    COMMIT_HINT_S,
+    COMMIT_HINT_INTERVAL_S,
     FAST_DISK_S,
     INLINE_BYTES_MAX,
     MEASURED_GROUPS,
@@ -368,7 +368,7 @@ def test_thread_persists_the_commit_index_after_inline_writes(harness) -> None:
     assert harness.submit()
     harness.work_off()
     before = harness.opened.hard_state_file.load().commit
-    for _ in range(round(COMMIT_HINT_S / WATERMARK_IDLE_S) + 2):
+    for _ in range(round(COMMIT_HINT_INTERVAL_S / WATERMARK_IDLE_S) + 2):
         assert harness.submit()
         harness.thread.step()
     assert harness.opened.hard_state_file.load().commit > before

@@ -171,7 +171,7 @@ async def test_a_peer_that_was_seen_is_dialled_without_waiting(listener):
 
 
 async def test_an_unreachable_peer_is_logged_once(listener, monkeypatch):
-    monkeypatch.setattr("dledger_py.ledger.peer_link.UNREACHED_S", 0.0)
+    monkeypatch.setattr("dledger_py.ledger.peer_link.UNREACHABLE_WARNING_DELAY_S", 0.0)
     link = link_to(listener, [], redial_max_s=0.0)
     host, port = listener.getsockname()
     listener.close()

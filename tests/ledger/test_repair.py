@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from dledger_py.actors import fail_stop_in
 from dledger_py.ledger import log_repairer
-from dledger_py.ledger.fetch_client import Fetch, FetchFailed
+from dledger_py.ledger.fetch_client import FetchConnection, FetchFailed
 from dledger_py.storage import fault_injection
 from dledger_py.storage.fault_injection import FaultyFiles
 from dledger_py.storage.formats import EMPTY, ENTRY_HEADER_BYTES, HEADER_BLOCK_BYTES, walk
@@ -34,7 +34,7 @@ BYTE_CLASSES = {
 
 @pytest.fixture(autouse=True)
 def short_retry_delays(monkeypatch):
-    monkeypatch.setattr(log_repairer, "RETRY_S", 0.01)
+    monkeypatch.setattr(log_repairer, "RETRY_DELAY_S", 0.01)
 
 
 class Disks:
@@ -230,7 +230,7 @@ async def test_a_repair_waits_until_another_member_has_committed_the_entries(
     open_group, tmp_path, monkeypatch
 ):
     """After a full restart, the last entries are not known to be committed until an election."""
-    monkeypatch.setattr(log_repairer, "LOG_DELAY_S", 0.0)
+    monkeypatch.setattr(log_repairer, "WARNING_INTERVAL_S", 0.0)
     disks = Disks()
     async with open_group(3, files=disks) as group:
         _leader, name = await filled(group)
@@ -252,7 +252,7 @@ async def test_a_repair_waits_until_another_member_has_committed_the_entries(
 
 
 async def test_delayed_repair_can_be_stopped(open_group, tmp_path, monkeypatch):
-    monkeypatch.setattr(log_repairer, "LOG_DELAY_S", 0.0)
+    monkeypatch.setattr(log_repairer, "WARNING_INTERVAL_S", 0.0)
     disks = Disks()
     async with open_group(3, files=disks) as group:
         _leader, name = await filled(group)
@@ -300,7 +300,7 @@ async def test_repair_resumes_from_another_member_when_the_first_source_fails(
         for start in starts[-5:-1]:
             disks.flip(tmp_path, name, start + 1000)
         asked = []
-        read_log = Fetch.read_log
+        read_log = FetchConnection.read_log
 
         async def once(fetch, position):
             if asked and asked[-1][0] == fetch.peer:
@@ -308,7 +308,7 @@ async def test_repair_resumes_from_another_member_when_the_first_source_fails(
             asked.append((fetch.peer, position))
             return await read_log(fetch, position)
 
-        monkeypatch.setattr(Fetch, "read_log", once)
+        monkeypatch.setattr(FetchConnection, "read_log", once)
         await group.start(name)
         await group.wait_applied(6)
 
@@ -326,13 +326,13 @@ async def test_wrong_bytes_from_a_peer_are_rejected_and_another_peer_is_tried(
         whole = disks.log_bytes(tmp_path, name)
         disks.flip(tmp_path, name, places(whole)[20])
         bad, good = others_than(group, name)
-        read_log = Fetch.read_log
+        read_log = FetchConnection.read_log
 
         async def flipped(fetch, position):
             raw = await read_log(fetch, position)
             return raw[:50] + bytes([raw[50] ^ 4]) + raw[51:] if fetch.peer == bad else raw
 
-        monkeypatch.setattr(Fetch, "read_log", flipped)
+        monkeypatch.setattr(FetchConnection, "read_log", flipped)
         with capture_logs() as logs:
             await group.start(name)
         await group.wait_applied(40)

@@ -23,7 +23,7 @@ SETTINGS = {"segment_size_bytes": 700, "scrub_max_bytes_per_s": 1 << 40}
 
 @pytest.fixture(autouse=True)
 def continuous_scrubbing(monkeypatch):
-    monkeypatch.setattr(scrubber, "PASS_S", 0.0)
+    monkeypatch.setattr(scrubber, "PASS_INTERVAL_S", 0.0)
     monkeypatch.setattr(scrubber, "SLICE_BYTES", 300)
     monkeypatch.setattr(
         sparse_index, "INDEX_INTERVAL_BYTES", 100
@@ -123,7 +123,7 @@ async def test_intact_log_is_scrubbed_repeatedly_while_the_members_keep_working(
 async def test_scrubbing_is_rate_limited(autojump_clock, monkeypatch):
     """At 5 MB/s, 20 slices of 256 KiB are read per second. The next pass starts an hour later."""
     monkeypatch.undo()
-    monkeypatch.setattr(scrubber, "LOG_EVERY_S", 0.99)
+    monkeypatch.setattr(scrubber, "LOG_INTERVAL_S", 0.99)
     begins = []
 
     class Log:

@@ -75,7 +75,7 @@ async def test_a_group_over_tls_elects_commits_and_fails_over(open_group, certif
 
 
 async def test_a_member_repairs_itself_over_tls(open_group, certified, tmp_path, monkeypatch):
-    monkeypatch.setattr(log_repairer, "RETRY_S", 0.01)
+    monkeypatch.setattr(log_repairer, "RETRY_DELAY_S", 0.01)
     disks = Disks()
     async with open_group(3, files=disks, own_settings=certified) as group:
         _leader, name = await filled(group)

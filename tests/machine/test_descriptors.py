@@ -18,7 +18,11 @@ from dledger_py.console.web_server import serve_app
 from dledger_py.ledger import peer_listener
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.runtime import descriptors, process
-from dledger_py.runtime.descriptors import FIRST_REQUEST_S, ConnectionBudget, connection_budget
+from dledger_py.runtime.descriptors import (
+    FIRST_REQUEST_TIMEOUT_S,
+    ConnectionBudget,
+    connection_budget,
+)
 from dledger_py.runtime.host import RealHost
 from tests.broker.running_brokers import send
 from tests.dev.running import fetch, running, stop, wait_line
@@ -68,9 +72,9 @@ async def test_idle_connection_is_evicted_but_an_active_connection_is_not(mock_c
         connect("in use").used = True
         connect("silent")
         assert connect("too early") is None
-        mock_clock.jump(FIRST_REQUEST_S)
+        mock_clock.jump(FIRST_REQUEST_TIMEOUT_S)
         connect("new").used = True
-        mock_clock.jump(FIRST_REQUEST_S)
+        mock_clock.jump(FIRST_REQUEST_TIMEOUT_S)
         assert connect("one too many") is None
 
     assert (["silent"], 2, 3) == (closed, budget.connections, budget.refused["remoting"])
@@ -80,7 +84,7 @@ async def test_idle_connection_is_evicted_but_an_active_connection_is_not(mock_c
 async def test_grpc_and_the_console_share_one_budget(monkeypatch):
     budget = connection_budget()
     budget.limit = 1
-    monkeypatch.setattr(descriptors, "FIRST_REQUEST_S", PATIENCE_S)
+    monkeypatch.setattr(descriptors, "FIRST_REQUEST_TIMEOUT_S", PATIENCE_S)
     with socket.create_server(("127.0.0.1", 0)) as pages:
         async with serving() as grpc, trio.open_nursery() as nursery:
             nursery.start_soon(serve_app, Starlette(), pages, None)
@@ -91,7 +95,7 @@ async def test_grpc_and_the_console_share_one_budget(monkeypatch):
                 for connect in (to_grpc, to_console):
                     async with await connect() as refused:
                         assert b"" == await refused.receive_some()
-                monkeypatch.setattr(descriptors, "FIRST_REQUEST_S", 0)
+                monkeypatch.setattr(descriptors, "FIRST_REQUEST_TIMEOUT_S", 0)
                 async with await to_grpc() as replacing:
                     assert b"" == await silent.receive_some()
                     async with await to_console() as browser:
@@ -111,7 +115,7 @@ async def test_idle_connections_do_not_lock_a_member_out_of_the_peer_port(
     monkeypatch, idle_from, silent_s
 ):
     monkeypatch.setattr(peer_listener, "UNIDENTIFIED_MAX", 2)
-    monkeypatch.setattr(peer_listener, "FIRST_REQUEST_S", silent_s)
+    monkeypatch.setattr(peer_listener, "FIRST_REQUEST_TIMEOUT_S", silent_s)
     inbox = Inbox()
     with closing(peer_listener.open_listener("127.0.0.1", 0)) as port, ExitStack() as sockets:
         address = port.getsockname()

@@ -8,7 +8,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from dledger_py.admin.addresses import is_at
+from dledger_py.admin.addresses import resolves_to
 from dledger_py.broker import node
 from dledger_py.broker.registration import name_server_addresses
 from dledger_py.broker.settings.apache import broker_conf
@@ -35,9 +35,9 @@ NOT_HERE = "192.0.2.1"
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch):
     monkeypatch.setattr(port_checks, "RESOLVE_PAUSE_S", 0.01)
-    monkeypatch.setattr(endpoint, "WAITING_S", 0)
-    monkeypatch.setattr(name_server_addresses, "RESOLVE_S", 0.02)
-    monkeypatch.setattr(name_server_addresses, "RESOLVE_MIN_S", 0.01)
+    monkeypatch.setattr(endpoint, "EARLY_PROBES_DELAY_S", 0)
+    monkeypatch.setattr(name_server_addresses, "RESOLVE_INTERVAL_S", 0.02)
+    monkeypatch.setattr(name_server_addresses, "RESOLVE_RETRY_INTERVAL_S", 0.01)
     # These two functions would affect the process that runs the tests.
     monkeypatch.setattr(process, "freeze_heap", lambda: None)
     monkeypatch.setattr(process, "return_freed_memory", trio.sleep_forever)
@@ -98,7 +98,7 @@ async def test_server_waits_for_a_stale_host_name_to_update_and_keeps_the_addres
 
 
 async def test_host_name_of_another_machine_is_eventually_rejected(hosts, monkeypatch):
-    monkeypatch.setattr(port_checks, "STALE_S", 0.02)
+    monkeypatch.setattr(port_checks, "STALE_DNS_TIMEOUT_S", 0.02)
     hosts["other.test"] = [NOT_HERE]
     wanted = ListenAddress(setting="listen", host="other.test", port=0)
     await NameWaiter().wait_local(wanted)
@@ -153,7 +153,7 @@ async def test_broker_registers_with_every_address_of_a_host_name_and_follows_ch
                 await until(lambda: knows_a_broker(first) and knows_a_broker(second))
                 assert not knows_a_broker(third)
                 hosts["names.test"] = list(ips[1:])
-                await until(lambda: registrar.statistics().knowing == 3)
+                await until(lambda: registrar.statistics().with_routes == 3)
             await until(lambda: registrar.statistics().name_servers == 2)
 
             assert knows_a_broker(second)
@@ -175,7 +175,10 @@ async def test_a_name_server_with_both_address_families_counts_once(
             registrar = group.members["n0"].broker.context.registrar
             await registrar.wait_registered()
 
-            assert (1, 1) == (registrar.statistics().name_servers, registrar.statistics().knowing)
+            assert (1, 1) == (
+                registrar.statistics().name_servers,
+                registrar.statistics().with_routes,
+            )
             assert not logged(logs, "registrar.failed", "warning")
 
 
@@ -208,10 +211,10 @@ async def test_slow_lookup_uses_one_thread_and_its_late_result_is_used(hosts, mo
 async def test_message_id_is_matched_to_a_member_by_host_name_or_bracketed_address(hosts):
     hosts["broker.test"] = ["10.0.0.1"]
 
-    assert await is_at("broker.test:10911", "10.0.0.1", 10911)
-    assert await is_at("[fd00:0::1]:10911", "fd00::1", 10911)
-    assert not await is_at("broker.test:10911", "10.0.0.2", 10911)
-    assert not await is_at("broker.test:10911", "10.0.0.1", 10921)
+    assert await resolves_to("broker.test:10911", "10.0.0.1", 10911)
+    assert await resolves_to("[fd00:0::1]:10911", "fd00::1", 10911)
+    assert not await resolves_to("broker.test:10911", "10.0.0.2", 10911)
+    assert not await resolves_to("broker.test:10911", "10.0.0.1", 10921)
 
 
 @pytest.mark.parametrize(

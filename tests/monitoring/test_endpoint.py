@@ -88,7 +88,7 @@ async def test_bad_requests_and_a_failed_scrape_leave_the_port_open(port, source
 
 
 async def test_idle_connections_are_closed_to_make_room_for_a_probe(port, monkeypatch) -> None:
-    monkeypatch.setattr("dledger_py.monitoring.http.CONNECTION_S", 3600)
+    monkeypatch.setattr("dledger_py.monitoring.http.CONNECTION_TIMEOUT_S", 3600)
     async with AsyncExitStack() as stack:
         idle = [
             await stack.enter_async_context(await trio.open_tcp_stream("127.0.0.1", port))

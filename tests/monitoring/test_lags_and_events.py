@@ -4,7 +4,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.admin.events import merged_events
-from dledger_py.broker.monitoring.events import KEPT_MAX, Events
+from dledger_py.broker.monitoring.events import EVENTS_PER_KEY_MAX, Events
 from dledger_py.broker.monitoring.group_events import GroupEvents
 from dledger_py.broker.monitoring.lag import EVENTS_MAX, OTHER, LagSurvey
 from dledger_py.broker.monitoring.name_metrics import version_text
@@ -102,7 +102,7 @@ def test_totals_survive_idle_meters_and_are_limited_in_number() -> None:
         if second in (0, 55):
             for topic in "abcd":
                 rates.stored(topic, 3, 30)
-        list(rates.sampling(second))
+        list(rates.sample_steps(second))
 
     assert {"a": 6, "b": 6, None: 12} == rates.put_by_topic.totals.counts
     rates.forget_topic("a")
@@ -138,7 +138,7 @@ def test_a_member_is_reported_once_for_each_outage(events) -> None:
 
 def test_frequent_events_do_not_displace_rare_ones(events) -> None:
     events.keep("leader.elected", "n0", "")
-    for number in range(KEPT_MAX + 1):
+    for number in range(EVENTS_PER_KEY_MAX + 1):
         events.keep("consumer.stuck", f"g{number}", "")
 
     assert ["leader.elected n0", "consumer.stuck g1"] == event_lines(events)[:2]

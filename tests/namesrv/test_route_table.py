@@ -4,10 +4,10 @@ import pytest
 from attrs import evolve
 
 from dledger_py.namesrv.records import (
-    Registered,
     Registration,
     RegistrationOrigin,
     RegistrationRefused,
+    RegistrationResult,
     RoutePolicy,
 )
 from dledger_py.namesrv.routes import DEFAULT_EXPIRY_MS, RouteTable
@@ -67,7 +67,7 @@ class Registry:
 
     def register(
         self, *args: object, now_ms: int = 0, connection: int | None = None, **kwargs: object
-    ) -> Registered:
+    ) -> RegistrationResult:
         message = registration(*args, **kwargs)  # type: ignore[arg-type]
         if connection is None:
             connection = self.connections.setdefault(message.address, len(self.connections) + 1)
@@ -99,7 +99,7 @@ def test_a_registered_broker_is_in_the_route_of_its_topics(registry: Registry) -
 
     route = registry.table.topic_route("Orders")
 
-    assert answer == Registered(is_new=True)
+    assert answer == RegistrationResult(is_new=True)
     assert route is not None
     assert [queue.broker_name for queue in route.queue_datas] == ["broker-a"]
     assert [dict(broker.broker_addrs) for broker in route.broker_datas] == [{0: N0}]
@@ -116,7 +116,7 @@ def test_a_slave_learns_its_master(registry: Registry) -> None:
 def test_a_slave_without_a_master_learns_nothing(registry: Registry) -> None:
     answer = registry.register(N1, 2)
 
-    assert answer == Registered(is_new=True)
+    assert answer == RegistrationResult(is_new=True)
 
 
 def test_a_new_leader_loses_its_old_id(registry: Registry) -> None:
@@ -134,7 +134,7 @@ def test_a_deposed_leader_cannot_take_the_id_back(registry: Registry) -> None:
 
     answer = registry.register(N0, 0, term=1, counter=7)
 
-    assert answer == Registered(accepted=False)
+    assert answer == RegistrationResult(accepted=False)
     assert registry.members() == {0: N1}
     assert registry.route().queue_datas[0].write_queue_nums == 8
     assert registry.table.data_version(cluster="DefaultCluster", address=N0) is None

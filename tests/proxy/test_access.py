@@ -4,7 +4,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.access.forwarding import confirmed_source, forwarded_fields, proxied_fields
+from dledger_py.access.forwarding import forwarded_fields, proxied_fields, verified_client_address
 from dledger_py.access.refusals import FAILURES_MAX, Refusals
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import ResponseError
@@ -123,4 +123,4 @@ def test_follower_keeps_a_forwarded_address_only_if_the_cluster_key_confirms_it(
     for signer, source in ((keys, "client"), (ClusterKeys((b"x" * 32,)), "peer"), (None, "peer")):
         fields = proxied_fields({}, client="client:1", keys=signer)
         fields = forwarded_fields(fields, member="n1", client="peer:2", keys=keys)
-        assert source == confirmed_source(fields, keys)
+        assert source == verified_client_address(fields, keys)

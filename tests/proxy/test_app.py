@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 from dledger_py.actors import FailStop
 from dledger_py.broker.node import _start_proxy
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.settings.start_checks import check_start, reason_against_proxy
+from dledger_py.broker.settings.start_checks import check_start, proxy_settings_error
 from dledger_py.cluster.layout import MemberPorts, fixed_grpc_ports, reserve_grpc
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.ports import PortReservations
@@ -49,8 +49,8 @@ def test_error_names_the_invalid_setting(kind, name, value):
 def test_settings_that_prevent_the_proxy_from_running_are_explained():
     enforcing = TlsSettings(mode="enforcing", certificate="a.pem", key="a.key")
 
-    assert "grpc.listen" in reason_against_proxy(BrokerConfig(listen="127.0.0.1:8083"))
-    assert "tls.connect" in reason_against_proxy(BrokerConfig(tls=enforcing))
+    assert "grpc.listen" in proxy_settings_error(BrokerConfig(listen="127.0.0.1:8083"))
+    assert "tls.connect" in proxy_settings_error(BrokerConfig(tls=enforcing))
 
 
 async def test_default_port_in_use_causes_only_a_warning(taken_port, monkeypatch, nursery):

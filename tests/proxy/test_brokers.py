@@ -71,7 +71,7 @@ async def test_long_poll_moves_away_from_a_silent_deposed_leader(nursery, monkey
 
 async def test_a_pop_outlasts_the_timeouts_of_other_requests(nursery, monkeypatch):
     monkeypatch.setattr("dledger_py.proxy.brokers.ATTEMPT_TIMEOUT_S", 0)
-    monkeypatch.setattr("dledger_py.client.transport.connection.SILENT_S", 0)
+    monkeypatch.setattr("dledger_py.client.transport.connection.SILENCE_TIMEOUT_S", 0)
     asked = trio.Event()
     brokers = brokers_of(nursery, {"a": await start_member(nursery, [], asked)})
     once = SimpleNamespace(deadline=0, signed=SENDER.signed)

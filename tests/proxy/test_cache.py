@@ -20,11 +20,11 @@ async def test_cached_value_survives_unresponsive_servers_but_not_a_rejection(
 
     values = cache.Cache(nursery, load)
     assert "old" == await values.get("key")
-    autojump_clock.jump(2 * cache.FRESH_S)
+    autojump_clock.jump(2 * cache.REFRESH_AFTER_S)
     assert "old" == await values.get("key") == await values.get("key")
     await trio.testing.wait_all_tasks_blocked()
     assert "new" == await values.get("key") == await values.current("key")
-    autojump_clock.jump(2 * cache.USABLE_S)
+    autojump_clock.jump(2 * cache.STALE_AFTER_S)
     with pytest.raises(ProxyError, match="deleted"):
         await values.get("key")
 
@@ -37,4 +37,4 @@ async def test_oldest_value_is_evicted(nursery, monkeypatch):
 
     values = cache.Cache(nursery, load)
     assert [*"abc"] == [await values.get(key) for key in "abc"]
-    assert [None, "b", "c"] == [values.known(key) for key in "abc"]
+    assert [None, "b", "c"] == [values.peek(key) for key in "abc"]

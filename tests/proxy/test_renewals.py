@@ -38,7 +38,7 @@ async def renew(site, after_s=limits.RENEW_AFTER_S):
 
 @pytest.mark.parametrize("is_fifo", [False, True])
 async def test_original_handle_stays_valid_after_renewals_at_any_proxy(site, monkeypatch, is_fifo):
-    monkeypatch.setattr(limits, "SILENT_S", inf)
+    monkeypatch.setattr(limits, "HEARTBEAT_TIMEOUT_S", inf)
     await site.create_group("shop", consume_message_orderly=is_fifo)
     first, second, third = await pushed(site, b"a", b"b", b"c")
     other = site.client(service=await site.start_service())
@@ -64,16 +64,16 @@ async def test_leases_are_limited_and_expire_when_old_or_when_the_client_is_sile
     await pushed(site, b"a")
     refusal, _time = await site.client().stream(receiving(auto_renew=True))
     assert pb.TOO_MANY_REQUESTS == refusal.status.code
-    assert (1, 0) == (await renew(site, 0), await renew(site, limits.SILENT_S + 1))
+    assert (1, 0) == (await renew(site, 0), await renew(site, limits.HEARTBEAT_TIMEOUT_S + 1))
 
-    monkeypatch.setattr(limits, "SILENT_S", inf)
+    monkeypatch.setattr(limits, "HEARTBEAT_TIMEOUT_S", inf)
     await pushed(site, b"b")
     assert (1, 0) == (await renew(site), await renew(site, limits.LEASE_S_MAX))
     assert 2 == await in_flight(site)
 
 
 async def test_termination_releases_only_that_clients_messages(site, monkeypatch):
-    monkeypatch.setattr(limits, "LAST_ACKS_MS", 0)
+    monkeypatch.setattr(limits, "ACK_GRACE_MS", 0)
     await pushed(site, b"a", client_id="stays")
     await pushed(site, b"b", client_id="leaves")
 

@@ -53,9 +53,9 @@ class Network:
 @pytest.fixture
 async def other(site, monkeypatch):
     """Run broker-b alongside the broker-a of `site`. Receive requests name broker-a."""
-    monkeypatch.setattr("dledger_py.proxy.cache.USABLE_S", 0)
+    monkeypatch.setattr("dledger_py.proxy.cache.STALE_AFTER_S", 0)
     # A long hold time ensures that no test passes by polling.
-    monkeypatch.setattr(long_polls, "HOLD_S", 60)
+    monkeypatch.setattr(long_polls, "SUSPEND_TIMEOUT_S", 60)
     async with open_other_group(site, "broker-b") as opened:
         for group in (site, opened):
             await group.create_group("shop")
@@ -72,8 +72,8 @@ def network(site):
 @pytest.fixture
 def patient(monkeypatch):
     """Prevent pops from becoming overdue, however busy the machine is."""
-    monkeypatch.setattr(pops, "PATIENCE_S_MIN", 60)
-    monkeypatch.setattr(pops, "PATIENCE_S_MAX", 60)
+    monkeypatch.setattr(pops, "HEDGE_DELAY_S_MIN", 60)
+    monkeypatch.setattr(pops, "HEDGE_DELAY_S_MAX", 60)
 
 
 async def create_topic(site, name="orders", perm=6):
@@ -252,7 +252,7 @@ async def test_a_denial_in_one_group_is_reported_when_no_other_has_messages(site
 async def test_long_poll_follows_groups_that_gain_and_lose_read_permission(
     site, other, monkeypatch
 ):
-    monkeypatch.setattr(long_polls, "ROUTE_S", 0.01)
+    monkeypatch.setattr(long_polls, "ROUTE_REFRESH_S", 0.01)
     client = site.client()
     await store(other, b"b")
     await create_topic(other, perm=2)

@@ -23,7 +23,7 @@ async def settings_for(client, settings):
 
 
 async def test_settings_are_checked_and_completed(site, monkeypatch):
-    monkeypatch.setattr("dledger_py.proxy.sessions.KEPT_BYTES_MAX", 10_000)
+    monkeypatch.setattr("dledger_py.proxy.sessions.SESSIONS_BYTES_MAX", 10_000)
     client = site.client()
     got = await settings_for(client, publishing())
     assert (4 << 20, 3) == (got.publishing.max_body_size, got.backoff_policy.max_attempts)

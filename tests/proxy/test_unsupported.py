@@ -7,7 +7,7 @@ import trio
 from structlog.testing import capture_logs
 
 from dledger_py.proxy import sessions
-from dledger_py.proxy.consume.long_polls import polling_end
+from dledger_py.proxy.consume.long_polls import polling_deadline
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import ProxyError
@@ -36,7 +36,7 @@ async def test_a_receive_without_a_polling_time_leaves_half_the_request_timeout(
         settings = pb.Settings(request_timeout={"seconds": request_timeout_s})
         session = sessions.Session(caller, None, settings)
 
-    assert now + wait_s == polling_end(caller, receiving(long_polling_timeout=None), session)
+    assert now + wait_s == polling_deadline(caller, receiving(long_polling_timeout=None), session)
 
 
 async def test_lite_and_unknown_consumers_are_rejected_and_receive_nothing(site):
@@ -65,7 +65,7 @@ async def test_lite_and_unknown_consumers_are_rejected_and_receive_nothing(site)
 
 
 def test_rejections_are_logged_once_and_a_limited_number_are_remembered(monkeypatch):
-    monkeypatch.setattr(sessions, "REFUSED_MAX", 2)
+    monkeypatch.setattr(sessions, "REJECTED_CLIENTS_MAX", 2)
     table = sessions.Sessions()
     callers = [SimpleNamespace(key=("", name), client_id=name, address="") for name in "abc"]
     with capture_logs() as lines:

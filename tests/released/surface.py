@@ -22,8 +22,8 @@ from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.cli.main import cli
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.proxy.config import ProxyConfig
-from dledger_py.remoting.protocol_table import import_vocabulary
-from dledger_py.remoting.wire.schema import spellings
+from dledger_py.remoting.protocol_table import import_commands
+from dledger_py.remoting.wire.schema import request_variants
 
 MODULES = (
     "dledger_py.admin",
@@ -42,16 +42,16 @@ SERVERS = {"broker": BrokerConfig, "namesrv": NamesrvConfig, "proxy": ProxyConfi
 
 def surface():
     """Return the whole interface as JSON data."""
-    import_vocabulary()
+    import_commands()
     return {
         "python": {name: _module(importlib.import_module(name)) for name in MODULES},
         "commands": dict(_commands(cli, "dledger")),
         "settings": {server: sorted(_settings(config)) for server, config in SERVERS.items()},
-        "requests": sorted({int(spelling.code) for spelling in spellings()}),
+        "requests": sorted({int(spelling.code) for spelling in request_variants()}),
     }
 
 
-def taken_away(old, new):
+def removals(old, new):
     """Describe everything that `old` offers and `new` does not, with one line per item."""
     lost = []
     for module, names in old["python"].items():

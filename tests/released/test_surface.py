@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.surface import call_works, surface, taken_away
+from tests.released.surface import call_works, removals, surface
 
 RELEASES = sorted(Path(__file__).parent.glob("*.json"))
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
 def test_nothing_is_removed_from_a_released_interface(release) -> None:
-    assert [] == taken_away(json.loads(release.read_text()), surface())
+    assert [] == removals(json.loads(release.read_text()), surface())
 
 
 @pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
@@ -42,7 +42,7 @@ def test_each_kind_of_removal_is_detected() -> None:
         "dledger admin clusterList --json",
         "setting ledger.peers of broker",
         "request 10",
-    ] == [loss for loss in taken_away(offered, left) if "BaseException" not in loss]
+    ] == [loss for loss in removals(offered, left) if "BaseException" not in loss]
 
 
 @pytest.mark.parametrize(

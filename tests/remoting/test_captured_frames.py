@@ -21,13 +21,19 @@ from dledger_py.remoting.commands.heartbeats import decode_heartbeat
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.registrations import decode_registration
 from dledger_py.remoting.commands.routes import ClusterInfo, TopicRoute
-from dledger_py.remoting.protocol_table import import_vocabulary
+from dledger_py.remoting.protocol_table import import_commands
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Framer
 from dledger_py.remoting.wire.message import decode_records, split_batch_body
-from dledger_py.remoting.wire.schema import decode, decode_request, encode, reply_type, spelling
+from dledger_py.remoting.wire.schema import (
+    decode,
+    decode_request,
+    encode,
+    find_request_variant,
+    reply_type,
+)
 
-import_vocabulary()
+import_commands()
 
 FOLDER = Path(__file__).parents[1] / "golden" / "remoting"
 FILES = sorted(FOLDER.glob("*.txt"))
@@ -64,7 +70,7 @@ def understood(capture: Capture) -> object:
     (frame,) = Framer().feed(capture.data)
     assert frame.code == capture.code
     assert not frame.is_response
-    declared = spelling(frame.code)
+    declared = find_request_variant(frame.code)
     assert declared is not None, f"code {frame.code} is declared by no class"
     request = decode_request(frame.code, frame.fields)
     body = BODIES.get(RequestCode(frame.code))
@@ -94,7 +100,7 @@ def test_response_from_a_real_server_is_decoded(path: Path) -> None:
     (frame,) = Framer().feed(capture.data)
     assert (frame.code, frame.is_response) == (capture.code, True)
     asked = int(re.findall(r"-(\d+)", path.stem)[0])
-    declared = spelling(asked)
+    declared = find_request_variant(asked)
     if declared is None or frame.code != 0:
         return
     reply = reply_type(declared.request)

@@ -35,7 +35,7 @@ def test_light_connection_never_waits_behind_hundreds_of_heavy_connections() -> 
     queue: FairQueue[FakeConnection] = FairQueue()
     small = FakeConnection("small")
     queue.admit(small)
-    queue.forgive(small)
+    queue.reset_tag(small)
     heavy_connections(queue, 300)
     for _ in range(100):
         assert not queue.must_wait(small)

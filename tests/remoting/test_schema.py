@@ -23,7 +23,7 @@ from dledger_py.remoting.wire.schema import (
     decode_request,
     encode,
     reply_type,
-    spellings,
+    request_variants,
 )
 
 LONG_FIELDS = {
@@ -163,7 +163,9 @@ _VALUES: dict[Any, st.SearchStrategy[Any]] = {
 
 @st.composite
 def requests(draw: st.DrawFn) -> tuple[int, Request[Any]]:
-    spelling = draw(st.sampled_from([known for known in spellings() if known.code not in (320,)]))
+    spelling = draw(
+        st.sampled_from([known for known in request_variants() if known.code not in (320,)])
+    )
     hints = get_type_hints(spelling.request, include_extras=True)
     values = {}
     for field in attrs.fields(spelling.request):

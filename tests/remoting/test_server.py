@@ -20,7 +20,7 @@ from dledger_py.remoting.commands.offsets import GetMaxOffset, GetMinOffset, Off
 from dledger_py.remoting.commands.queries import ViewMessage
 from dledger_py.remoting.commands.send import SendMessage, SendReply
 from dledger_py.remoting.commands.topics import DeleteTopic
-from dledger_py.remoting.inbound import REPLIES_AWAITED_MAX
+from dledger_py.remoting.inbound import OUTSTANDING_REQUESTS_MAX
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.remoting.router import (
     Connection,
@@ -851,11 +851,13 @@ async def test_pending_requests_to_a_client_are_bounded() -> None:
         await client.receive_frames()
         (connection,) = served.handler.connections
         replies: list[Frame | None] = []
-        for _ in range(REPLIES_AWAITED_MAX + 1):
+        for _ in range(OUTSTANDING_REQUESTS_MAX + 1):
             connection.request(ViewMessage(offset=5), on_reply=replies.append)
 
         assert replies == [None]
-        assert len(await client.receive_frames(REPLIES_AWAITED_MAX)) == REPLIES_AWAITED_MAX
+        assert (
+            len(await client.receive_frames(OUTSTANDING_REQUESTS_MAX)) == OUTSTANDING_REQUESTS_MAX
+        )
 
 
 async def test_response_to_a_forgotten_request_is_ignored() -> None:
@@ -865,11 +867,11 @@ async def test_response_to_a_forgotten_request_is_ignored() -> None:
         await client.receive_frames()
         (connection,) = served.handler.connections
         replies: list[Frame | None] = []
-        for _ in range(REPLIES_AWAITED_MAX):
+        for _ in range(OUTSTANDING_REQUESTS_MAX):
             number = connection.request(ViewMessage(offset=5), on_reply=replies.append)
         connection.forget(number)
         connection.request(ViewMessage(offset=6), on_reply=replies.append)
-        asked = await client.receive_frames(REPLIES_AWAITED_MAX + 1)
+        asked = await client.receive_frames(OUTSTANDING_REQUESTS_MAX + 1)
         for question in asked[-2:]:
             await client.send(encode_frame(Frame(code=0, flag=1, opaque=question.opaque)))
         await client.works()

@@ -153,7 +153,7 @@ def resident_bytes():
     return int(open("/proc/self/statm").read().split()[1]) * resource.getpagesize()
 
 async def for_a_while():
-    with trio.move_on_after(1.5 * process.TRIM_S):
+    with trio.move_on_after(1.5 * process.TRIM_INTERVAL_S):
         await process.return_freed_memory()
 
 bytearray(4 << 20)  # one large block that came and went, as a broker's buffers do

@@ -21,13 +21,13 @@ from dledger_py.runtime.settings import (
     KUBERNETES_VARIABLES,
     LoadedSettings,
     SettingsError,
+    environment_variable,
     load,
     load_with_origins,
     print_config,
     reload,
     setting,
     setting_names,
-    variable_of,
 )
 
 
@@ -244,7 +244,7 @@ def test_service_variable_named_like_a_table_entry_is_ignored() -> None:
 
 @pytest.mark.parametrize("config", [BrokerConfig, NamesrvConfig])
 def test_no_setting_collides_with_a_kubernetes_variable(config: type) -> None:
-    names = [variable_of(name) for name in setting_names(config)]
+    names = [environment_variable(name) for name in setting_names(config)]
 
     assert "DLEDGER_LISTEN" in names
     assert [] == [name for name in names if KUBERNETES_VARIABLES.fullmatch(name)]

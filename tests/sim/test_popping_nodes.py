@@ -3,7 +3,7 @@
 import pytest
 
 from chaos.sim.nodes.run import run
-from dledger_py.broker.state.pops import Order, Pops
+from dledger_py.broker.state.pops import OrderedState, Pops
 
 SEED_WITH_POPS = 3
 
@@ -23,11 +23,11 @@ def forget_suspensions(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def charge_all_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    def count_failure(order: Order) -> None:
+    def count_failure(order: OrderedState) -> None:
         for held in order.held.values():
             held.count += not held.suspended
 
-    monkeypatch.setattr(Order, "count_failure", count_failure)
+    monkeypatch.setattr(OrderedState, "count_failure", count_failure)
 
 
 @pytest.mark.sampled(1)

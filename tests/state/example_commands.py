@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from dledger_py.access import policies
 from dledger_py.access.users import User
-from dledger_py.broker.state.attributes import KNOWN
+from dledger_py.broker.state.attributes import SUPPORTED_ATTRIBUTES
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command, users
 from dledger_py.broker.state.commands.delays import RecallMessage, encode_move
@@ -255,7 +255,7 @@ _topics = st.builds(TopicConfig, name=_names, read_queues=_small, write_queues=_
 _configs = st.builds(GroupConfig, name=_groups, retry_queues=_small)
 _changes = st.lists(
     st.tuples(
-        st.sampled_from([*KNOWN, "odd"]),
+        st.sampled_from([*SUPPORTED_ATTRIBUTES, "odd"]),
         st.none() | st.sampled_from(["FIFO", "DELAY", "BatchCQ", "SimpleCQ", "7"]),
     ),
     max_size=2,

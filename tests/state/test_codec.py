@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from dledger_py.broker.state import put_messages
 from dledger_py.broker.state.cbor import converter
 from dledger_py.broker.state.codec import (
-    CARRIERS,
     COMMANDS,
+    CONDITIONAL_PUT_DECODERS,
     decode_command,
     encode_command,
     first_record_at,
@@ -80,7 +80,7 @@ def test_redelivered_messages_match_their_golden_bytes() -> None:
 def test_every_tag_has_golden_bytes() -> None:
     tags = {int(path.name[:2]) for path in GOLDEN.glob("*.hex")}
 
-    assert {put_messages.TAG, *CARRIERS, *COMMANDS} == tags
+    assert {put_messages.TAG, *CONDITIONAL_PUT_DECODERS, *COMMANDS} == tags
 
 
 def test_moved_messages_round_trip() -> None:

@@ -49,7 +49,7 @@ def test_the_effects_alone_rebuild_every_queue(log: list[bytes]) -> None:
                 queues[effect.queue_id] = units + effect.units
 
     for topic, queues in index.items():
-        assert tuple(sorted(queues)) == machine.queues.written(topic)
+        assert tuple(sorted(queues)) == machine.queues.queue_ids(topic)
         for queue_id, units in queues.items():
             reached = starts.get((topic, queue_id), 0) + len(units) // UNIT.size
             assert reached == machine.queues.next_offset(topic, queue_id)

@@ -15,23 +15,23 @@ def table(monkeypatch) -> Locks:
 
 
 def test_a_full_lock_table_grants_no_more_locks(table) -> None:
-    assert (A, B) == table.take("shop", "one", (A, B, C), 0)
-    assert () == table.take("audit", "two", (C,), 0)
+    assert (A, B) == table.acquire("shop", "one", (A, B, C), 0)
+    assert () == table.acquire("audit", "two", (C,), 0)
 
 
 def test_released_locks_make_room(table) -> None:
-    table.take("shop", "one", (A, B), 0)
+    table.acquire("shop", "one", (A, B), 0)
     table.release("shop", "one", (A,))
-    assert (C,) == table.take("audit", "two", (C,), 0)
-    assert () == table.take("audit", "two", (B,), 0)
+    assert (C,) == table.acquire("audit", "two", (C,), 0)
+    assert () == table.acquire("audit", "two", (B,), 0)
     table.drop_topic("orders")
-    assert (A, B) == table.take("bills", "one", (A, B, C), 0)
+    assert (A, B) == table.acquire("bills", "one", (A, B, C), 0)
 
 
 def test_a_full_lock_table_frees_expired_leases_of_every_group(table) -> None:
-    table.take("shop", "one", (A, B), 0)
+    table.acquire("shop", "one", (A, B), 0)
 
-    assert (C,) == table.take("audit", "two", (C,), LEASE_MS + 1)
+    assert (C,) == table.acquire("audit", "two", (C,), LEASE_MS + 1)
     assert not table.consumes_in_order("shop", LEASE_MS + 1)
 
 
@@ -39,4 +39,4 @@ def test_restored_locks_count_towards_the_limit(table) -> None:
     table.restore("shop", A, locks.QueueLock("one", 0))
     table.restore("shop", B, locks.QueueLock("one", 0))
 
-    assert () == table.take("audit", "two", (C,), 0)
+    assert () == table.acquire("audit", "two", (C,), 0)

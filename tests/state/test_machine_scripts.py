@@ -70,7 +70,7 @@ from dledger_py.broker.state.effects import (
 from dledger_py.broker.state.groups import GroupConfig, standard_groups
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
-from dledger_py.broker.state.pops import Claim, offsets_of, runs_of
+from dledger_py.broker.state.pops import Claim, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import Completed, Declined, Done, Owned, Popped, Reason
 from dledger_py.broker.state.topics import TopicConfig, standard_topics
@@ -308,7 +308,7 @@ class ScriptRunner:
         assert isinstance(applied.reply, Popped)
         for claim, outcome in zip(command.pops[0].claims, applied.reply.outcomes[0], strict=True):
             queue = f"{claim.topic}/{claim.queue_id}"
-            offsets = offsets_of(claim.runs)
+            offsets = runs_to_offsets(claim.runs)
             if isinstance(outcome, Reason):
                 yield f"declined {queue}, {outcome.value}"
             elif offsets:
@@ -321,7 +321,7 @@ class ScriptRunner:
 
     def do_ack(self, group: str, queue: str, handle: str, offsets: str) -> Iterator[str]:
         """`ack group queue first@stamp offset,…`"""
-        runs = runs_of(int(number) for number in offsets.split(","))
+        runs = offsets_to_runs(int(number) for number in offsets.split(","))
         ack = Ack(*_pop_key(group, queue), *_handle(handle), runs)
         yield from self._complete(
             AcknowledgeMessages(stamped_ms=self.stamped_ms, acks=(ack,), changes=())
@@ -478,7 +478,7 @@ class ScriptRunner:
 
     def do_queues(self, *topics: str) -> Iterator[str]:
         for topic in topics:
-            for queue_id in self.machine.queues.written(topic):
+            for queue_id in self.machine.queues.queue_ids(topic):
                 first = self.machine.queues.min_offset(topic, queue_id)
                 after = self.machine.queues.next_offset(topic, queue_id)
                 newest = self.machine.queues.last_stored_ms(topic, queue_id)
@@ -550,7 +550,7 @@ def _claim(word: str) -> Claim:
         queue_id=int(queue_id),
         first_offset=int(first),
         next_offset=int(following),
-        runs=runs_of(int(number) for number in offsets.split(",")) if offsets else (),
+        runs=offsets_to_runs(int(number) for number in offsets.split(",")) if offsets else (),
     )
 
 

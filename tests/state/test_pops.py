@@ -21,7 +21,7 @@ from dledger_py.broker.state.commands.pops import (
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.machine import ReplicatedState
-from dledger_py.broker.state.pops import Claim, offsets_of, runs_of
+from dledger_py.broker.state.pops import Claim, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.replies import Completed, Done, Popped, Reason
 from dledger_py.broker.state.topics import TopicConfig
@@ -104,7 +104,7 @@ def test_every_message_is_held_by_one_consumer_until_acknowledged_or_moved(plan:
                 queue_id=0,
                 first_offset=first,
                 next_offset=taken[-1] + 1,
-                runs=runs_of(taken),
+                runs=offsets_to_runs(taken),
             )
             request = Pop(
                 group="shop", invisible_ms=10, ordered=False, attempt_id="", claims=(claim,)
@@ -183,9 +183,9 @@ def check_derived_fields(machine: ReplicatedState, held_by: dict[int, tuple[int,
 
 @given(st.sets(st.integers(0, 60), min_size=1))
 def test_runs_encode_exactly_their_offsets(offsets: set[int]) -> None:
-    runs = runs_of(sorted(offsets))
+    runs = offsets_to_runs(sorted(offsets))
 
-    assert sorted(offsets) == list(offsets_of(runs))
+    assert sorted(offsets) == list(runs_to_offsets(runs))
     assert all(sum(run) < following for run, (following, _) in pairwise(runs))
 
 

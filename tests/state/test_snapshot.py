@@ -27,7 +27,7 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Moves, Recall
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.offsets import Offsets
-from dledger_py.broker.state.pops import Checkpoint, Order, OrderedMessage, PopQueue, Pops
+from dledger_py.broker.state.pops import Checkpoint, OrderedMessage, OrderedState, PopQueue, Pops
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.queues import QueueRange, Queues
 from dledger_py.broker.state.recalls import Minute, Recalls
@@ -237,7 +237,9 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
     fields |= {
         kind: {f.name for f in attrs.fields(kind)} for kind in (Transactions, PendingHalfMessage)
     }
-    fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Pops, PopQueue, Order)}
+    fields |= {
+        kind: {f.name for f in attrs.fields(kind)} for kind in (Pops, PopQueue, OrderedState)
+    }
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Checkpoint, OrderedMessage)}
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (RequestModes, RequestMode)}
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Deletions, Deletion)}
@@ -278,7 +280,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
             *("next_offset", "checkpoints", "order"),
             *("in_flight", "_by_lowest", "_by_time"),  # These are derived from the others.
         },
-        Order: {"attempt_id", "held"},
+        OrderedState: {"attempt_id", "held"},
         # `changed` is not in snapshots, because only an embedded cluster's clock reads it.
         Checkpoint: {"offsets", "pending", "until_ms", "changed", "suspended"},
         OrderedMessage: {"pop_ms", "until_ms", "count", "changed", "suspended"},

@@ -20,7 +20,7 @@ from dledger_py.storage.log_replacement import (
     INSTALL_NAME,
     drop_installation,
     is_marked_for_replacement,
-    want_installation,
+    mark_for_replacement,
 )
 from dledger_py.storage.snapshots import SnapshotPoint, SnapshotSummary
 from tests.storage.log_harness import DIRECTORY, ME, LogModel, all_entries, open_log
@@ -71,7 +71,7 @@ def behind(seed: int | str = 0) -> FaultyFiles:
     model.idle()
     snapshots = open_snapshots(model.files, f"{DIRECTORY}/snapshots", ME)
     snapshots.write(SnapshotPoint(index=2, term=1, position=261, crc=7), [b"old"])
-    want_installation(model.files, DIRECTORY)
+    mark_for_replacement(model.files, DIRECTORY)
     model.opened.close()
     return model.files
 
@@ -83,12 +83,12 @@ def install(files: FaultyFiles, source: Source = SOURCE, piece_bytes: int = 333)
     if incoming is None:
         incoming = begin_incoming(files, DIRECTORY, ME, source.start, BEFORE, 700)
     while incoming.last_index < source.entries[-1].index:
-        raw = source.bytes_from(incoming.wanted, piece_bytes)
+        raw = source.bytes_from(incoming.next_position, piece_bytes)
         copied += len(raw)
-        incoming.take(raw)
+        incoming.append_bytes(raw)
     while incoming.body_bytes() < len(BODY):
         at = incoming.body_bytes()
-        incoming.take_body(at, BODY[at : at + 1000])
+        incoming.append_body(at, BODY[at : at + 1000])
     try:
         incoming.finish_body(source.snapshot)
     except BadSnapshot:  # A crash can leave the snapshot body in any state.
@@ -128,7 +128,7 @@ def test_lagging_member_installs_a_copy_and_can_append_to_it() -> None:
 def test_old_log_is_kept_until_the_copy_is_complete() -> None:
     files = behind()
     incoming = begin_incoming(files, DIRECTORY, ME, SOURCE.start, BEFORE, 700)
-    incoming.take(SOURCE.raw[:2000])
+    incoming.append_bytes(SOURCE.raw[:2000])
     incoming.close()
     opened = open_log(files)
 
@@ -168,10 +168,10 @@ def test_a_power_cut_anywhere_leaves_the_old_log_or_the_copy(
             changes += 1
         opened = open_log(files)
         assert opened.log.last_index in (5, 30)
-        wanted = is_marked_for_replacement(files, DIRECTORY)
-        assert wanted == (opened.log.last_index == 5)
+        next_position = is_marked_for_replacement(files, DIRECTORY)
+        assert next_position == (opened.log.last_index == 5)
         opened.close()
-        if wanted:
+        if next_position:
             old += 1
             install(files)
         else:
@@ -185,8 +185,8 @@ def test_a_power_cut_anywhere_leaves_the_old_log_or_the_copy(
 def test_interrupted_copy_resumes() -> None:
     files = behind()
     incoming = begin_incoming(files, DIRECTORY, ME, SOURCE.start, BEFORE, 700)
-    incoming.take(SOURCE.raw[:3000])
-    incoming.take_body(0, BODY[:1500])
+    incoming.append_bytes(SOURCE.raw[:3000])
+    incoming.append_body(0, BODY[:1500])
     incoming.close()
     files.kill()
     copied = install(files)
@@ -200,16 +200,16 @@ def test_wrong_bytes_are_rejected() -> None:
     incoming = begin_incoming(files, DIRECTORY, ME, SOURCE.start, BEFORE, 700)
     for wrong in (SOURCE.raw[1:500], SOURCE.raw[:100] + b"\1" + SOURCE.raw[101:500]):
         with pytest.raises(BadBatch):
-            incoming.take(wrong)
-        assert SOURCE.start.position == incoming.wanted
-    incoming.take(SOURCE.raw)
+            incoming.append_bytes(wrong)
+        assert SOURCE.start.position == incoming.next_position
+    incoming.append_bytes(SOURCE.raw)
     for wrong_snapshot in (
         evolve(SOURCE.snapshot, body_crc=1),
         evolve(SOURCE.snapshot, place=evolve(SOURCE.snapshot.place, crc=1)),
         evolve(SOURCE.snapshot, place=evolve(SOURCE.snapshot.place, index=31)),
         evolve(SOURCE.snapshot, place=evolve(SOURCE.snapshot.place, index=3)),
     ):
-        incoming.take_body(0, BODY)
+        incoming.append_body(0, BODY)
         with pytest.raises(BadSnapshot):
             incoming.finish_body(wrong_snapshot)
         assert 0 == incoming.body_bytes()
@@ -222,7 +222,7 @@ def test_wrong_bytes_are_rejected() -> None:
 def test_corrupt_copy_is_restarted() -> None:
     files = behind()
     incoming = begin_incoming(files, DIRECTORY, ME, SOURCE.start, BEFORE, 700)
-    incoming.take(SOURCE.raw[:3000])
+    incoming.append_bytes(SOURCE.raw[:3000])
     incoming.close()
     first = min(n for n in files.list(f"{DIRECTORY}/incoming") if n.endswith(".log"))
     files.flip_bit(f"{DIRECTORY}/incoming/{first}", 4200)
@@ -238,7 +238,7 @@ def test_a_whole_log_can_be_copied_without_a_snapshot() -> None:
     raw = bytes(model.opened.log.read_bytes(0, model.opened.log.end_position))
     files = behind()
     incoming = begin_incoming(files, DIRECTORY, ME, End(0, 0, 0, 0), (0, b"us"), 700)
-    incoming.take(raw)
+    incoming.append_bytes(raw)
     incoming.finish(0)
 
     assert all_entries(model.opened.log) == all_entries(open_log(files).log)

@@ -30,10 +30,12 @@ def repair_all(files: FaultyFiles, raw: bytes, piece_bytes: int = 97) -> int:
         for segment_repair in repair.segment_repairs:
             segment_repair.begin()
             while not segment_repair.complete:
-                piece = raw[segment_repair.wanted : segment_repair.wanted + piece_bytes]
+                piece = raw[
+                    segment_repair.next_position : segment_repair.next_position + piece_bytes
+                ]
                 assert piece, "more is wanted than the others have"
                 asked += len(piece)
-                segment_repair.take(piece)
+                segment_repair.append_bytes(piece)
             segment_repair.finish()
     finally:
         repair.close()
@@ -153,18 +155,18 @@ def test_wrong_bytes_are_rejected_and_correct_bytes_are_accepted_afterwards() ->
     repair = open_repair(files, DIRECTORY, ME)
     (segment_repair,) = repair.segment_repairs
     segment_repair.begin()
-    at = segment_repair.wanted
+    at = segment_repair.next_position
     for wrong in (raw[at + 1 : at + 900], bytes(200), _flipped(raw[at : at + 2000])):
         with pytest.raises(BadBatch):
-            segment_repair.take(wrong)
-        assert at == segment_repair.wanted
-    segment_repair.take(b"\0" + raw[at + 1 : at + 7])
+            segment_repair.append_bytes(wrong)
+        assert at == segment_repair.next_position
+    segment_repair.append_bytes(b"\0" + raw[at + 1 : at + 7])
     # The first piece was wrong, which is detected only when the rest arrives.
     with pytest.raises(BadBatch):
-        segment_repair.take(raw[at + 7 :])
-    assert at == segment_repair.wanted
-    segment_repair.take(raw[at : at + 7])
-    segment_repair.take(raw[at + 7 :])
+        segment_repair.append_bytes(raw[at + 7 :])
+    assert at == segment_repair.next_position
+    segment_repair.append_bytes(raw[at : at + 7])
+    segment_repair.append_bytes(raw[at + 7 :])
     segment_repair.finish()
     repair.close()
 
@@ -185,10 +187,10 @@ def test_the_last_file_must_reach_the_durable_watermark() -> None:
     repair = open_repair(files, DIRECTORY, ME)
     (segment_repair,) = repair.segment_repairs
     segment_repair.begin()
-    segment_repair.take(raw[segment_repair.wanted : -70])
+    segment_repair.append_bytes(raw[segment_repair.next_position : -70])
 
     assert not segment_repair.complete
-    segment_repair.take(raw[segment_repair.wanted :])
+    segment_repair.append_bytes(raw[segment_repair.next_position :])
     assert segment_repair.complete
     segment_repair.finish()
     repair.close()
@@ -258,7 +260,9 @@ def test_committed_entries_that_do_not_lead_to_the_next_file_are_a_contradiction
     (segment_repair,) = repair.segment_repairs
     segment_repair.begin()
     with pytest.raises(ConflictingEntries):
-        segment_repair.take(of_another_term(1, 600, 20, 300)[segment_repair.wanted :])
+        segment_repair.append_bytes(
+            of_another_term(1, 600, 20, 300)[segment_repair.next_position :]
+        )
     repair.close()
 
     assert before == files.content(first)

@@ -8,7 +8,7 @@ from dledger_py.storage import Corrupt, FileSystem, Identity, LogFailed, RealFil
 from dledger_py.storage.fault_injection import FaultyFiles, PowerCut
 from dledger_py.storage.snapshot_format import HEADER_BLOCK_BYTES, snapshot_name
 from dledger_py.storage.snapshots import (
-    KEPT,
+    RETAINED_SNAPSHOTS,
     SnapshotPoint,
     Snapshots,
     StoredSnapshot,
@@ -69,7 +69,7 @@ def test_only_the_newest_snapshots_are_kept() -> None:
         write(snapshots, index)
 
     assert (9, 12) == snapshots.indices == opened(files).indices
-    assert KEPT == len(files.list(FOLDER))
+    assert RETAINED_SNAPSHOTS == len(files.list(FOLDER))
 
 
 def test_old_snapshots_left_by_a_crash_are_deleted_at_the_next_startup() -> None:
@@ -172,21 +172,21 @@ def test_a_finished_snapshot_is_read_piece_by_piece():
     assert 0 == snapshots.newest().place.index
     write(snapshots, 7)
     whole = body(7)
-    pieces = [snapshots.read_piece(7, at, 1000) for at in range(0, len(whole), 1000)]
+    pieces = [snapshots.read_chunk(7, at, 1000) for at in range(0, len(whole), 1000)]
 
     assert place(7) == snapshots.newest().place
     assert len(whole) == snapshots.newest().body_bytes
     assert whole == b"".join(pieces)
     for index, offset in ((8, 0), (7, len(whole)), (7, len(whole) + 5), (7, -1)):
         with pytest.raises(LookupError):
-            snapshots.read_piece(index, offset, 10)
+            snapshots.read_chunk(index, offset, 10)
 
 
 def test_reading_from_a_removed_snapshot_raises_lookup_error():
     snapshots = opened(FaultyFiles())
-    for index in range(1, KEPT + 2):
+    for index in range(1, RETAINED_SNAPSHOTS + 2):
         write(snapshots, index)
 
-    assert body(2)[:5] == snapshots.read_piece(2, 0, 5)
+    assert body(2)[:5] == snapshots.read_chunk(2, 0, 5)
     with pytest.raises(LookupError, match="snapshot at index 1 no longer exists"):
-        snapshots.read_piece(1, 0, 5)
+        snapshots.read_chunk(1, 0, 5)

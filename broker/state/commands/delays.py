@@ -103,7 +103,7 @@ class RecallMessage:
         if tables.feature_level.has(LIFECYCLES):
             error = tables.moves.recall(*message)
         else:
-            error = tables.moves.recall_at_first_level(*message)
+            error = tables.moves.recall_at_level_1(*message)
         if error is not None:
             return Applied(Declined(reason=Reason.OUTDATED, detail=error))
         return Applied(Done(changed=True))

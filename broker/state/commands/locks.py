@@ -24,7 +24,7 @@ class LockQueues:
             config = tables.topics.get(topic)
             if config is not None and 0 <= queue_id < config.queues:
                 existing.append((topic, queue_id))
-        owned = tables.locks.take(self.group, self.owner, existing, self.stamped_ms)
+        owned = tables.locks.acquire(self.group, self.owner, existing, self.stamped_ms)
         return Applied(Owned(queues=owned))
 
 

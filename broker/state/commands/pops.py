@@ -17,7 +17,14 @@ from dledger_py.broker.state.conditional_puts import encode_conditional_put, spl
 from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
-from dledger_py.broker.state.pops import MESSAGES_MAX, Claim, PopKey, Run, count_of, offsets_of
+from dledger_py.broker.state.pops import (
+    MESSAGES_MAX,
+    Claim,
+    PopKey,
+    Run,
+    count_offsets,
+    runs_to_offsets,
+)
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
 from dledger_py.broker.state.replies import Completed, Declined, Done, Popped, Reason
 from dledger_py.broker.state.request_modes import MODES, MODES_MAX, RequestMode
@@ -406,7 +413,7 @@ def _claim_error(tables: Tables, key: PopKey, claim: Claim) -> Reason | None:
         return Reason.UNKNOWN_GROUP
     if not 0 <= queue_id < config.queues:
         return Reason.UNKNOWN_QUEUE
-    if count_of(claim.runs) > MESSAGES_MAX:
+    if count_offsets(claim.runs) > MESSAGES_MAX:
         return Reason.INVALID_SETTING
     runs_end = claim.first_offset
     for first, count in claim.runs:
@@ -425,9 +432,9 @@ def _claim_error(tables: Tables, key: PopKey, claim: Claim) -> Reason | None:
 
 def _acknowledged_offsets(runs: tuple[Run, ...]) -> tuple[int, ...]:
     """Return the offsets in these runs, or no offsets if the runs cannot belong to a checkpoint."""
-    if any(count < 1 for _first, count in runs) or count_of(runs) > MESSAGES_MAX:
+    if any(count < 1 for _first, count in runs) or count_offsets(runs) > MESSAGES_MAX:
         return ()
-    return tuple(offsets_of(runs))
+    return tuple(runs_to_offsets(runs))
 
 
 def _declined(reason: Reason, detail: str) -> Applied:

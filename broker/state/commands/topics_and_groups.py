@@ -20,7 +20,7 @@ from dledger_py.broker.state.feature_level import LIFECYCLES, SEPARATE_RETRIES
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
-from dledger_py.broker.state.timer_wheel import WAITING_TOPICS
+from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.ledger.machine import Applied
 
@@ -107,7 +107,7 @@ class DeleteTopic:
         if not tables.topics.drop(name, self.stamped_ms):
             return Applied(Done(changed=False))
         # Delay topics are excluded, because the broker always starts reading them at offset 0.
-        if tables.feature_level.has(LIFECYCLES) and name not in WAITING_TOPICS:
+        if tables.feature_level.has(LIFECYCLES) and name not in DELAY_TOPICS:
             tables.deletions.put(name, Deletion(position, tables.queues.ends(name)))
             tables.moves.topic_deleted()
         tables.queues.drop(name)

@@ -269,7 +269,7 @@ class Checks:
             broker = member.broker
             assert broker is not None
             for topic in broker.context.state.topics.names():
-                for queue_id in broker.context.state.queues.written(topic):
+                for queue_id in broker.context.state.queues.queue_ids(topic):
                     first = broker.context.state.queues.min_offset(topic, queue_id)
                     end = broker.context.state.queues.next_offset(topic, queue_id)
                     units = broker.context.queues.range(topic, queue_id, first, end - first)

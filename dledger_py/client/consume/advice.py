@@ -12,10 +12,10 @@ from dledger_py.client.consume.tag_filters import SHOWN_MAX, tag_filter_advice
 
 logger = logging.getLogger(__name__)
 
-STALLED_S = 10.0
+STALL_WARNING_S = 10.0
 """How long a consumer at its concurrency limit waits for an acknowledgement before warning."""
 
-BLOCKED_S = 3.0
+LOOP_LAG_WARNING_S = 3.0
 """The event loop delay that triggers a warning.
 
 Heartbeats and queue locks tolerate a delay of about 30 s.
@@ -52,7 +52,7 @@ class StallDetector:
     async def wait(
         self, changed: anyio.Event, unacknowledged: int, *, held_back: bool = False
     ) -> None:
-        """Wait for *changed*, and warn if the consumer stays blocked for `STALLED_S`.
+        """Wait for *changed*, and warn if the consumer stays blocked for `STALL_WARNING_S`.
 
         *handed* is the number of unacknowledged messages. *held_back* says whether ordered messages
         are queued behind them.
@@ -61,7 +61,7 @@ class StallDetector:
             now = anyio.current_time()
             if self._last_completed != self.completed:
                 self._last_completed, self._since = self.completed, now
-            with anyio.move_on_after(self._since + STALLED_S - now):
+            with anyio.move_on_after(self._since + STALL_WARNING_S - now):
                 await changed.wait()
                 return
             self._warned = True
@@ -71,7 +71,7 @@ class StallDetector:
                 "ack_on_success(). If your handlers need that long, increase concurrency= (%d)",
                 self._group,
                 unacknowledged,
-                STALLED_S,
+                STALL_WARNING_S,
                 self._concurrency,
             )
         await changed.wait()
@@ -118,7 +118,7 @@ class LoopLag:
         due = anyio.current_time() + seconds
         await anyio.sleep(seconds)
         late_s = anyio.current_time() - due
-        if late_s >= BLOCKED_S and not self._warned:
+        if late_s >= LOOP_LAG_WARNING_S and not self._warned:
             self._warned = True
             logger.warning(
                 "consumer group %s: the event loop was blocked for %.0f s. This delays "

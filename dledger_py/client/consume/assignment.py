@@ -4,7 +4,7 @@ Invariants:
 
 * Every consumer computes the assignment independently with the same algorithm (see `rebalance`).
   The assignment is recomputed whenever a broker reports a change in the group, and every
-  `REBALANCE_S`. A consumer that cannot list the other consumers keeps its queues.
+  `REBALANCE_INTERVAL_S`. A consumer that cannot list the other consumers keeps its queues.
 * A consumer is considered to have left the group when none of the reachable brokers lists it.
 * A queue's committed offset never passes an unacknowledged message, so a crash or a rebalance may
   repeat messages but never skips any.
@@ -30,7 +30,7 @@ from dledger_py.client.consume.advice import FilterMonitor, LoopLag
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S, Handover
 from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.consume.queue_reader import MessageSink, QueueReader
-from dledger_py.client.consume.rebalance import allocate_evenly, change
+from dledger_py.client.consume.rebalance import allocate_evenly, diff_assignment
 from dledger_py.client.errors import (
     NOT_ADMITTED,
     ClientClosed,
@@ -64,13 +64,13 @@ from dledger_py.remoting.wire.codes import ResponseCode
 
 logger = logging.getLogger(__name__)
 
-REBALANCE_S = 20.0
+REBALANCE_INTERVAL_S = 20.0
 """How often to rebalance without a notification from a broker. Java and Go use the same period."""
 
-UNBALANCED_S = 1.0
+REBALANCE_RETRY_S = 1.0
 """The delay before retrying an incomplete rebalance. Java uses the same value."""
 
-COMMIT_S = 5.0
+COMMIT_INTERVAL_S = 5.0
 """How often offsets are committed. All RocketMQ clients use this period."""
 
 MEMBERS_TIMEOUT_S = 3.0
@@ -91,7 +91,7 @@ class Services:
 
     pool: Pool
     routes: RouteCache
-    asker: QueueRequester
+    requester: QueueRequester
     membership: Heartbeats
     replier: Replier
     timeout_s: float
@@ -136,9 +136,9 @@ class QueueAssignment:
         self._handover: Handover | None = None
         client_id = services.membership.client_id
         if options.ordered:
-            self._locks = QueueLocks(services.asker, client_id, group)
+            self._locks = QueueLocks(services.requester, client_id, group)
         elif not options.broadcast:
-            self._handover = Handover(services.asker, client_id, group)
+            self._handover = Handover(services.requester, client_id, group)
         self._loops = anyio.CancelScope()
         self._rebalance_needed = anyio.Event()
 
@@ -212,7 +212,7 @@ class QueueAssignment:
             while True:
                 self._rebalance_needed = anyio.Event()
                 balanced = await self._rebalance()
-                with anyio.move_on_after(REBALANCE_S if balanced else UNBALANCED_S):
+                with anyio.move_on_after(REBALANCE_INTERVAL_S if balanced else REBALANCE_RETRY_S):
                     await self._rebalance_needed.wait()
         except ClientClosed:
             self._consumer.fail(ConsumerFailed("the client was closed before its consumer"))
@@ -252,7 +252,7 @@ class QueueAssignment:
             )
             try:
                 for queue in route.read_queues[:1]:
-                    await self._services.asker.once(
+                    await self._services.requester.request_once(
                         queue,
                         CheckClientConfig(),
                         FILTER_CHECK_TIMEOUT_S,
@@ -276,7 +276,7 @@ class QueueAssignment:
     async def _commit_periodically(self) -> None:
         lag = LoopLag(self.group)
         while True:
-            await lag.sleep(COMMIT_S)
+            await lag.sleep(COMMIT_INTERVAL_S)
             await self._commit(self._readers.values())
 
     async def _commit(self, readers: Iterable[QueueReader]) -> None:
@@ -333,7 +333,7 @@ class QueueAssignment:
             await self._register(route)
             return False
         current_queues = [queue for queue in self._readers if queue.topic == subscription.topic]
-        difference = change(current_queues, share)
+        difference = diff_assignment(current_queues, share)
         if difference:
             logger.info(
                 "consumer group %s: this consumer reads %d queues of %r",
@@ -409,7 +409,7 @@ class QueueAssignment:
             self.group,
             subscription,
             self._options,
-            self._services.asker,
+            self._services.requester,
             self._consumer,
             self._on_unregistered,
             self._filter_monitors[queue.topic],

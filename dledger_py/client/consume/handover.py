@@ -54,11 +54,11 @@ def lock_group(group: str) -> str:
 class Handover:
     """Holds the handover locks for the queues that one consumer reads."""
 
-    def __init__(self, asker: QueueRequester, client_id: str, group: str) -> None:
-        self._asker = asker
+    def __init__(self, requester: QueueRequester, client_id: str, group: str) -> None:
+        self._requester = requester
         self._client_id = client_id
         self._group = group
-        self._locks = QueueLocks(asker, client_id, lock_group(group))
+        self._locks = QueueLocks(requester, client_id, lock_group(group))
         self._reading: set[Queue] = set()
         self._members: dict[str, tuple[str, ...]] = {}
 
@@ -135,5 +135,5 @@ class Handover:
         for member in left:
             abandoned = allocate_evenly(queues, before, member)
             if abandoned:
-                locks = QueueLocks(self._asker, member, lock_group(self._group))
+                locks = QueueLocks(self._requester, member, lock_group(self._group))
                 await locks.release(abandoned)

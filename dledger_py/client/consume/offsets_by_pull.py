@@ -18,7 +18,7 @@ OFFSET_PAST_END: Final = 2**53
 
 
 async def find_by_pulls(
-    asker: QueueRequester, queue: Queue, group: str, where: From, timeout_s: float
+    requester: QueueRequester, queue: Queue, group: str, where: From, timeout_s: float
 ) -> int:
     """Return the offset for the position *where*. *timeout_s* applies to each pull.
 
@@ -27,7 +27,7 @@ async def find_by_pulls(
 
     async def pull(offset: int) -> Reply[PullReply]:
         request = pull_request(queue, offset, group=group, max_messages=1, selection="*", wait_s=0)
-        return await asker.ask(queue, request, timeout_s, PULL_CODES)
+        return await requester.ask(queue, request, timeout_s, PULL_CODES)
 
     bounds = (await pull(OFFSET_PAST_END)).header
     low, high = bounds.min_offset, bounds.max_offset

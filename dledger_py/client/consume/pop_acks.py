@@ -72,7 +72,7 @@ class _BrokerAcks:
 class Acknowledger:
     """Sends one consumer group's acknowledgements to the brokers."""
 
-    asker: QueueRequester
+    requester: QueueRequester
     group: str
     _brokers: dict[str, _BrokerAcks] = field(factory=dict, init=False)
 
@@ -108,7 +108,7 @@ class Acknowledger:
         queue = batch[0].queue
         body = BatchAcks(broker_name=queue.broker, acks=tuple(_rows(self.group, batch)))
         try:
-            await self.asker.ask(queue, AckMessages(), REPORT_TIMEOUT_S, body=encode_body(body))
+            await self.requester.ask(queue, AckMessages(), REPORT_TIMEOUT_S, body=encode_body(body))
         except ClientError as error:
             if isinstance(error, ResponseError) and (
                 error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
@@ -129,7 +129,7 @@ class Acknowledger:
             offset=handle.offset,
         )
         try:
-            await self.asker.ask(ack.queue, request, REPORT_TIMEOUT_S)
+            await self.requester.ask(ack.queue, request, REPORT_TIMEOUT_S)
         except ClientError as error:
             ack.error = error
 

@@ -53,7 +53,7 @@ class PoppedMessage:
         return self.message.queue, self.handle.origin
 
     async def change_time(
-        self, asker: QueueRequester, group: str, invisible_s: float, *, suspend: bool = False
+        self, requester: QueueRequester, group: str, invisible_s: float, *, suspend: bool = False
     ) -> None:
         """Make the message invisible for another *invisible_s* seconds, and store its new handle.
 
@@ -73,7 +73,7 @@ class PoppedMessage:
         )
         requested_at = anyio.current_time()
         try:
-            changed = (await asker.ask(queue, request, REPORT_TIMEOUT_S)).header
+            changed = (await requester.ask(queue, request, REPORT_TIMEOUT_S)).header
         except ResponseError as error:
             if error.code == ResponseCode.NO_MESSAGE:  # The handle is outdated.
                 self.until = -math.inf

@@ -50,7 +50,7 @@ CHECK_FRACTION = 0.1
 class Prefetch:
     """The messages that a consumer has popped but not yet delivered."""
 
-    asker: QueueRequester
+    requester: QueueRequester
     tasks: Starter
     group: str
     invisible_s: float
@@ -213,7 +213,7 @@ class Prefetch:
 
     async def _renew_one(self, popped: PoppedMessage, advanced_to_ms: int) -> None:
         try:
-            await popped.change_time(self.asker, self.group, self.invisible_s)
+            await popped.change_time(self.requester, self.group, self.invisible_s)
             popped.since_ms = max(popped.since_ms, advanced_to_ms)
         except ClientError as error:
             popped.is_renewable = False

@@ -2,7 +2,7 @@
 
 Invariants:
 
-* A consumer owns a queue for `OWNED_S` from the moment it *requested* the lock. That is half the
+* A consumer owns a queue for `LEASE_S` from the moment it *requested* the lock. That is half the
   time that the broker grants, so no other consumer can own the queue while this one relies on it.
 * A lock that has lapsed, however briefly, is not renewed. The consumer acquires it again and
   resumes from the committed offset, because another consumer may have read the queue meanwhile.
@@ -20,17 +20,12 @@ from dledger_py.client.errors import ClientClosed, ClientError, MalformedAnswer
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
-from dledger_py.remoting.commands.locks import (
-    LockQueues,
-    QueuesLocked,
-    QueuesOfClient,
-    UnlockQueues,
-)
+from dledger_py.remoting.commands.locks import LockedQueues, LockQueues, QueueLockBody, UnlockQueues
 from dledger_py.remoting.commands.statistics import MessageQueue
 
 logger = logging.getLogger(__name__)
 
-OWNED_S = 30.0
+LEASE_S = 30.0
 """How long the client trusts a lock, as in Java. Brokers keep a lock for 60 s."""
 
 RENEW_INTERVAL_S = 10.0
@@ -39,7 +34,7 @@ RENEW_INTERVAL_S = 10.0
 REQUEST_TIMEOUT_S = 8.0
 """The timeout for a lock request.
 
-It is longer than an election, and short enough for two attempts within `OWNED_S`.
+It is longer than an election, and short enough for two attempts within `LEASE_S`.
 """
 
 UNLOCK_TIMEOUT_S = 2.0
@@ -48,8 +43,8 @@ UNLOCK_TIMEOUT_S = 2.0
 class QueueLocks:
     """The queue locks of one consumer."""
 
-    def __init__(self, asker: QueueRequester, client_id: str, group: str) -> None:
-        self._asker = asker
+    def __init__(self, requester: QueueRequester, client_id: str, group: str) -> None:
+        self._requester = requester
         self._client_id = client_id
         self._group = group
         self._until: dict[Queue, float] = {}
@@ -73,7 +68,7 @@ class QueueLocks:
         requested_at = anyio.current_time()
         if queue not in await self.ask([queue]):
             return False
-        self._until[queue] = requested_at + OWNED_S
+        self._until[queue] = requested_at + LEASE_S
         return True
 
     async def renew_periodically(self) -> None:
@@ -103,7 +98,7 @@ class QueueLocks:
             if queue not in locked:
                 self._until.pop(queue, None)
             elif self.owns(queue):
-                self._until[queue] = requested_at + OWNED_S
+                self._until[queue] = requested_at + LEASE_S
 
     async def release(self, queues: Iterable[Queue]) -> None:
         """Release *queues*, including any whose lock request received no response.
@@ -119,7 +114,7 @@ class QueueLocks:
 
     async def _release(self, queues: list[Queue]) -> None:
         try:
-            await self._asker.ask(
+            await self._requester.ask(
                 queues[0], UnlockQueues(), UNLOCK_TIMEOUT_S, body=self._body(queues)
             )
         except ClientError as error:
@@ -132,11 +127,11 @@ class QueueLocks:
 
         **Raises** ClientError if the request fails.
         """
-        reply = await self._asker.ask(
+        reply = await self._requester.ask(
             queues[0], LockQueues(), REQUEST_TIMEOUT_S, body=self._body(queues)
         )
         try:
-            locked = decode_body(QueuesLocked, reply.body)
+            locked = decode_body(LockedQueues, reply.body)
         except MalformedBody as error:
             raise MalformedAnswer(f"the broker of {queues[0]}", str(error)) from error
         return frozenset(
@@ -148,7 +143,7 @@ class QueueLocks:
             MessageQueue(topic=queue.topic, broker_name=queue.broker, queue_id=queue.queue_id)
             for queue in queues
         )
-        body = QueuesOfClient(
+        body = QueueLockBody(
             client_id=self._client_id, consumer_group=self._group, mq_set=message_queues
         )
         return encode_body(body)

@@ -134,7 +134,7 @@ class QueueReader:
         group: str,
         subscription: Subscription,
         options: ConsumeOptions,
-        asker: QueueRequester,
+        requester: QueueRequester,
         consumer: MessageSink,
         on_unregistered: Callable[[], None],
         filter_monitor: FilterMonitor,
@@ -152,7 +152,7 @@ class QueueReader:
         self._from = options.from_
         self._broadcast = options.broadcast
         self._resume_at = resume_at
-        self._asker = asker
+        self._requester = requester
         self._consumer = consumer
         self._on_unregistered = on_unregistered
         self._filter_monitor = filter_monitor
@@ -319,7 +319,7 @@ class QueueReader:
         requested_at = anyio.current_time()
         try:
             timeout_s = PULL_WAIT_S + LONG_POLL_MARGIN_S
-            reply = await self._asker.once(self.queue, request, timeout_s, PULL_CODES)
+            reply = await self._requester.request_once(self.queue, request, timeout_s, PULL_CODES)
         except ResponseError as error:
             if error.code == ResponseCode.SUBSCRIPTION_PARSE_FAILED:
                 raise subscription_refused(self._subscription.expression, error) from error
@@ -420,7 +420,7 @@ class QueueReader:
             return await self._query_position(where)
         except AccessDenied:
             return await find_by_pulls(
-                self._asker, self.queue, self._group, where, OFFSET_TIMEOUT_S
+                self._requester, self.queue, self._group, where, OFFSET_TIMEOUT_S
             )
 
     async def _query_position(self, where: From) -> int:
@@ -435,7 +435,7 @@ class QueueReader:
         return await self._query_offset(GetMaxOffset(topic=topic, queue_id=queue_id))
 
     async def _query_offset(self, request: Request[OffsetReply]) -> int:
-        reply = await self._asker.ask(self.queue, request, OFFSET_TIMEOUT_S)
+        reply = await self._requester.ask(self.queue, request, OFFSET_TIMEOUT_S)
         return reply.header.offset
 
     async def commit(self) -> None:
@@ -472,7 +472,7 @@ class QueueReader:
             queue_id=self.queue.queue_id,
             commit_offset=offset,
         )
-        await self._asker.ask(self.queue, request, OFFSET_TIMEOUT_S)
+        await self._requester.ask(self.queue, request, OFFSET_TIMEOUT_S)
         self._committed = offset
 
     def retire(self) -> None:

@@ -45,7 +45,7 @@ class AssignmentChange:
         return bool(self.lost or self.gained)
 
 
-def change(current: Collection[Queue], target: Collection[Queue]) -> AssignmentChange:
+def diff_assignment(current: Collection[Queue], target: Collection[Queue]) -> AssignmentChange:
     """Return the queues that are lost and gained between *current* and *target*, in queue order."""
     current, target = set(current), set(target)
     return AssignmentChange(

@@ -124,7 +124,7 @@ class Replier:
     """Sends replies to brokers."""
 
     routes: RouteCache
-    asker: QueueRequester
+    requester: QueueRequester
     producer_group: str
     new_id: Callable[[], str]
     now_s: Callable[[], float]
@@ -170,7 +170,7 @@ class Replier:
             )
             left_s = due - anyio.current_time()
             try:
-                await self.asker.ask(
+                await self.requester.ask(
                     queue, message, left_s, classify=_classify_reply_code, body=body
                 )
                 return

@@ -12,9 +12,9 @@ Invariants:
 * One task checks all deadlines every `SWEEP_INTERVAL_S`, because a cancel scope per call would cost
   as much as the call itself. A call may therefore time out up to `SWEEP_INTERVAL_S` late.
 * A cancelled call leaves the connection usable, and its response is dropped on arrival.
-* The connection is aborted if a call times out after at least `SILENT_S` and the server is
+* The connection is aborted if a call times out after at least `SILENCE_TIMEOUT_S` and the server is
   silent. A server is silent if it has sent nothing since the call was made, or nothing in the last
-  `ALIVE_S`. Aborting ends long polls to a dead server, and prevents undelivered requests
+  `LIVENESS_WINDOW_S`. Aborting ends long polls to a dead server, and prevents undelivered requests
   from arriving late. It also lets the next attempt at a stable address reach another member.
 * When the connection breaks, every pending call fails with `ConnectionLost`, and its outcome is
   unknown. `Unreachable` and `ClientClosed` mean that the request was not sent.
@@ -86,13 +86,13 @@ CONNECT_TIMEOUT_S = 3.0
 CALL_TIMEOUT_S = 3.0
 """The default request timeout, as in Java and Go."""
 
-SILENT_S = 2.0
+SILENCE_TIMEOUT_S = 2.0
 """The minimum duration of a timed-out call that causes the connection to be aborted.
 
 Java's client is stricter, and closes the socket whenever a synchronous call times out.
 """
 
-ALIVE_S = 1.0
+LIVENESS_WINDOW_S = 1.0
 """How long a response to another call counts as proof that the server is alive.
 
 The proof must expire, because a busy server usually responds to a few earlier calls just before it
@@ -473,8 +473,8 @@ class Connection:
             for opaque in expired:
                 call = self._pending.pop(opaque)
                 call.fail(CallTimedOut(f"{self.address} did not respond in time"))
-                is_quiet = self._received_at < max(call.sent_at, now - ALIVE_S)
-                silent |= is_quiet and call.sent_at <= now - SILENT_S
+                is_quiet = self._received_at < max(call.sent_at, now - LIVENESS_WINDOW_S)
+                silent |= is_quiet and call.sent_at <= now - SILENCE_TIMEOUT_S
             if silent:
                 silent_s = now - self._received_at
                 why = f"{self.address} has been silent for {silent_s:.1f} s"

@@ -2,13 +2,13 @@
 
 Invariants:
 
-* Every broker in this client's routes receives a heartbeat every `HEARTBEAT_S`, and
+* Every broker in this client's routes receives a heartbeat every `HEARTBEAT_INTERVAL_S`, and
   immediately when the client joins a group or opens a connection. As in Java, this includes
   followers, because the next leader must already know the consumers. Brokers forget a client when
   its connection closes.
 * If another client uses the same id, both clients receive every message, and the broker reports the
   conflict in its response. Both clients log the error. A consumer that joined within the last
-  `NEWCOMER_S` also fails, so that only the older consumer continues.
+  `NEW_CONSUMER_WINDOW_S` also fails, so that only the older consumer continues.
 * A transactional producer sends heartbeats to every broker in the cluster. A new leader can check
   transactions only with producers that it knows, and a process that restarts after a crash must be
   reachable before it has sent anything.
@@ -42,10 +42,10 @@ from dledger_py.remoting.commands.heartbeats import (
 
 logger = logging.getLogger(__name__)
 
-HEARTBEAT_S = 30.0
+HEARTBEAT_INTERVAL_S = 30.0
 """The heartbeat interval. Brokers forget a client after 120 s of silence."""
 
-NEWCOMER_S = 3 * HEARTBEAT_S
+NEW_CONSUMER_WINDOW_S = 3 * HEARTBEAT_INTERVAL_S
 """How long a consumer counts as new. Brokers detect a duplicate client id only after both clients
 have sent a heartbeat.
 """
@@ -243,7 +243,11 @@ class Heartbeats:
         now = anyio.current_time()
         for group, joined in self._joined.items():
             is_affected = f"group {group!r}" in remark
-            if is_affected and joined.on_id_conflict is not None and now - joined.at <= NEWCOMER_S:
+            if (
+                is_affected
+                and joined.on_id_conflict is not None
+                and now - joined.at <= NEW_CONSUMER_WINDOW_S
+            ):
                 joined.on_id_conflict(conflict)
 
     def _brokers(self) -> tuple[str, ...]:
@@ -275,7 +279,7 @@ class Heartbeats:
 
     async def run(self) -> None:
         """Send heartbeats periodically until the client closes."""
-        next_round = anyio.current_time() + HEARTBEAT_S
+        next_round = anyio.current_time() + HEARTBEAT_INTERVAL_S
         sent_everywhere = False
         while True:
             with anyio.move_on_after(max(0.0, next_round - anyio.current_time())):
@@ -285,7 +289,7 @@ class Heartbeats:
             try:
                 if anyio.current_time() >= next_round or sent_everywhere != self._everywhere:
                     sent_everywhere = self._everywhere
-                    next_round = anyio.current_time() + HEARTBEAT_S
+                    next_round = anyio.current_time() + HEARTBEAT_INTERVAL_S
                     if self._everywhere:
                         self._cluster_brokers = await self._all_brokers()
                     await self.heartbeat()

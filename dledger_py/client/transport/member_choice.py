@@ -3,7 +3,7 @@
 Requests normally go to the leader that the route names. After a failure, they go to the next
 member. This works because followers forward writes and serve reads, and one of them will be the
 next leader. A failed member is avoided until the route names another leader, but for at most
-`AVOID_S`, so that requests eventually return to the leader.
+`AVOID_DURATION_S`, so that requests eventually return to the leader.
 
 The member is still avoided if the new route has no leader, because such a route often lists the
 deposed leader first. It is also still avoided if the new route names a leader that has just failed,
@@ -15,12 +15,12 @@ from attrs import define, field
 
 from dledger_py.client.transport.route_tables import BrokerGroup
 
-AVOID_S = 10.0
+AVOID_DURATION_S = 10.0
 """How long a failed member is avoided. This is longer than an election and shorter than the route
 refresh interval.
 """
 
-STALE_S = 1.0
+ROUTE_LAG_MAX_S = 1.0
 """How far a route may lag behind a leader change.
 
 Members register with the name servers as soon as they see a new leader.
@@ -55,7 +55,7 @@ class MemberChooser:
             return  # Another request has already reported the failure.
         avoided = self._avoided.setdefault(group.name, _FailedMembers(group.leader))
         avoided.until.pop(address, None)
-        avoided.until[address] = anyio.current_time() + AVOID_S
+        avoided.until[address] = anyio.current_time() + AVOID_DURATION_S
 
     def _avoided_now(self, group: BrokerGroup) -> _FailedMembers | None:
         """Return the members to avoid.
@@ -70,7 +70,7 @@ class MemberChooser:
             del avoided.until[address]
         if group.leader is None or group.leader == avoided.leader:
             avoided.leader = group.leader
-        elif avoided.until.get(group.leader, now) - AVOID_S + STALE_S <= now:
+        elif avoided.until.get(group.leader, now) - AVOID_DURATION_S + ROUTE_LAG_MAX_S <= now:
             avoided.until.clear()  # A new leader was elected, and has not failed since.
         if not avoided.until:
             del self._avoided[group.name]

@@ -37,7 +37,7 @@ class QueueRequester:
         self._routes = routes
         self._members = members
 
-    async def once(
+    async def request_once(
         self,
         queue: Queue,
         request: Request[HeaderT],
@@ -102,7 +102,7 @@ class QueueRequester:
             with anyio.move_on_after(left_s):
                 try:
                     budget_s = min(left_s, retry.ATTEMPT_TIMEOUT_S)
-                    return await self.once(queue, request, budget_s, accept, body)
+                    return await self.request_once(queue, request, budget_s, accept, body)
                 except ResponseError as error:
                     if classify(error.code) is RetryDecision.GIVE_UP:
                         raise

@@ -4,7 +4,7 @@ Invariants:
 
 * A route stays in use until a newer one is found, as in Java and Go. A name server that is down or
   has just started does not invalidate it.
-* Every cached route is refreshed every `REFRESH_S`, and immediately after a request
+* Every cached route is refreshed every `REFRESH_INTERVAL_S`, and immediately after a request
   that used it has failed. Concurrent callers share one lookup.
 * The client uses one name server until it stops responding, and then moves to the next.
 * Only producers may use the template topic's route for a topic that does not exist yet.
@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 
 ResponseT = TypeVar("ResponseT")
 
-REFRESH_S = 30.0
+REFRESH_INTERVAL_S = 30.0
 """How often cached routes are refreshed. All RocketMQ clients use this period."""
 
 DEFAULT_PORT = 9876
@@ -232,7 +232,7 @@ class RouteCache:
     async def run(self) -> None:
         """Refresh all cached routes periodically until the client closes."""
         while True:
-            await anyio.sleep(REFRESH_S)
+            await anyio.sleep(REFRESH_INTERVAL_S)
             for topic, route in list(self._routes.items()):
                 try:
                     await self.refresh(topic, route, publish=route.inherited)

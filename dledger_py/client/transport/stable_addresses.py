@@ -20,19 +20,19 @@ import anyio
 
 from dledger_py.client.errors import ClientClosed, ClientError
 from dledger_py.client.transport import retry
-from dledger_py.client.transport.connection import SILENT_S, Connection
+from dledger_py.client.transport.connection import SILENCE_TIMEOUT_S, Connection
 from dledger_py.client.transport.heartbeats import Heartbeats
 from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.routes import REFRESH_S, RouteCache
+from dledger_py.client.transport.routes import REFRESH_INTERVAL_S, RouteCache
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 
 logger = logging.getLogger(__name__)
 
-PROBE_S: Final = 2.0
+PROBE_INTERVAL_S: Final = 2.0
 """The idle time after which a connection is probed with a small request.
 
-A silent member is detected within this interval plus `SILENT_S`. The cost is one request
+A silent member is detected within this interval plus `SILENCE_TIMEOUT_S`. The cost is one request
 per interval from an idle client.
 """
 
@@ -69,7 +69,7 @@ class StableConnections:
                 raise
             except ClientError as error:
                 logger.debug("could not get the list of brokers from a name server: %s", error)
-                await anyio.sleep(REFRESH_S)
+                await anyio.sleep(REFRESH_INTERVAL_S)
 
     async def _reconnect_while_needed(self, address: str) -> None:
         failures = 0
@@ -87,11 +87,13 @@ class StableConnections:
 
 
 async def _probe_when_idle(connection: Connection) -> None:
-    """Wait up to `PROBE_S`, and then probe the connection if it is idle.
+    """Wait up to `PROBE_INTERVAL_S`, and then probe the connection if it is idle.
 
     **Raises** ClientError if the connection has closed or the probe fails.
     """
-    with anyio.move_on_after(max(0.0, PROBE_S - connection.silent_s())):
+    with anyio.move_on_after(max(0.0, PROBE_INTERVAL_S - connection.silent_s())):
         await connection.wait_closed()
-    if connection.closed or connection.silent_s() >= PROBE_S:
-        await connection.call(GetFeatureLevel(), timeout_s=SILENT_S)  # A timeout aborts it.
+    if connection.closed or connection.silent_s() >= PROBE_INTERVAL_S:
+        await connection.call(
+            GetFeatureLevel(), timeout_s=SILENCE_TIMEOUT_S
+        )  # A timeout aborts it.

@@ -18,7 +18,7 @@ from dledger_py.grpc.calls import GrpcError
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.messages import to_grpc_message
 from dledger_py.proxy.name_servers import NameServers
-from dledger_py.proxy.produce.transactions import HalfLocation, TransactionHandler
+from dledger_py.proxy.produce.transactions import HalfMessageLocation, TransactionHandler
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.sessions import Session
@@ -109,7 +109,7 @@ class ClientRelays:
         message = to_grpc_message(record)
         transaction_id = message.system_properties.message_id
         offset, position = request.tran_state_table_offset, request.commit_log_offset
-        half = HalfLocation(broker=broker, offset=offset, position=position)
+        half = HalfMessageLocation(broker=broker, offset=offset, position=position)
         self.transactions.remember(topic, transaction_id, half)
         check = rpc.RecoverOrphanedTransactionCommand(
             message=message, transaction_id=transaction_id

@@ -33,10 +33,10 @@ from dledger_py.proxy.sessions import Session
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.pop import Notification
 
-HOLD_S: Final = 3.0  # This also determines how soon a dead member is detected.
+SUSPEND_TIMEOUT_S: Final = 3.0  # This also determines how soon a dead member is detected.
 POLL_INTERVAL_S_MIN: Final = 0.05  # Notifications ignore filters, so pops may keep finding nothing.
 FALLBACK_POLL_INTERVAL_S: Final = 0.25  # used if the broker rejects notification requests
-ROUTE_S: Final = 2.0  # how often added or removed broker groups are detected
+ROUTE_REFRESH_S: Final = 2.0  # how often added or removed broker groups are detected
 RESPONSE_MARGIN_S: Final = 0.5  # the time that is reserved before the deadline for the response
 REQUEST_TIMEOUT_S: Final = 3.0  # the clients' default, used if a client's settings are unknown
 SHORTENED_WAIT_S_MIN: Final = 5.0  # A deadline may shorten the requested wait, but not below this.
@@ -157,7 +157,7 @@ class ReceivePolls:
     async def _maintain(self, key: _WaitListKey, wait_list: _WaitList) -> None:
         """Keep a wait list's broker groups up to date, and remove the list once it is unused."""
         while wait_list.receives or wait_list.watched_brokers:
-            await trio.sleep(ROUTE_S)
+            await trio.sleep(ROUTE_REFRESH_S)
             if wait_list.receives and key.assigned_broker is None:
                 with suppress(ProxyError):  # The pops report a deleted or unreadable topic.
                     topic = await self.proxy.metadata.topic(key.topic)
@@ -189,10 +189,12 @@ class ReceivePolls:
                 consumer_group=poll.consumer_group,
                 topic=poll.topic,
                 queue_id=poll.queue_for(config),
-                poll_time=round(1000 * HOLD_S),
+                poll_time=round(1000 * SUSPEND_TIMEOUT_S),
                 order=config.consume_message_orderly,
             )
-            reply = await self.proxy.brokers.attempt(poll.caller, broker, request, wait_s=HOLD_S)
+            reply = await self.proxy.brokers.attempt(
+                poll.caller, broker, request, wait_s=SUSPEND_TIMEOUT_S
+            )
             is_refused = reply.header.polling_full
         except ProxyError as error:  # The next pop finds the leader or reports the error.
             is_refused = error.code != pb.PROXY_TIMEOUT
@@ -202,7 +204,7 @@ class ReceivePolls:
             await trio.sleep(FALLBACK_POLL_INTERVAL_S)
 
 
-def polling_end(
+def polling_deadline(
     caller: Caller,
     request: rpc.ReceiveMessageRequest | rpc.PullMessageRequest,
     session: Session | None,
@@ -239,7 +241,7 @@ def _request_timeout_s(session: Session | None) -> float:
 
 def suspend_timeout_ms(until: float) -> int:
     """Return how long a broker may suspend the next request of a long poll."""
-    return max(0, math.ceil(1000 * min(HOLD_S, until - trio.current_time())))
+    return max(0, math.ceil(1000 * min(SUSPEND_TIMEOUT_S, until - trio.current_time())))
 
 
 def is_out_of_time(caller: Caller, until: float) -> bool:

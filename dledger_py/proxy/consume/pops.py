@@ -25,8 +25,8 @@ from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
-PATIENCE_S_MIN: Final = 0.2  # This is much longer than a commit, so pops rarely overlap.
-PATIENCE_S_MAX: Final = 1.0  # A broker group with slower pops is treated as unavailable.
+HEDGE_DELAY_S_MIN: Final = 0.2  # This is much longer than a commit, so pops rarely overlap.
+HEDGE_DELAY_S_MAX: Final = 1.0  # A broker group with slower pops is treated as unavailable.
 
 _POP_RESPONSE_CODES: Final = (
     ResponseCode.SUCCESS,
@@ -39,7 +39,7 @@ _POP_RESPONSE_CODES: Final = (
 class _Health:
     """The recent responsiveness of one broker group."""
 
-    hedge_delay_s: float = PATIENCE_S_MIN
+    hedge_delay_s: float = HEDGE_DELAY_S_MIN
     """How long a receive waits for a pop before it tries the next broker group. The delay adapts to
     the duration of recent pops. Otherwise, the other broker groups would always respond first, and
     messages in a group with a slow disk would never be consumed.
@@ -157,6 +157,6 @@ class PopSender:
                 raise
             return []
         if deliveries:  # An empty pop needs no commit, so its duration is not representative.
-            hedge_delay_s = max(PATIENCE_S_MIN, 2 * (trio.current_time() - started_at))
-            self._health[broker].hedge_delay_s = min(hedge_delay_s, PATIENCE_S_MAX)
+            hedge_delay_s = max(HEDGE_DELAY_S_MIN, 2 * (trio.current_time() - started_at))
+            self._health[broker].hedge_delay_s = min(hedge_delay_s, HEDGE_DELAY_S_MAX)
         return deliveries

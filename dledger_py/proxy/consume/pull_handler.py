@@ -16,10 +16,10 @@ from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, to_subscription
 from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.consume.long_polls import (
-    HOLD_S,
     POLL_INTERVAL_S_MIN,
+    SUSPEND_TIMEOUT_S,
     is_out_of_time,
-    polling_end,
+    polling_deadline,
     suspend_timeout_ms,
 )
 from dledger_py.proxy.context import ProxyContext
@@ -57,7 +57,7 @@ class PullMessageHandler:
 
     async def pull(self, caller: Caller, request: rpc.PullMessageRequest, call: GrpcCall) -> None:
         """Stream a status, the messages, and the offset for the next pull."""
-        until = polling_end(caller, request, self.proxy.sessions.get(caller))
+        until = polling_deadline(caller, request, self.proxy.sessions.get(caller))
         group = caller.group(request.group)
         broker, topic, queue_id = await self._resolve_queue(caller, request.message_queue)
         subscription = to_subscription(topic, request.filter_expression)
@@ -159,7 +159,7 @@ class PullMessageHandler:
             pull = evolve(pull, suspend_timeout_millis=suspend_timeout_ms(until))
             try:
                 reply = await self.proxy.brokers.attempt(
-                    caller, broker, pull, accept=PULL_CODES, wait_s=HOLD_S
+                    caller, broker, pull, accept=PULL_CODES, wait_s=SUSPEND_TIMEOUT_S
                 )
                 if reply.code != ResponseCode.PULL_NOT_FOUND or trio.current_time() >= until:
                     return reply

@@ -19,7 +19,7 @@ from dledger_py.grpc.calls import GrpcCall
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, to_subscription
 from dledger_py.proxy.consume.assignments import readable_queues
-from dledger_py.proxy.consume.long_polls import ReceivePolls, polling_end
+from dledger_py.proxy.consume.long_polls import ReceivePolls, polling_deadline
 from dledger_py.proxy.consume.polls import Poll
 from dledger_py.proxy.consume.receipts import Delivery, checked_invisible_ms
 from dledger_py.proxy.consume.renewals import INVISIBLE_MS, Renewals
@@ -93,7 +93,7 @@ class ReceiveMessageHandler:
     async def _build_poll(self, caller: Caller, request: rpc.ReceiveMessageRequest) -> Poll:
         """Validate the request in the same order as Apache's proxy, and build its `Poll`."""
         self.proxy.sessions.check_supported(caller)
-        until = polling_end(caller, request, self.proxy.sessions.get(caller))
+        until = polling_deadline(caller, request, self.proxy.sessions.get(caller))
         queue = request.message_queue
         name, group = caller.topic(queue.topic, SUB), caller.group(request.group)
         invisible_ms = INVISIBLE_MS

@@ -26,10 +26,10 @@ from dledger_py.proxy.statuses import ProxyError
 
 INVISIBLE_MS: Final = 60_000
 RENEW_AFTER_S: Final = 35.0  # This leaves time for an election.
-SILENT_S: Final = 32.0  # three missed heartbeats
+HEARTBEAT_TIMEOUT_S: Final = 32.0  # three missed heartbeats
 LEASE_S_MAX: Final = 3 * 3600.0
 SCAN_INTERVAL_S: Final = 2.0
-LAST_ACKS_MS: Final = 1_000  # Acknowledgements may still be in flight at client shutdown.
+ACK_GRACE_MS: Final = 1_000  # Acknowledgements may still be in flight at client shutdown.
 LEASES_MAX: Final = 100_000  # A broker group tracks at most this many changed invisible times.
 CONCURRENT_REQUESTS_MAX: Final = 32  # per client
 
@@ -124,7 +124,7 @@ class Renewals:
 
     def terminated(self, caller: Caller) -> None:
         if consumer := self._consumers.get(caller.key):
-            self.release(caller, list(consumer.leases), LAST_ACKS_MS)
+            self.release(caller, list(consumer.leases), ACK_GRACE_MS)
 
     async def run(self) -> None:
         """Renew leases as they become due, until cancelled."""
@@ -135,7 +135,7 @@ class Renewals:
     def start_due(self, nursery: trio.Nursery, now: float) -> None:
         """Start the renewals that are due, and drop the leases that have expired."""
         for consumer in list(self._consumers.values()):
-            if not consumer.leases or now - consumer.last_heartbeat_at > SILENT_S:
+            if not consumer.leases or now - consumer.last_heartbeat_at > HEARTBEAT_TIMEOUT_S:
                 self.disconnected(consumer.caller)
             due: dict[str, list[ReceiptHandle]] = {}
             for receipt, lease in list(consumer.leases.items()):

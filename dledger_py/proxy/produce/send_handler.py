@@ -24,7 +24,7 @@ from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.messages import type_of
 from dledger_py.proxy.metadata import MIXED, Topic
 from dledger_py.proxy.produce.properties import milliseconds, properties_of
-from dledger_py.proxy.produce.transactions import HalfLocation, TransactionHandler
+from dledger_py.proxy.produce.transactions import HalfMessageLocation, TransactionHandler
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, common_status, to_proxy_error
@@ -144,7 +144,7 @@ class SendMessageHandler:
             entry.recall_handle = handle
         if is_half:
             _host, _port, position = records.parse_offset_message_id(response.fields["msgId"])
-            half = HalfLocation(broker=broker, offset=entry.offset, position=position)
+            half = HalfMessageLocation(broker=broker, offset=entry.offset, position=position)
             self.transactions.remember(topic.name, entry.transaction_id, half)
 
     def _validate(

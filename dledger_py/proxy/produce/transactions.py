@@ -31,7 +31,7 @@ _OUTCOMES: Final = {pb.COMMIT: COMMIT, pb.ROLLBACK: ROLLBACK}
 
 
 @frozen(kw_only=True)
-class HalfLocation:
+class HalfMessageLocation:
     """The location of a half message."""
 
     broker: str
@@ -44,9 +44,9 @@ class TransactionHandler:
     """Commits and rolls back transactions."""
 
     proxy: ProxyContext
-    _half_locations: dict[tuple[str, str], HalfLocation] = field(factory=dict, init=False)
+    _half_locations: dict[tuple[str, str], HalfMessageLocation] = field(factory=dict, init=False)
 
-    def remember(self, topic: str, transaction_id: str, half: HalfLocation) -> None:
+    def remember(self, topic: str, transaction_id: str, half: HalfMessageLocation) -> None:
         if len(transaction_id) <= ID_CHARS_MAX:
             self._half_locations[topic, transaction_id] = half
         if len(self._half_locations) > CACHED_LOCATIONS_MAX:
@@ -70,7 +70,9 @@ class TransactionHandler:
             self._half_locations.pop((topic, transaction_id), None)
         return rpc.EndTransactionResponse(status=OK)
 
-    async def _end(self, caller: Caller, topic: str, half: HalfLocation, outcome: int) -> None:
+    async def _end(
+        self, caller: Caller, topic: str, half: HalfMessageLocation, outcome: int
+    ) -> None:
         request = EndTransaction(
             topic=topic,
             producer_group=topic,
@@ -87,7 +89,7 @@ class TransactionHandler:
             if str(error) != f"{NOT_PENDING} {half.position}":
                 raise
 
-    async def _find(self, topic: str, transaction_id: str) -> HalfLocation:
+    async def _find(self, topic: str, transaction_id: str) -> HalfMessageLocation:
         brokers, accept = self.proxy.brokers, (0, ResponseCode.QUERY_NOT_FOUND)
         query = QueryMessage(
             topic=HALF_TOPIC,
@@ -103,7 +105,7 @@ class TransactionHandler:
                 found = record.property(props.REAL_TOPIC), record.property(props.UNIQ_KEY)
                 if found == (topic, transaction_id):
                     position = record.physical_offset
-                    return HalfLocation(
+                    return HalfMessageLocation(
                         broker=broker, offset=record.queue_offset, position=position
                     )
         raise ProxyError(pb.INTERNAL_SERVER_ERROR, "cannot found transaction data")

@@ -18,7 +18,7 @@ from dledger_py.remoting.wire.schema import Request
 
 @frozen(kw_only=True)
 class QueryAssignment(Request[None]):
-    """Get the queues that are assigned to a consumer. The request body is an `AssignmentQuestion`,
+    """Get the queues that are assigned to a consumer. The request body is an `AssignmentQuery`,
     and the response body is an `Assignments`. Code 400.
     """
 
@@ -26,7 +26,7 @@ class QueryAssignment(Request[None]):
 
 
 @frozen(kw_only=True)
-class AssignmentQuestion:
+class AssignmentQuery:
     """Identifies the consumer and its assignment strategy, which is AVG or AVG_BY_CIRCLE."""
 
     topic: str

@@ -8,7 +8,7 @@ from dledger_py.remoting.wire.schema import Request, wire
 
 
 @frozen(kw_only=True)
-class QueuesOfClient:
+class QueueLockBody:
     """A consumer and a set of queues. This is the body of lock and unlock requests.
 
     RocketMQ's `onlyThisBroker` field is omitted. It controls how RocketMQ's masters copy each
@@ -22,8 +22,8 @@ class QueuesOfClient:
 
 @frozen(kw_only=True)
 class LockQueues(Request[None]):
-    """Acquire or renew a consumer's locks on queues. The request body is a `QueuesOfClient`, and
-    the response body is a `QueuesLocked`. Code 41.
+    """Acquire or renew a consumer's locks on queues. The request body is a `QueueLockBody`, and
+    the response body is a `LockedQueues`. Code 41.
 
     Clients should repeat the request every 20 s. A lock expires after 60 s unless it is renewed.
     """
@@ -32,7 +32,7 @@ class LockQueues(Request[None]):
 
 
 @frozen(kw_only=True)
-class QueuesLocked:
+class LockedQueues:
     """The requested queues that the consumer has successfully locked."""
 
     queues: tuple[MessageQueue, ...] = wire("lockOKMQSet", default=())
@@ -40,6 +40,6 @@ class QueuesLocked:
 
 @frozen(kw_only=True)
 class UnlockQueues(Request[None]):
-    """Release a consumer's locks on queues. The request body is a `QueuesOfClient`. Code 42."""
+    """Release a consumer's locks on queues. The request body is a `QueueLockBody`. Code 42."""
 
     code = RequestCode.UNLOCK_BATCH_MQ

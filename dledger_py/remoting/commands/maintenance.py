@@ -58,7 +58,7 @@ class FollowerStatus:
 
 
 @frozen(kw_only=True)
-class FollowingStatus:
+class ReplicationClientStatus:
     """The replication status that a follower reports about itself."""
 
     master_addr: str = ""
@@ -80,7 +80,7 @@ class ReplicationStatus:
     master_commit_log_max_offset: int = 0
     in_sync_slave_nums: int = 0
     ha_connection_info: tuple[FollowerStatus, ...] = ()
-    ha_client_runtime_info: FollowingStatus = FollowingStatus()
+    ha_client_runtime_info: ReplicationClientStatus = ReplicationClientStatus()
 
 
 @frozen(kw_only=True)

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from attrs import Factory, define, frozen
 
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
-from dledger_py.remoting.commands.send import LETTERS, SendMessage
+from dledger_py.remoting.commands.send import SHORT_FIELD_NAMES, SendMessage
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Request, add_variant
@@ -25,7 +25,7 @@ class SendReplyMessage(SendMessage):
     code = RequestCode.SEND_REPLY_MESSAGE
 
 
-add_variant(SendReplyMessage, RequestCode.SEND_REPLY_MESSAGE_V2, **LETTERS)
+add_variant(SendReplyMessage, RequestCode.SEND_REPLY_MESSAGE_V2, **SHORT_FIELD_NAMES)
 
 
 @frozen(kw_only=True)

@@ -36,7 +36,7 @@ class ResetOffsets(Request[None]):
 @frozen(kw_only=True)
 class ResetClientOffsets(Request[None]):
     """Notify a consumer that it must continue from new offsets. The broker sends this as a one-way
-    request, with a body encoded by `offsets_for`. Code 220.
+    request, with a body encoded by `encode_reset_offsets`. Code 220.
     """
 
     code = RequestCode.RESET_CONSUMER_CLIENT_OFFSET
@@ -70,7 +70,7 @@ class OffsetList:
     offset_table: tuple[QueueOffset, ...] = ()
 
 
-def offsets_for(language: str, offsets: Mapping[MessageQueue, int]) -> bytes:
+def encode_reset_offsets(language: str, offsets: Mapping[MessageQueue, int]) -> bytes:
     """Encode the offsets in the format that clients written in `language` expect."""
     if language == "CPP":
         rows = tuple(

@@ -59,7 +59,7 @@ class SendMessage(Request[SendReply]):
     broker_name: str | None = wire("bname", default=None)
 
 
-LETTERS: Final = {
+SHORT_FIELD_NAMES: Final = {
     "a": "producer_group",
     "b": "topic",
     "c": "default_topic",
@@ -75,8 +75,8 @@ LETTERS: Final = {
     "m": "batch",
     "n": "broker_name",
 }
-add_variant(SendMessage, RequestCode.SEND_MESSAGE_V2, **LETTERS)
-add_variant(SendMessage, RequestCode.SEND_BATCH_MESSAGE, {"batch": True}, **LETTERS)
+add_variant(SendMessage, RequestCode.SEND_MESSAGE_V2, **SHORT_FIELD_NAMES)
+add_variant(SendMessage, RequestCode.SEND_BATCH_MESSAGE, {"batch": True}, **SHORT_FIELD_NAMES)
 
 
 @frozen(kw_only=True)

@@ -136,12 +136,12 @@ def add_variant(
     _add(code, request, {attribute: name for name, attribute in names.items()}, fixed or {})
 
 
-def spelling(code: int) -> RequestVariant | None:
+def find_request_variant(code: int) -> RequestVariant | None:
     """Return the variant that is registered for a code, or None if the code is unknown."""
     return _VARIANTS.get(code)
 
 
-def spellings() -> Iterator[RequestVariant]:
+def request_variants() -> Iterator[RequestVariant]:
     """Iterate over all registered request variants in ascending order of their codes."""
     return iter(sorted(_VARIANTS.values(), key=lambda variant: variant.code))
 

@@ -26,7 +26,7 @@ up.
 MESSAGE_GROUPS = 4
 """The number of message groups. An ordered producer uses the message's number modulo this value."""
 
-NOT_TOLD = -1
+UNKNOWN_QUEUE = -1
 EARLY_MS = 20
 """How early a message may appear to arrive because two processes' clocks differ."""
 
@@ -88,7 +88,7 @@ class Program:
                 time.sleep(interval_s if self.options.no_retry else PAUSE_AFTER_FAILURE_S)
                 continue
             acked += 1
-            say("acked", key=key, broker="", queue=NOT_TOLD, offset=result.offset)
+            say("acked", key=key, broker="", queue=UNKNOWN_QUEUE, offset=result.offset)
             time.sleep(interval_s)
         say("done", acked=acked)
         return 0 if acked >= self.options.count else 1

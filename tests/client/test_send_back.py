@@ -19,7 +19,7 @@ RETRIES = "%RETRY%g"
 
 @pytest.fixture(autouse=True)
 def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(assignment, "UNBALANCED_S", 0.01)
+    monkeypatch.setattr(assignment, "REBALANCE_RETRY_S", 0.01)
     monkeypatch.setattr(retry, "REDELIVERY_BACK_OFF", BackOff(0.001, 0.01))
 
 
@@ -168,7 +168,7 @@ async def test_an_acknowledgement_after_leaving_the_group_has_no_effect() -> Non
 
 
 def test_closing_does_not_wait_forever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(consumer_module, "CLOSE_S", 0.05)
+    monkeypatch.setattr(consumer_module, "CLOSE_TIMEOUT_S", 0.05)
 
     async def main() -> None:
         async with connected() as (cluster, mq):

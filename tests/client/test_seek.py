@@ -19,7 +19,7 @@ AT = datetime.fromtimestamp(1_700_000_000.003, UTC)
 
 @pytest.fixture(autouse=True)
 def _fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(assignment, "UNBALANCED_S", 0.01)
+    monkeypatch.setattr(assignment, "REBALANCE_RETRY_S", 0.01)
 
 
 def fill(cluster: Cluster, count: int = 6) -> None:

@@ -4,7 +4,11 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from dledger_py.client.transport.member_choice import AVOID_S, STALE_S, MemberChooser
+from dledger_py.client.transport.member_choice import (
+    AVOID_DURATION_S,
+    ROUTE_LAG_MAX_S,
+    MemberChooser,
+)
 from dledger_py.client.transport.route_tables import BrokerGroup
 
 GROUP = BrokerGroup("broker-a", {0: "h:0", 2: "h:2", 3: "h:3"})
@@ -64,7 +68,7 @@ async def test_a_route_that_may_predate_a_failure_does_not_override_it(
     members.failed(leaderless, "h:0")
     assert members.address(GROUP) == "h:2"
 
-    await anyio.sleep(STALE_S)
+    await anyio.sleep(ROUTE_LAG_MAX_S)
 
     assert members.address(GROUP) == "h:0"
 
@@ -72,7 +76,7 @@ async def test_a_route_that_may_predate_a_failure_does_not_override_it(
 async def test_the_leader_is_tried_again_after_a_delay(autojump_clock: MockClock) -> None:
     members = MemberChooser()
     members.failed(GROUP, "h:0")
-    await anyio.sleep(AVOID_S - 0.1)
+    await anyio.sleep(AVOID_DURATION_S - 0.1)
     assert members.address(GROUP) == "h:2"
 
     await anyio.sleep(0.2)

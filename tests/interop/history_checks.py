@@ -12,7 +12,7 @@ from dledger_py.namesrv.write_only_names import SUFFIX as WRITE_ONLY_SUFFIX
 Place = tuple[int, int]
 """A queue id and an offset on one broker."""
 
-NOT_TOLD = -1
+UNKNOWN_QUEUE = -1
 """The queue id that is used when the client reports only the offset."""
 
 
@@ -93,7 +93,7 @@ class History:
         places = self.received.get(key, set())
         queue, offset = at
         return at in places or (
-            queue == NOT_TOLD and offset in {offset for _queue, offset in places}
+            queue == UNKNOWN_QUEUE and offset in {offset for _queue, offset in places}
         )
 
     @property
@@ -156,7 +156,7 @@ def problems(history: History, *, wanted: int, failures_allowed: bool) -> list[s
     if history.repeated:
         found.append(f"{len(history.repeated)} stored twice: {_some(history.repeated)}")
     places = Counter(
-        (history.acked_by[key], *at) for key, at in history.acked.items() if at[0] != NOT_TOLD
+        (history.acked_by[key], *at) for key, at in history.acked.items() if at[0] != UNKNOWN_QUEUE
     )
     shared = [str(place) for place, times in places.items() if times > 1]
     if shared:

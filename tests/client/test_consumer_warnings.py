@@ -32,7 +32,7 @@ def ends(scope: anyio.CancelScope) -> Callable[[logging.LogRecord], bool]:
 def test_a_consumer_that_acknowledges_nothing_logs_a_warning(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(advice, "STALLED_S", 0.01)
+    monkeypatch.setattr(advice, "STALL_WARNING_S", 0.01)
 
     async def main() -> None:
         async with connected() as (cluster, mq):
@@ -73,7 +73,7 @@ def test_a_subscription_that_matched_once_logs_no_warning(caplog: pytest.LogCapt
 def test_a_handler_that_blocks_the_event_loop_is_reported(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(advice, "BLOCKED_S", 0.0)
+    monkeypatch.setattr(advice, "LOOP_LAG_WARNING_S", 0.0)
 
     async def main() -> None:
         lag = LoopLag("g")
@@ -127,7 +127,7 @@ async def test_a_new_consumer_fails_when_its_client_id_is_in_use() -> None:
 def test_an_established_consumer_logs_a_duplicate_client_id_and_continues(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(heartbeats, "NEWCOMER_S", -1.0)
+    monkeypatch.setattr(heartbeats, "NEW_CONSUMER_WINDOW_S", -1.0)
 
     async def main() -> None:
         async with running_cluster() as cluster:

@@ -38,7 +38,7 @@ class Content(NamedTuple):
     body: bytes
 
 
-def waiting_content(
+def delayed_record_content(
     properties: Mapping[str, str], body: bytes, level: FeatureLevel
 ) -> Content | None:
     """Return the properties and the body to store for a delayed message.

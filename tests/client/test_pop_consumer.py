@@ -15,7 +15,7 @@ from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.pop import BatchAck, BatchAcks, decode_handle
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import BEAT, Cluster, connected
-from tests.client.fake_locks import nothing_comes
+from tests.client.fake_locks import receives_nothing
 from tests.client.fake_servers import Peer, on_both_loops
 
 POP, ACK, CHANGE, ACK_ALL, SEND_BACK = 200050, 200051, 200053, 200151, 36
@@ -210,8 +210,8 @@ async def test_a_message_whose_invisible_time_expired_is_not_delivered() -> None
         broker.invisible_ms = 0
         async with mq.pop_consumer("g", "t") as messages:
             while broker.given < 6:
-                assert await nothing_comes(messages)
-            assert await nothing_comes(messages)
+                assert await receives_nothing(messages)
+            assert await receives_nothing(messages)
         assert broker.requests == []
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.interop.judge import (
-    NOT_TOLD,
+from tests.interop.history_checks import (
+    UNKNOWN_QUEUE,
     History,
     conversation_problems,
     problems,
@@ -36,7 +36,7 @@ FAILED: dict[str, object] = {"event": "failed", "key": "f", "error": "no leader"
     [
         ([acked("a")], "1 acknowledged and lost: a"),
         ([acked("a", 0, 1), received("a", 0, 2)], "1 acknowledged and lost: a"),
-        ([acked("a", NOT_TOLD, 1), received("a", 0, 2)], "1 acknowledged and lost: a"),
+        ([acked("a", UNKNOWN_QUEUE, 1), received("a", 0, 2)], "1 acknowledged and lost: a"),
         ([acked("a"), acked("b"), received("a"), received("b")], "one place, several messages"),
         ([acked("a"), received("a"), received("a", 1, 0)], "1 stored twice: a"),
         ([received("a")], "only 0 of 1 sends were acknowledged"),
@@ -176,7 +176,7 @@ def test_transactions_with_the_expected_outcomes_have_no_problems() -> None:
 
 def test_equal_offsets_in_unreported_queues_are_distinct_positions() -> None:
     recorded = history(
-        *(acked("a", NOT_TOLD, 0), acked("b", NOT_TOLD, 0)),
+        *(acked("a", UNKNOWN_QUEUE, 0), acked("b", UNKNOWN_QUEUE, 0)),
         *(received("a", 3, 0), received("b", 1, 0)),
     )
 
