@@ -354,10 +354,11 @@ def reserve_metrics(
         member.node: METRICS_BASE_PORT + n * PORT_STEP for n, member in enumerate(members)
     }
     uses_defaults = members[0].port == BROKER_BASE_PORT
-    return {
-        name: f"{reservations.host}:{reservations.take_preferred_or_any(port if uses_defaults else 0)}"
+    ports = {
+        name: reservations.take_preferred_or_any(port if uses_defaults else 0)
         for name, port in preferred_ports.items()
     }
+    return {name: f"{reservations.host}:{port}" for name, port in ports.items()}
 
 
 def listen_at_stable_addresses(
