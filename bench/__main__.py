@@ -1,7 +1,8 @@
 """`python -m bench`: measure sends and consumption on three local nodes with both flush policies.
 
 Three brokers, a name server and the load generator share this machine, so only compare results from
-the same run. Each row is the median of `--rounds` rounds, in which the policies alternate.
+the same run. Each round measures each flush policy once, and each row shows the median of the
+rounds.
 """
 
 import argparse
@@ -31,7 +32,7 @@ Row = dict[str, Any]
 
 @frozen(kw_only=True)
 class Options:
-    """What to measure."""
+    """The options of a benchmark run."""
 
     rounds: int
     policies: tuple[str, ...]

@@ -1,9 +1,9 @@
 """`python -m bench.client`: measure the client's CPU time per send.
 
-A local cluster with asynchronous flush runs in separate processes. Tasks in this process send 1 KiB
-with `await mq.send(...)`, wait for the response, and send again. The thread's user and system time
-is measured over slices of a few thousand messages. The table shows the median slice and the
-quickest one, which other programs on the machine disturbed the least.
+A local cluster with asynchronous flush runs in separate processes. Each task in this process sends
+a 1 KiB message with `await mq.send(...)`, waits for the response, and sends again. The thread's
+user and system time is measured in slices of a few thousand messages. The table shows the median
+slice and the fastest slice, which had the least interference from other programs.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from dledger_py.runtime import logs
 
 IN_FLIGHT: Final = (1, 64, 256)
 SLICE: Final = 4096
-"""The number of messages per slice. With one send in flight, a slice is an eighth of this."""
+"""The number of messages per slice. With one send in flight, slices are an eighth of this size."""
 
 TOPIC: Final = "Bench"
 
@@ -42,7 +42,9 @@ def main() -> int:
 
 
 Slices = dict[tuple[str, int], list[tuple[float, float]]]
-"""The CPU µs per message and the messages per second, keyed by event loop and sends in flight."""
+"""Maps an event loop and a number of sends in flight to the results of the slices. Each result is
+the CPU time per message in µs and the number of messages per second.
+"""
 
 
 async def _measure(slices: int, body: bytes) -> Slices:

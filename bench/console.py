@@ -1,12 +1,14 @@
 """`python -m bench.console`: measure the console's load times and overhead with 10,000 topics.
 
-The cluster has three nodes with asynchronous flush. 60 of the topics have messages and a consumer
-group. The load is 1 KiB messages with 64 in flight.
+The cluster has three nodes and uses asynchronous flush. Sixty of the topics have messages and a
+consumer group. The load sends 1 KiB messages with 64 sends in flight.
 
-The cost of an open page is the CPU time that its refreshes use in the console and the servers, as a
-share of the servers' CPU time under that load. As a cross-check, the send rate is measured
-alternately with the console stopped and with the overview refreshed ten times as often as in a
-browser, because the effect of a single page is below the machine's noise.
+An open page refreshes periodically, which uses CPU time in the console and in the servers. The cost
+of a page is that time as a percentage of the servers' CPU time under load.
+
+As a cross-check, the send rate is measured with and without the console, in alternating rounds. The
+effect of one open page would be lost in the noise, so the overview page is refreshed ten times as
+often as in a browser.
 """
 
 import argparse
@@ -56,7 +58,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=24)
     options = parser.parse_args()
     if options.topics < GROUPS or options.rounds < 1:
-        parser.error(f"at least {GROUPS} topics and one round are needed")
+        parser.error(f"--topics must be at least {GROUPS}, and --rounds must be at least 1")
     logs.configure(level="error")
     with tempfile.TemporaryDirectory(prefix="dledger-bench-") as folder:
         trio.run(_run, LocalCluster(Path(folder), flush="async"), options)
@@ -118,7 +120,7 @@ def _get(address: str, page: str) -> tuple[float, int]:
 
 
 def _measure(address: str, page: str, pids: Sequence[int]) -> tuple[str, float]:
-    """Return a summary line for the page, and the number of cores that it uses while open."""
+    """Return a summary line for the page, and the number of cores needed to keep it refreshed."""
     before = sample_usage(pids)
     times_ms, intervals_s = zip(*(_get(address, page) for _ in range(LOADS)), strict=True)
     cpu_s = usage_between(before, sample_usage(pids), load_s=0).server_cpu_s / LOADS
@@ -129,7 +131,7 @@ def _measure(address: str, page: str, pids: Sequence[int]) -> tuple[str, float]:
 
 
 async def _compare_rates(bench: Bench, console: trio.Process, address: str, rounds: int) -> float:
-    """Print the send rates, and return the number of cores that the loaded servers use."""
+    """Print the send rates, and return the number of cores that the servers use under load."""
     rates: dict[bool, list[float]] = {False: [], True: []}
     before = sample_usage(bench.pids)
     for is_open in ([False, True, True, False] * rounds)[: 2 * rounds]:

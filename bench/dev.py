@@ -1,4 +1,4 @@
-"""`python -m bench.dev`: measure how soon `dledger dev` is ready and has stored a message."""
+"""`python -m bench.dev`: measure how long `dledger dev` takes to start and to store a message."""
 
 import json
 import os
@@ -17,8 +17,8 @@ RUNS = 7
 def start(nodes: int) -> tuple[float, float, float, float]:
     """Start `dledger dev` once, and return its startup measurements.
 
-    These are the seconds until it is ready, its CPU seconds and megabytes at that point, and the
-    seconds until the first message is stored.
+    The result contains the seconds until the process is ready, its CPU time in seconds and its
+    memory in megabytes at that point, and the seconds until the first message is stored.
     """
     command = [sys.executable, *f"-m dledger_py.cli dev --json --port 0 --nodes {nodes}".split()]
     began = time.monotonic()

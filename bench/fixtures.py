@@ -50,12 +50,12 @@ def test_send(request, number):
 
 
 def manual_tests() -> list[str]:
-    """Return the manual's five tests, in their plain and async versions."""
+    """Return the manual's five example tests, in their synchronous and asynchronous versions."""
     return re.findall(r"```python\n(.*?)```", MANUAL.read_text(), re.DOTALL)
 
 
 def run(python: str, title: str, tests: str, *arguments: str) -> None:
-    """Run the tests in a new pytest process, and print its total time."""
+    """Run the tests in a new pytest process, and print how long the process took."""
     with TemporaryDirectory() as folder:
         Path(folder, "test_it.py").write_text(tests)
         began_s, used_s = time.monotonic(), sum(os.times()[2:4])

@@ -1,13 +1,13 @@
 """`python -m bench.grpc`: measure the cost of gRPC clients in `dledger proxy`.
 
-This needs java and mvn. It runs one broker with asynchronous flush on loopback, and prints two
-Markdown tables:
+The benchmark requires `java` and `mvn`. It runs one broker with asynchronous flush on the loopback
+interface, and prints two Markdown tables:
 
-- The proxy's CPU time per 1 KiB send, with 64 in flight on one plaintext connection, alternating
-  between our proxy and Apache's. Apache's is warmed up first, and its JIT compilation time is
-  excluded.
-- The memory of a new proxy with 1,000 consumers in one consumer group. Each has a connection, a
-  Telemetry stream and a pending receive.
+- The proxy's CPU time per 1 KiB send, with 64 sends in flight on one plaintext connection. Rounds
+  alternate between our proxy and Apache's. Apache's proxy is warmed up first, and its JIT
+  compilation time is excluded.
+- The memory use of a freshly started proxy with 1,000 consumers in one consumer group. Each
+  consumer has a connection, a Telemetry stream and a pending ReceiveMessage call.
 """
 
 import argparse
@@ -108,9 +108,10 @@ def measure_sends(proxy: Proxy, seconds: float) -> tuple[float, float]:
 
 
 def warm_up(proxy: Proxy, sends: float) -> None:
-    """Warm up with a number of sends, because the JIT compiler is triggered by call counts.
+    """Warm up the proxy by sending at least `sends` messages.
 
-    The printed lines show whether the cost has settled.
+    The warm-up is measured in sends because call counts trigger the JIT compiler. The printed lines
+    show whether the cost per send has stabilised.
     """
     while sends > 0:
         trio.from_thread.check_cancelled()
@@ -152,7 +153,7 @@ def print_memory(proxy: Proxy, broker_name: str, tls: ssl.SSLContext | None) -> 
         for _ in range(CONSUMERS):
             channels.append(channel := Channel(proxy.port, tls))
             sockets.enter_context(channel.socket)
-        # Start after all handshakes, because a receive only waits for 20 s.
+        # Start the consumers after all handshakes, because a receive call only waits for 20 s.
         for channel in channels:
             channel.start_consumer(EMPTY_TOPIC, GROUP, broker_name)
         time.sleep(SETTLE_S)

@@ -27,7 +27,7 @@ PREFIX_BYTES: Final = 5
 
 
 class Channel:
-    """One blocking connection."""
+    """A blocking HTTP/2 connection to a proxy."""
 
     def __init__(self, port: int, tls: ssl.SSLContext | None) -> None:
         sock = socket.create_connection((HOST, port), timeout=60)
@@ -47,7 +47,7 @@ class Channel:
         self._flush()
 
     def send_messages(self, topic: str, seconds: float) -> int:
-        """Keep `IN_FLIGHT` sends in flight, and return the number of stored messages.
+        """Keep `IN_FLIGHT` sends in flight for `seconds`, and return how many were stored.
 
         **Raises** PeerFailed if a send fails.
         """
@@ -74,7 +74,7 @@ class Channel:
         return stored
 
     def start_consumer(self, topic: str, group: str, broker_name: str) -> None:
-        """Open a Telemetry stream and a receive."""
+        """Open a Telemetry stream and start a ReceiveMessage call."""
         wait, everything = Duration(seconds=30), {"type": definition.TAG, "expression": "*"}
         command = service.TelemetryCommand(settings={"client_type": definition.SIMPLE_CONSUMER})
         subscription = command.settings.subscription
@@ -97,9 +97,12 @@ class Channel:
         self._flush()
 
     def check_waiting(self) -> None:
-        """Check that the consumer has received its settings and that no call ended before `ping`.
+        """Check that the consumer has received its settings and is still waiting for messages.
 
-        **Raises** PeerFailed otherwise.
+        Call `ping` first. This method reads frames until the settings and the ping response have
+        arrived.
+
+        **Raises** PeerFailed if a call has ended or returned an error.
         """
         missing = {(frames.PING, 0), (frames.DATA, 1)}
         while missing:
@@ -115,7 +118,7 @@ class Channel:
                     return
 
     def _headers(self, method: str) -> bytes:
-        """Encode the headers as Go does: each new value is Huffman-coded and added to the table."""
+        """Encode the headers as Go does, with Huffman coding and the HPACK dynamic table."""
         fields = {
             ":method": "POST",
             ":scheme": "http",
@@ -149,7 +152,7 @@ class Channel:
             self._out.clear()
 
     def _exchange(self) -> Iterator[frames.Frame]:
-        """Flush the output, read once, and yield the DATA, HEADERS and PING response frames."""
+        """Flush the output, read from the socket once, and yield DATA, HEADERS and PING frames."""
         self._flush()
         received = b""
         if not self._reader.has_backlog and not (received := self.socket.recv(1 << 16)):

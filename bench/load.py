@@ -1,13 +1,13 @@
 """A single-process load generator that keeps a fixed number of requests in flight.
 
-It is kept cheap so that the results reflect the broker. It uses blocking sockets, builds frames
-from a template in which only the request id changes, and reads only the code and id of each
-response.
+The generator uses little CPU time, so that the results reflect the broker's speed. It uses blocking
+sockets, builds frames from a template in which only the request id changes, and reads only the code
+and id of each response.
 
     python -m bench.load send  --address 127.0.0.1:10911 --topic T --in-flight 64 --count 20000
     python -m bench.load drain --address 127.0.0.1:10911 --topic T --queues 4
 
-It prints one JSON line with the rate, the latencies, and its own CPU time.
+The output is one JSON line with the rate, the latencies, and the generator's CPU time.
 """
 
 import argparse
@@ -57,7 +57,7 @@ class Template:
 
 
 class Wire:
-    """One connection."""
+    """A blocking connection to a broker."""
 
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")
@@ -69,7 +69,7 @@ class Wire:
         self._socket.sendall(data)
 
     def responses(self) -> Iterator[tuple[ResponseHeader, int]]:
-        """Receive once, and yield each complete response with the size of its body."""
+        """Read from the socket once, and yield each complete response's header and body size."""
         data = self._socket.recv(RECEIVE_BYTES)
         if not data:
             raise ConnectionError("the broker closed the connection")
@@ -87,7 +87,7 @@ class Wire:
 
 
 def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) -> dict[str, float]:
-    """Run a closed loop of single sends. Raise RuntimeError if too many are rejected."""
+    """Run a closed loop of unbatched sends. Raise RuntimeError if too many are rejected."""
     wire = Wire(address)
     body = b"x" * body_bytes
     templates = [
@@ -98,7 +98,7 @@ def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) 
                 queue_id=queue_id,
                 default_topic="TBW102",
                 born_timestamp=int(time.time() * 1000),
-                # The message carries its unique id, as with every Apache client except Node's.
+                # Each message has a unique id, as it does with every Apache client except Node.js.
                 properties=f"UNIQ_KEY\x01{'0' * 22}{FIRST_OPAQUE}\x02TAGS\x01bench\x02",
             ),
             body,

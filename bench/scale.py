@@ -10,11 +10,13 @@ The benchmarks use a local three-node cluster, asynchronous flush (unless `--flu
 1 KiB messages, and the load generator of `bench.peers` on the same machine. A cost is the CPU time
 of all three nodes per message.
 
-The machine's speed drifts, so each load alternates with a reference load. The reference is a second
-cluster that receives 64 sends in flight on one connection and one queue. The idle cluster is
-paused, so that its background work is counted in its own turns. Each line shows the cost relative
-to the reference turns before and after it: the median of the rounds, their range, and their mean,
-which includes rare work such as snapshots.
+The machine's speed drifts, so each load alternates with a reference load on a second cluster. The
+reference load keeps 64 sends in flight on one connection and one queue. Whichever cluster is idle
+is paused, so that its background work is counted in its own rounds.
+
+The cost of each round is divided by the mean cost of the reference rounds before and after it. Each
+output line shows the median, the range and the mean of these ratios. The mean includes rare work
+such as snapshots.
 """
 
 import argparse
@@ -49,8 +51,8 @@ CONNECTIONS: Final = (64, 500, 2_000)
 ONE_QUEUE: Final = ("--in-flight", 64, "--queues", 1)
 
 SENDS: Final = 25_000
-"""The number of sends per turn. This takes about a second of CPU time, which is counted in ticks of
-10 ms. Nine turns write as much log as lies between two snapshots.
+"""The number of sends in one round. They take about a second of CPU time, which the kernel counts
+in ticks of 10 ms. Nine rounds write enough data to trigger one snapshot.
 """
 
 REFERENCE_SENDS: Final = 12_000
@@ -104,7 +106,7 @@ class Bench:
         return row | {"cost_us": used.server_cpu_s / used.seconds * 1e6 / row["per_s"]}
 
     async def create_topics(self, prefix: str, count: int) -> None:
-        """Create topics in batches, because each request makes brokers re-register all topics."""
+        """Create topics in batches, because brokers re-register all topics after each request."""
         await self.cluster.wait_leader()
         queue_count = QUEUES_PER_TOPIC
         configs = tuple(
@@ -122,7 +124,7 @@ class Bench:
             await self.cluster.admin().tell_masters(CreateTopics(), None, None, body)
 
     async def discard(self, node: str) -> None:
-        """Kill a node, so that it writes no snapshot, and remove its files."""
+        """Kill a node and remove its files. Killing it avoids the snapshot at shutdown."""
         await self.cluster.kill(node)
         await trio.to_thread.run_sync(shutil.rmtree, self.cluster.directory / node)
 
@@ -150,7 +152,10 @@ class Bench:
 
 @define
 class Comparison:
-    """Two clusters that are loaded alternately. The reference is paused between rounds."""
+    """A cluster under test and a reference cluster, which are loaded alternately.
+
+    The reference cluster is paused while it is idle.
+    """
 
     bench: Bench
     reference: Bench
@@ -203,21 +208,21 @@ async def _compared(bench: Bench) -> AsyncIterator[Comparison]:
 
 
 async def queues(bench: Bench, _options: argparse.Namespace) -> None:
-    """Spread the same load over more and more of 10,000 queues whose files already exist."""
+    """Spread the same load over an increasing number of queues whose files already exist."""
     await _prepare_queues(bench)
-    # A shutdown creates the queue files without pausing between them.
+    # Restart the nodes, because a shutdown creates all queue files at full speed.
     await _for_all_nodes(bench, bench.cluster.stop)
     await _for_all_nodes(bench, bench.cluster.start)
     await bench.load("send", "Many", *_spread_args(QUEUES), "--prepared", "--count", QUEUES)
     async with _compared(bench) as comparison:
-        # The first two loads fill the log up to a snapshot, so that the last one runs during it.
+        # The first two loads almost trigger a snapshot, so the third load overlaps with it.
         for count, rounds, sends in ((100, 5, 18_000), (1_000, 5, 18_000), (QUEUES, 9, SENDS)):
             await comparison.run("Many", *_spread_args(count), rounds=rounds, count=sends)
             comparison.report(f"{count:,} queues")
 
 
 async def snapshot(bench: Bench, options: argparse.Namespace) -> None:
-    """Load one queue while the first snapshot creates the files of 10,000 others."""
+    """Send to one queue while the first snapshot creates the files of 10,000 other queues."""
     await _prepare_queues(bench)
     async with _compared(bench) as comparison:
         await _fill(bench, LedgerSettings().snapshot_every_bytes, options.fill_bytes)
@@ -245,7 +250,7 @@ async def _for_all_nodes(bench: Bench, action: Callable[[str], Awaitable[object]
 
 
 async def connections(bench: Bench, _options: argparse.Namespace) -> None:
-    """Load more and more connections, each with one send in flight."""
+    """Measure an increasing number of connections, each with one send in flight."""
     async with _compared(bench) as comparison:
         for count in CONNECTIONS:
             args = ("--connections", count, "--in-flight", 1, "--queues", 1, "--warm", 2 * count)
@@ -254,7 +259,7 @@ async def connections(bench: Bench, _options: argparse.Namespace) -> None:
 
 
 async def log(bench: Bench, options: argparse.Namespace) -> None:
-    """Fill the log, then restart all servers, once after SIGKILL and once after an orderly stop."""
+    """Fill the log, and time a restart of all servers after SIGKILL and after a clean shutdown."""
     cluster = bench.cluster
     await _fill(bench, int(options.gib * 2**30), options.fill_bytes)
     async with _compared(bench) as comparison:
@@ -282,8 +287,8 @@ async def _fill(bench: Bench, wanted: int, body_bytes: int) -> None:
         try:
             await bench.load("send", "Log", *args)
         except subprocess.CalledProcessError as error:
-            # The generator does not follow leader changes, and the disk load of three nodes
-            # sometimes causes one.
+            # Three nodes on one disk sometimes cause a leader change, and the generator does not
+            # follow leader changes.
             failures += 1
             if failures == FILL_FAILURES_MAX:
                 raise
@@ -302,8 +307,8 @@ async def soak(bench: Bench, options: argparse.Namespace) -> None:
         try:
             row = await bench.load("e2e", "Soak", *args, "--seconds", 60)
         except subprocess.CalledProcessError as error:
-            # The generator does not follow leader changes, and a one-second stall of the machine
-            # causes one.
+            # A one-second stall of the machine causes a leader change, and the generator does not
+            # follow leader changes.
             _say(f"minute {minute:>3}: {bench.memory()}  aborted: {error.stderr.decode().strip()}")
             continue
         _say(

@@ -1,7 +1,7 @@
-"""Measures a scrape of a leader with 100 and with 10,000 topics: `python -m bench.scrape`.
+"""`python -m bench.scrape`: measure a metrics scrape of a leader with 100 and 10,000 topics.
 
-Each topic has four queues with one message each, and a consumer group that has pulled once and lags
-on all four. Times are the CPU time of the event loop's thread.
+Each topic has four queues with one message each. It also has a consumer group that has pulled once
+and lags on all four queues. The reported times are the CPU time of the event loop's thread.
 """
 
 import argparse
@@ -33,7 +33,7 @@ CALLERS: Final = 50
 
 
 class Steps(trio.abc.Instrument):
-    """Records how long each step of the creating task blocks the event loop."""
+    """Records how long each step of the task that created this instrument blocks the event loop."""
 
     def __init__(self) -> None:
         self.took_ms: list[float] = []

@@ -1,12 +1,13 @@
-"""`python -m bench.tls`: measure a broker's cost of client TLS, and the impact of handshakes.
+"""`python -m bench.tls`: measure the broker's TLS overhead and the impact of handshakes on sends.
 
-This runs one broker on loopback, with asynchronous flush and permissive TLS. It prints two Markdown
-tables with the medians of the rounds:
+The benchmark runs one broker on the loopback interface, with asynchronous flush and permissive TLS.
+It prints two Markdown tables with the medians of the rounds:
 
-- The broker's CPU time per send with and without TLS. For comparison, it also shows the time that
-  the `ssl` module alone needs to decrypt the same requests and encrypt the same responses in a
-  tight in-memory loop.
-- The latency of sends over TLS while another process opens connections as fast as it can.
+- The broker's CPU time per send with and without TLS. For comparison, the table also shows how long
+  the `ssl` module alone takes to decrypt the same requests and encrypt the same responses in
+  memory.
+- The latency of sends over TLS during a connection storm, in which another process opens
+  connections as fast as it can.
 """
 
 import argparse
@@ -64,7 +65,9 @@ class Target:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=1.0, help="the duration of a storm")
+    parser.add_argument(
+        "--seconds", type=float, default=1.0, help="the duration of each connection storm"
+    )
     parser.add_argument("--rsa", action="store_true", help="use an RSA 2048 key instead of P-256")
     with tempfile.TemporaryDirectory(prefix="dledger-bench-") as scratch:
         trio.run(_run, Path(scratch), parser.parse_args())
@@ -159,7 +162,7 @@ def _shake_hands(target: Target) -> tuple[float, ssl.SSLObject, Any, ssl.MemoryB
     context.num_tickets = 0
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = target.client_context().wrap_bio(to_client, to_server, server_hostname=HOST)
-    # The type stubs have no `read` into a buffer.
+    # The type stubs do not declare the form of `read` that takes a buffer.
     server: Any = context.wrap_bio(to_server, to_client, server_side=True)
     took_s = dict.fromkeys((client, server), 0.0)
     for side in (client, server, client, server):
@@ -217,9 +220,9 @@ def _print_storms(target: Target, rounds: int, seconds: float) -> None:
 
 
 def _storm(target: Target, threads: int, tls: bool, seconds: float) -> float:
-    """Open connections for `seconds`, and return the number per second.
+    """Open connections for `seconds`, and return the number of connections per second.
 
-    Each connection waits until the broker has closed it.
+    Each thread waits for the broker to close a connection before it opens the next one.
     """
     context = target.client_context() if tls else None
     began_s = time.monotonic()

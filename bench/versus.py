@@ -5,14 +5,14 @@
     python -m bench.versus ../before . .:deduplication_messages=0
     python -m bench.versus ../before --signed            # the cost of access control
 
-Both clusters run the whole time and are loaded alternately, for about a second each, so that other
-work on the machine affects both equally. A ratio compares two adjacent bursts, and the result is
-the median ratio. An idle cluster uses a few hundredths of a core.
+Both clusters run the whole time and receive alternating bursts of about one second, so that other
+work on the machine affects both equally. The result is the median ratio between the rates of
+adjacent bursts. An idle cluster uses a few per cent of a core.
 
-A directory may be followed by settings for its brokers. Each checkout must have its virtual
-environment in `.venv`. The loads are single sends over one connection unless their title says
-otherwise, and the first round is not counted. CPU time is per message, for the leader and as the
-mean of the two followers.
+A directory may be followed by a colon and settings for its brokers. Each checkout must have its
+virtual environment in `.venv`. The loads use unbatched sends over one connection unless their
+titles say otherwise, and the first round is discarded. The CPU time per message is shown for the
+leader and as the mean of the two followers.
 
 With `--signed`, all clusters except the first enforce access control, and a normal user sends to
 them. The generator signs its requests before the measurement starts, so the results show the cost
@@ -45,12 +45,14 @@ ROUNDS: Final = 13
 TOPIC: Final = "Versus"
 
 Figures = tuple[float, float, float, float, float]
-"""The rate, p50 and p99 in ms, and the CPU µs per message of the leader and of a follower."""
+"""The send rate, the p50 and p99 latencies in ms, and the CPU time per message in µs of the leader
+and of a follower.
+"""
 
 
 @frozen(kw_only=True)
 class Kind:
-    """A burst of sends."""
+    """The parameters of a burst of sends."""
 
     title: str
     words: Sequence[object]
@@ -111,7 +113,7 @@ class Side:
 
 @contextmanager
 def running(given: str, flush: str, directory: Path, *more_settings: str) -> Iterator[Side]:
-    """Run a cluster for `given`, which is a checkout directory with optional settings."""
+    """Run a cluster for `given`, which has the form `DIRECTORY[:KEY=VALUE,…]`."""
     folder, _, settings = given.partition(":")
     program = [str(Path(folder).resolve() / ".venv" / "bin" / "dledger"), "cluster"]
     data = ["--data", str(directory)]
@@ -227,7 +229,10 @@ def _options() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "sides", nargs="+", metavar="FOLDER[:KEY=VALUE,…]", help="the first is the baseline"
+        "sides",
+        nargs="+",
+        metavar="FOLDER[:KEY=VALUE,…]",
+        help="the checkouts; the first is the baseline",
     )
     parser.add_argument("--flush", choices=("sync", "async"), default="async")
     parser.add_argument("--rounds", type=int, default=ROUNDS)

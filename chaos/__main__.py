@@ -60,7 +60,7 @@ def _parser() -> argparse.ArgumentParser:
     scenarios = parser.add_subparsers(required=True, metavar="SCENARIO")
 
     kills = scenarios.add_parser("leader-kills", parents=[_common(10)], help="SIGKILL the leader")
-    kills.add_argument("--groups", type=int, default=1, help="broker groups on the nodes")
+    kills.add_argument("--groups", type=int, default=1, help="the number of broker groups")
     kills.add_argument("--all", action="store_true", help="kill all nodes at the same time")
     kills.add_argument("--flush", choices=("sync", "async"), default="sync")
     kills.add_argument(
@@ -107,7 +107,7 @@ def _parser() -> argparse.ArgumentParser:
         parents=[_common(10)],
         help="SIGKILL the leader under delays, transactions, ordered consumption and retries",
     )
-    features.add_argument("--groups", type=int, default=1, help="broker groups on the nodes")
+    features.add_argument("--groups", type=int, default=1, help="the number of broker groups")
     features.add_argument(
         "--who",
         choices=semantics.WHO,
@@ -123,7 +123,7 @@ def _parser() -> argparse.ArgumentParser:
     clients.add_argument(
         "--fault", choices=FAULTS, default="kill", help="the fault to inject into the leader"
     )
-    clients.add_argument("--groups", type=int, default=1, help="broker groups on the nodes")
+    clients.add_argument("--groups", type=int, default=1, help="the number of broker groups")
     clients.add_argument(
         "--no-stable-address", action="store_true", help="give clients the members' addresses"
     )
@@ -150,7 +150,8 @@ def _parser() -> argparse.ArgumentParser:
 def _common(times: int) -> argparse.ArgumentParser:
     """Return a parser with the options that all scenarios accept.
 
-    Each scenario needs its own, because a parent parser shares its defaults with its children.
+    Each scenario needs a separate instance, because parsers with the same parent share their
+    defaults.
     """
     common = argparse.ArgumentParser(add_help=False)
     common.add_argument("--nodes", type=int, default=3, help="size of the broker group (default 3)")
@@ -239,7 +240,7 @@ def _apache_clients(options: argparse.Namespace) -> tuple[str, Run]:
 
 def _machines(options: argparse.Namespace) -> tuple[str, Run]:
     if options.nodes != len(guide.ADDRESSES):
-        sys.exit(f"chaos: the installation guide has three machines, not {options.nodes}")
+        sys.exit(f"chaos: --nodes must be 3 to match the installation guide, not {options.nodes}")
     plan = machines.Plan(
         clients=tuple(dict.fromkeys(options.clients)),
         faults=tuple(dict.fromkeys(options.fault)),
@@ -247,7 +248,7 @@ def _machines(options: argparse.Namespace) -> tuple[str, Run]:
     )
     if not network.is_isolated():
         network.check_host()
-        # Build before isolation cuts off the package registries.
+        # Build first, because the package registries are unreachable from the new namespaces.
         _build(() if options.no_build else plan.clients)
         network.isolate()
     title = f"three machines with HAProxy and keepalived, each fault {plan.times} times"

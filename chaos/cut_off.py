@@ -1,12 +1,12 @@
 """A scenario in which the leader is silently partitioned from its peers.
 
 No connection breaks and no process exits; data between members simply stops arriving. Clients and
-the name server can still reach every member, including the old leader, so a client has to detect by
-itself that the leader cannot commit.
+the name server can still reach every member, including the old leader, so each client must detect
+on its own that the leader cannot commit.
 
-With `one_way`, two kinds of partition alternate. In the first, the leader's messages do not arrive,
-and the other members elect a new leader without its knowledge. In the second, the leader does not
-receive their messages, and they keep following a leader that cannot commit.
+With `one_way`, two kinds of partition alternate. In the first, the leader's messages are blocked,
+and the other members elect a new leader. In the second, the followers' messages are blocked, so
+they keep following a leader that cannot commit.
 """
 
 from pathlib import Path
@@ -20,7 +20,7 @@ from chaos.recorder import Recorder
 from chaos.verdict import Verdict, check_history
 from dledger_py.cluster.local import LocalCluster
 
-ELECTION_TIMEOUT_MS: Final = 1000  # The default. A partition is detected after one timeout.
+ELECTION_TIMEOUT_MS: Final = 1000  # This is the default. A partition is detected after one timeout.
 GAP_MAX_S: Final = 2 * ELECTION_TIMEOUT_MS / 1000
 
 

@@ -1,9 +1,9 @@
 """A scenario that repeatedly kills the leader under load and checks what clients observed.
 
-It can kill only the leader, which is restarted once another member has taken over. It can also kill
-all nodes at the same time, in which case every acknowledged message must still exist after the
-restart. With several broker groups, it kills the leader of each in turn, which also affects every
-other broker group that the same node leads.
+By default, the scenario kills only the leader, and restarts it once another member has taken over.
+It can also kill all nodes at the same time, in which case every acknowledged message must still
+exist after the restart. With several broker groups, the leader of each is killed in turn. A kill
+also affects any other broker group whose leader runs on the same node.
 """
 
 from pathlib import Path
@@ -19,7 +19,7 @@ from dledger_py.cluster.local import LocalCluster
 
 @frozen(kw_only=True)
 class Plan:
-    """How often to kill, and which members."""
+    """The number of kills, the nodes to kill, and the cluster's settings."""
 
     times: int = 10
     kill_all: bool = False

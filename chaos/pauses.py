@@ -1,8 +1,8 @@
 """A scenario that pauses members with SIGSTOP and then resumes them.
 
 A paused member does not respond, but its connections stay open. When it resumes, its clocks have
-jumped, and a former leader briefly believes that it is still the leader. The pauses last half the
-election timeout (no election follows), just over the timeout, and much longer.
+jumped, and a former leader briefly continues to act as the leader. There are three pause lengths:
+half the election timeout (which causes no election), just over the timeout, and much longer.
 """
 
 from itertools import cycle
@@ -28,7 +28,9 @@ attempt (2 s).
 
 @frozen(kw_only=True)
 class Plan:
-    """The number of pauses. They alternate between leader and follower, and cycle through
+    """The number and the lengths of the pauses.
+
+    The pauses alternate between the leader and a follower, and their lengths cycle through
     `pauses_s`.
     """
 

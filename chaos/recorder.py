@@ -1,4 +1,4 @@
-"""Records the events that clients observe in a single list, in order and with one clock."""
+"""Records the events that all clients observe in a single ordered list."""
 
 import time
 from collections.abc import Callable

@@ -54,8 +54,8 @@ elected.
 PAUSES_S: Final = (0.5, 1.1, 3.0)
 ELECTION_TIMEOUT_MS: Final = 1000
 SNAPSHOT_EVERY_BYTES: Final = 256 * 1024
-"""Snapshots are frequent, so that a restarted member finds some of its pending work in a snapshot
-and some in the log.
+"""Snapshots are frequent, so that a restarted member recovers its pending work partly from a
+snapshot and partly from the log.
 """
 CHECK_TIMEOUT_MS: Final = 1_000
 CHECK_INTERVAL_MS: Final = 1_000
@@ -63,8 +63,8 @@ CHECKS_MAX: Final = 5
 CONSUMERS_IN_ORDER: Final = 4
 POLL_S: Final = 0.5
 QUIET_S: Final = 2.0
-"""Duplicate deliveries arrive within this time, and so does the rollback of a half message whose
-send got no response.
+"""How long to wait for late events at the end of a run. These are duplicate deliveries, and
+rollbacks of half messages whose sends got no response.
 """
 
 TOPICS: Final = {
@@ -107,7 +107,7 @@ PENDING_CHECKERS: Final[tuple[Checker, ...]] = (
     retries.retries_lost,
     pops.pops_lost,
 )
-"""The checkers whose findings may still resolve, because the missing message may yet arrive."""
+"""The checkers whose findings may be temporary, because a missing message may still arrive."""
 
 
 HISTORY_FILE: Final = "history.txt"
@@ -125,7 +125,9 @@ class Plan:
     far: bool = True
     """Whether some delays exceed the range of the timer wheel's inner ring."""
     between_s: float = 3.0
-    """The longest wait between a recovery and the next fault. It lets work build up in flight."""
+    """The longest wait between a recovery and the next fault. The wait lets pending work
+    accumulate.
+    """
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:

@@ -1,4 +1,4 @@
-"""The verdict on a run: the findings of all checkers, and statistics that are only reported."""
+"""The verdict on a run, which consists of the checkers' findings and informational statistics."""
 
 import statistics
 from collections.abc import Callable, Sequence
@@ -59,7 +59,7 @@ def check_history(
 
 
 def report(verdict: Verdict) -> str:
-    """Format the verdict: each fault's write gap, the median for each kind, and the findings."""
+    """Format each fault's write pause, the median for each kind of fault, and the findings."""
     lines = [
         f"  {number:3} {' '.join(gap.nodes)} {gap.what}; longest write gap"
         f" {gap.seconds * 1000:6.0f} ms"
@@ -82,4 +82,6 @@ def report(verdict: Verdict) -> str:
 
 
 FINDINGS_SHOWN = 50
-"""The most findings to print. One fault often affects hundreds of messages in the same way."""
+"""The maximum number of findings to print. One fault often affects hundreds of messages in the same
+way.
+"""

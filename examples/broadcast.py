@@ -1,4 +1,4 @@
-"""Broadcasting: every instance of a service receives each message, here to invalidate a cache.
+"""Broadcasting: every instance of a service receives each cache invalidation message.
 
     python examples/broadcast.py [host:port]
 
@@ -34,7 +34,7 @@ async def instance(
         async for change in changes:
             async with change.ack_on_success():
                 emptied[name].append(change.body.decode())
-                print(f"{name} clears its cache of {change.body.decode()}")
+                print(f"{name} clears its {change.body.decode()} cache")
             if len(emptied[name]) == 2:
                 return
 

@@ -24,7 +24,8 @@ import anyio
 from dledger_py.client import Client, Message, TransactionState, connect
 
 ORDERS, PAYMENTS, REMINDERS = "FlowOrders", "FlowPayments", "FlowReminders"
-CUSTOMERS = {"ada": True, "bob": False, "cyd": True, "dan": True, "eve": False}  # Who pays.
+# True if the customer pays.
+CUSTOMERS = {"ada": True, "bob": False, "cyd": True, "dan": True, "eve": False}
 TIME_TO_PAY = timedelta(seconds=3)
 
 
@@ -85,7 +86,7 @@ async def take_from_the_shelf(mq: Client, shop: Shop, run: str) -> None:
 
 
 def deliver_once(shop: Shop, message: Message) -> None:
-    """Deliver an order once, by recording the message id in the same database transaction."""
+    """Deliver an order exactly once, by recording the message id in the same transaction."""
     order = message.body.decode()
     shop.db.execute("BEGIN")
     new = shop.db.execute("INSERT OR IGNORE INTO seen VALUES (?)", (message.message_id,)).rowcount

@@ -2,10 +2,11 @@
 
     python examples/ordered.py [host:port]
 
-The order number is the message group, so all events of an order go to the same queue. An ordered
-consumer receives them one at a time, and no other consumer reads that queue meanwhile. Some events
-fail, and are retried before the next one. The argument is the name server's address. The default is
-127.0.0.1:9876.
+The order number is used as the message group, so all events of an order go to the same queue. An
+ordered consumer receives the events one at a time, and no other consumer reads that queue in the
+meantime. If handling an event fails, it is retried before the next event is delivered.
+
+The argument is the name server's address. The default is 127.0.0.1:9876.
 """
 
 import logging

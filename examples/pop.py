@@ -1,10 +1,11 @@
-"""Pop consumers: there are more workers than queues, and a slow worker does not delay the others.
+"""Pop consumers: workers can outnumber queues, and a slow worker does not delay the others.
 
     python examples/pop.py [host:port]
 
-Six workers pop jobs from a topic with four queues. One of them hangs, and another worker receives
-its job after the invisible time. The argument is the name server's address. The default is
-127.0.0.1:9876.
+Six workers pop jobs from a topic with four queues. One worker hangs, and its job is redelivered to
+another worker when the invisible time expires.
+
+The argument is the name server's address. The default is 127.0.0.1:9876.
 """
 
 import os

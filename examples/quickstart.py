@@ -21,7 +21,7 @@ SENDERS = 32
 
 
 async def send_all(mq: Client, run: str) -> None:
-    """Send from several tasks over one connection, which combines concurrent sends."""
+    """Send from several tasks. Concurrent sends share one connection."""
 
     async def send(first: int) -> None:
         for number in range(first, MESSAGES, SENDERS):

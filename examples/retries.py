@@ -2,9 +2,11 @@
 
     python examples/retries.py [host:port]
 
-Of three payments, one succeeds immediately, one succeeds on the second attempt, and one always
-fails. After two retries, the broker moves that one to the consumer group's dead-letter queue, where
-an operator can find it. The argument is the name server's address. The default is 127.0.0.1:9876.
+There are three payments. The first succeeds immediately, the second succeeds on its second attempt,
+and the third always fails. After two retries, the broker moves the third payment to the consumer
+group's dead-letter queue, where an operator can find it.
+
+The argument is the name server's address. The default is 127.0.0.1:9876.
 """
 
 import logging
@@ -53,7 +55,7 @@ async def main(address: str) -> None:
             ) as dead_letters:
                 letter = await anext(dead_letters)
                 letter.ack()
-    print(f"dead letter: {letter.body.decode()} of {letter.topic}, id {letter.message_id}")
+    print(f"dead letter: {letter.body.decode()} from {letter.topic}, id {letter.message_id}")
     assert (sorted(paid), letter.body) == (["bank", "card"], b"broken"), (paid, letter)
     print("done: two payments succeeded, and the third became a dead letter")
 

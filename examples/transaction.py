@@ -2,10 +2,11 @@
 
     python examples/transaction.py [host:port]
 
-Three orders are placed. The first succeeds, and the second fails halfway. The third order's process
-dies after committing to the database but before committing the message. The broker then checks the
-outcome with the producer group, and `check` looks it up in the database. The argument is the name
-server's address. The default is 127.0.0.1:9876.
+Three orders are placed. The first succeeds, and the second fails halfway. The process that places
+the third order dies after committing to the database but before committing the message. The broker
+then asks the producer group for the outcome, and `check` looks the order up in the database.
+
+The argument is the name server's address. The default is 127.0.0.1:9876.
 """
 
 import os

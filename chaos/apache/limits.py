@@ -16,15 +16,17 @@ Fault = Literal["kill", "stop", "pause"]
 FAULTS: Final[tuple[Fault, ...]] = get_args(Fault)
 
 PAUSE_S: Final = 5.0
-"""How long the fault `pause` lasts: longer than an election and than a client's send timeout."""
+"""The duration of the `pause` fault. It is longer than an election and than a client's send
+timeout.
+"""
 
 ALLOWANCES: Final[Mapping[Fault, Limit]] = {
     "kill": Limit(send_s=1.0, consumer_s=1.0),
     "stop": Limit(send_s=0.3, consumer_s=0.5),
     "pause": Limit(send_s=PAUSE_S + 1, consumer_s=PAUSE_S + 1),
 }
-"""The cluster's share of each limit. A paused leader keeps its connections open, so clients may
-wait for it.
+"""The time that each limit allows for the cluster itself. A paused leader keeps its connections
+open, so clients may wait until it resumes.
 """
 
 ROUTE_REFRESH_S: Final = 30.0
@@ -34,17 +36,21 @@ HEARTBEAT_S: Final = 30.0
 """Every client sends heartbeats at this interval."""
 
 REBALANCE_S: Final = 20.0
-"""An orderly consumer renews its queue locks at this interval. They may expire in a long pause."""
+"""An ordered consumer renews its queue locks at this interval. The locks may expire during a long
+pause.
+"""
 
 SEND_TIMEOUT_S: Final = 3.0
 PULL_TIMEOUT_S: Final = 30.0
-"""How long a client waits for a request on a broken connection, unless it fails fast."""
+"""How long a client waits for the response to a pull on a broken connection, unless it fails fast.
+"""
 
 RELOCK_S: Final = 1.0
-"""An orderly consumer whose pulls are restarted must also lock its queues again."""
+"""The time that an ordered consumer needs to lock its queues again after its pulls are restarted.
+"""
 
 OFFSET_COMMIT_S: Final = 5.0
-"""A consumer without an open connection reconnects when it next commits its offsets."""
+"""The interval between offset commits. A disconnected consumer reconnects at its next commit."""
 
 
 @frozen(kw_only=True)
@@ -54,12 +60,12 @@ class Behaviour:
     pull_retry_s: float
     """How long the client waits after a failed pull."""
     fails_fast: bool
-    """Whether a broken connection fails the waiting requests. Otherwise they have to time out."""
+    """Whether pending requests fail as soon as their connection breaks, instead of timing out."""
     restarts_pulls: bool = False
     """Whether a broker behind a stable address can make the client reissue its lost pulls."""
     announce_s: float = 0.0
-    """How long the producer may wait after a reconnect before it sends a heartbeat. The new broker
-    cannot deliver replies to it until then.
+    """How long the producer may wait after a reconnect before it sends a heartbeat. Until then, the
+    new broker cannot deliver reply messages to the producer.
     """
     repeats_sends: bool = True
     repeats_ordered_sends: bool = True
@@ -93,7 +99,7 @@ class Setup:
 
 
 def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> Limit:
-    """Return the limit for a client. An `ordered` producer cannot switch to another queue."""
+    """Return the limits for a client. If `ordered` is true, the producer cannot switch queues."""
     behaviour, allowance = BEHAVIOURS[client], ALLOWANCES[fault]
     send_s, consumer_s = 0.0, behaviour.pull_retry_s
     # During shutdown, a broker responds to every request before it closes a connection. However, a

@@ -7,8 +7,9 @@
         …repair it…
         await load.wait_recovered()
 
-Each client runs two streams, a plain one and an ordered one. A stream is a topic, a producer
-process and a consumer process. The programs use default settings and never repeat a send.
+Each client runs two streams, one unordered and one ordered. A stream consists of a topic, a
+producer process and a consumer process. The programs use the client library's default settings and
+add no retries of their own.
 """
 
 import json
@@ -28,15 +29,17 @@ from chaos.checkers.streams import Stream
 
 QUEUES: Final = 4
 INTERVAL_MS: Final = 20
-"""The time between one send and the next. It is also the resolution of the pauses."""
+"""The time between two sends, which is also the resolution of the measured pauses."""
 
 RECOVERY_SENDS: Final = 25
-"""A stream has recovered after this many messages, which is enough for two on each queue of three
-broker groups.
+"""The number of messages that a stream must deliver to count as recovered. This is enough for two
+messages on each queue of three broker groups.
 """
 
 RECOVERY_TIMEOUT_S: Final = 150.0
-"""More than a route refresh (30 s), a queue lock (60 s) and a rebalance (20 s) together."""
+"""This timeout exceeds the sum of the route refresh interval (30 s), the lifetime of a queue lock
+(60 s) and the rebalance interval (20 s).
+"""
 
 START_ATTEMPTS: Final = 4
 """On a busy machine, the first request of a cold JVM can time out before the client has started."""
@@ -62,10 +65,10 @@ class Load:
         self.faults.append((trio.current_time(), description))
 
     async def wait_recovered(self) -> bool:
-        """Wait until every stream has sent more messages and delivered all messages up to those.
+        """Wait until every stream has sent `RECOVERY_SENDS` more messages and delivered them.
 
-        Return False if a stream does not recover. That stream then has an error, which fails the
-        run.
+        All earlier messages must be delivered too. If a stream does not recover, record an error
+        for it, which fails the run, and return False.
         """
         counts = [len(stream.acknowledged) + RECOVERY_SENDS for stream in self.streams]
         deadline = trio.current_time() + RECOVERY_TIMEOUT_S
@@ -87,9 +90,9 @@ async def open_load(
 ) -> AsyncIterator[Load]:
     """Create the topics, start the programs, and wait until messages flow in every stream.
 
-    Every command starts with `prefix`, which must replace itself with the command, as
-    `ip netns exec` does. This process does not connect to the cluster. The `unordered` clients run
-    no ordered stream. Leaving the block stops the producers and waits for the last deliveries.
+    `prefix` is prepended to every command. It must `exec` the command, as `ip netns exec` does. The
+    calling process does not connect to the cluster itself. The clients listed in `unordered` run no
+    ordered stream. Leaving the block stops the producers and waits for the last deliveries.
 
     **Raises** CalledProcessError if a topic cannot be created.
     """
@@ -192,7 +195,7 @@ async def _run_once(
 
 
 async def read_events(process: trio.Process, record: Callable[[dict[str, object]], None]) -> None:
-    """Pass each JSON line of a program to `record`, until its output ends."""
+    """Pass each JSON line that a program prints to `record`, until the output ends."""
     assert process.stdout is not None
     rest = b""
     async for chunk in process.stdout:

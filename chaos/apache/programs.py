@@ -15,7 +15,7 @@ from attrs import frozen
 SOURCES: Final = Path(__file__).resolve().parents[2] / "tests" / "interop"
 BUILD: Final = SOURCES / ".build"
 BUILD_TIMEOUT_S: Final = 600
-"""A first build fetches the whole dependency tree; later ones take seconds."""
+"""The first build downloads all dependencies. Later builds take only seconds."""
 
 
 class BuildFailed(Exception):
@@ -38,7 +38,7 @@ def build(client: str) -> None:
     """
     launcher = LAUNCHERS[client]
     if missing := [tool for tool in launcher.tools if shutil.which(tool) is None]:
-        raise BuildFailed(f"{client} needs {' and '.join(missing)} in PATH")
+        raise BuildFailed(f"the {client} client needs {' and '.join(missing)} in PATH")
     launcher.build()
 
 
@@ -100,7 +100,7 @@ def call(command: Sequence[str], folder: Path) -> None:
 
 def _java_command(folder: Path, jars: Path = BUILD / "java" / "lib") -> Sequence[str]:
     classpath = f"{BUILD / 'java' / 'interop.jar'}:{jars}/*"
-    # The client writes files to both directories.
+    # The client writes files to its log directory and to the home directory.
     properties = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]
     return ["java", "-Xmx128m", *properties, "-cp", classpath, "interop.Interop"]
 
@@ -134,6 +134,6 @@ LAUNCHERS: Final[Mapping[str, Launcher]] = {
         ],
     ),
 }
-"""The launcher of each client. `java` is version 5.3.3, and `python` is the C++ client inside its
-Python package.
+"""The launcher of each client. `java` is version 5.3.3, and `python` is the Python binding of the
+C++ client.
 """

@@ -11,7 +11,7 @@ from chaos.apache.load import Load
 from chaos.checkers.streams import Effect, Limit, Stream, effects, findings
 
 ERROR_CHARACTERS: Final = 160
-"""How much of a send error is printed. This is enough to recognise the error."""
+"""The number of characters of a send error to print, which is enough to identify the error."""
 
 COLUMNS: Final = (
     *("client", "acknowledged", "failed sends", "send pause: median", "longest"),

@@ -33,7 +33,8 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Report:
         stable_address=setup.stable_address,
         namesrv_settings={"write_only_names": "true"} if setup.write_only_names else None,
     )
-    # ali-ons derives only the queue's number from a sharding key, and uses any broker group.
+    # The Node.js client (ali-ons) maps a sharding key only to a queue id and picks any broker
+    # group, so it cannot keep messages in order across several broker groups.
     unordered = ("node",) if setup.groups > 1 else ()
     async with cluster.running():
         await cluster.wait_leaders()

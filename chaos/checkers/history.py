@@ -1,8 +1,8 @@
-"""The events that clients observed, in the order in which they observed them.
+"""The events that clients observed, in the order in which they occurred.
 
-A *value* uniquely identifies a message: no two sends of a run use the same value. A queue belongs
-to a *broker*, which is the name of a broker group and may be omitted if there is only one. Times
-are in nanoseconds of a single monotonic clock, so a gap can be measured across the clients of one
+A *value* uniquely identifies a message: no two sends in a run use the same value. The `broker`
+field names the broker group of a queue, and may be omitted if there is only one broker group. Times
+are in nanoseconds from a single monotonic clock, so they are comparable between the clients of one
 process.
 
 The events in the second half of the module cover delayed messages, transactions, ordered
@@ -28,7 +28,7 @@ class Sent:
 
 @frozen(kw_only=True)
 class Acknowledged:
-    """The send of `value` was acknowledged. The message must stay at this position."""
+    """The send of `value` was acknowledged. The message must stay at this queue and offset."""
 
     at_ns: int
     producer: str
@@ -58,7 +58,7 @@ class Refused:
 
 @frozen(kw_only=True)
 class Received:
-    """A consumer received `value` from this position."""
+    """A consumer received `value` from this queue and offset."""
 
     at_ns: int
     consumer: str
@@ -93,7 +93,7 @@ class OffsetRead:
 
 @frozen(kw_only=True)
 class Stored:
-    """A message that was found at this position at the end of the run."""
+    """A message that was found at this queue and offset at the end of the run."""
 
     value: str
     broker: str = ""
@@ -103,8 +103,9 @@ class Stored:
 
 @frozen(kw_only=True)
 class Fault:
-    """A fault on these nodes started or ended. Any effects until the next fault are attributed to
-    it.
+    """A fault on these nodes started or ended.
+
+    Everything that happens before the next fault is attributed to this one.
     """
 
     at_ns: int
@@ -143,7 +144,7 @@ class Timed:
     level: int = 0
     """The delay level, or 0 if the message has an individual delivery time."""
     exact: bool = False
-    """Whether the producer specified exactly this delivery time."""
+    """Whether the producer specified an absolute delivery time instead of a delay."""
 
 
 @frozen(kw_only=True)
@@ -171,7 +172,7 @@ class Checked:
 
     value: str
     number: int
-    """The sequence number that the check carries."""
+    """The sequence number of the check."""
     age_ms: int
     """The time since the half message was stored."""
 
@@ -198,7 +199,9 @@ class QueueLeft:
 
 @frozen(kw_only=True)
 class Consumed:
-    """A queue's owner handled the message at this offset, which is message `number` of its key."""
+    """A queue's owner handled the message at this offset. `number` is the message's sequence number
+    within its key.
+    """
 
     owner: str
     broker: str = ""
@@ -247,7 +250,7 @@ class PopAcknowledged:
 
 @frozen(kw_only=True)
 class Found:
-    """A message that was read at this position, either during the run or after it."""
+    """A message that was read at this queue and offset, either during the run or after it."""
 
     topic: str
     broker: str = ""

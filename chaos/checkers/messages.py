@@ -1,9 +1,9 @@
 """Checkers for the guarantees about messages and offsets that apply under any fault.
 
 Each checker returns its findings as sentences, or an empty tuple if the history passes. A client
-that gets no response sends the message again. The same broker group detects the duplicate, but
-another one cannot. Duplicates are therefore violations within a broker group, and are only counted
-across broker groups.
+that gets no response sends the message again. The broker group that stored the first copy detects
+the duplicate, but other broker groups cannot. A duplicate within one broker group is therefore a
+violation, whereas duplicates across broker groups are only counted.
 """
 
 from collections import Counter, defaultdict
@@ -96,7 +96,7 @@ def reordered(history: History) -> tuple[str, ...]:
 
 
 def holes(history: History) -> tuple[str, ...]:
-    """Check that queue offsets are contiguous, so that no reader skips or waits forever."""
+    """Check that queue offsets are contiguous. A gap could make a reader skip messages or hang."""
     offsets: dict[str, set[int]] = defaultdict(set)
     for event in history.of(Stored):
         offsets[_queue(event)].add(event.offset)
@@ -139,8 +139,8 @@ def idle(history: History) -> tuple[str, ...]:
 def repeated(history: History) -> tuple[str, ...]:
     """Check that no broker group stores a message twice.
 
-    A broker group recognises a retried send by its UNIQ_KEY, which is the same in all attempts. It
-    cannot know what other broker groups have stored.
+    A broker group recognises a retried send by the message's UNIQ_KEY, which is the same in all
+    attempts. A broker group does not know what the others have stored.
     """
     copies: dict[tuple[str, str], list[Stored]] = defaultdict(list)
     for event in history.of(Stored):
@@ -171,7 +171,8 @@ class Gap:
 def write_gaps(history: History) -> tuple[Gap, ...]:
     """Return, for each fault, the longest time between two acknowledged sends.
 
-    The time is measured until the next fault, or beyond it if no send was acknowledged in between.
+    The measurement ends at the next fault. If no send was acknowledged by then, it continues until
+    the next acknowledgement.
     """
     faults = list(history.of(Fault))
     acks = sorted(event.at_ns for event in history.of(Acknowledged))

@@ -4,9 +4,9 @@ A queue has one owner at a time, no message is skipped, and the messages of each
 order.
 
 A producer sends the numbered messages of a key one at a time, and retries each until it is
-acknowledged. It sends some of them again after that. All attempts count as one message. A new owner
-continues from the last committed offset, so it may handle messages that the previous owner already
-handled.
+acknowledged. Some messages are deliberately sent again after their acknowledgement. All attempts
+count as one message. A new owner continues from the last committed offset, so it may handle
+messages that the previous owner has already handled.
 """
 
 from collections import defaultdict
@@ -45,7 +45,7 @@ def owned_twice(history: History) -> tuple[str, ...]:
 
 
 def left_out(history: History) -> tuple[str, ...]:
-    """Check that an owner continues at or before the next offset, so that nothing is skipped."""
+    """Check that no owner skips an offset."""
     next_offsets: dict[QueueKey, int] = defaultdict(int)
     wrong = []
     for event in history.of(Consumed):
@@ -60,7 +60,7 @@ def left_out(history: History) -> tuple[str, ...]:
 
 
 def keys_reordered(history: History) -> tuple[str, ...]:
-    """Check that the messages of each key are first handled in order and without gaps."""
+    """Check that each key's messages are handled in order and without gaps, ignoring repeats."""
     last: dict[str, int] = {}
     wrong = []
     for event in history.of(Consumed):
@@ -72,7 +72,7 @@ def keys_reordered(history: History) -> tuple[str, ...]:
 
 
 def stored_reordered(history: History) -> tuple[str, ...]:
-    """Check that the first copies of each key's messages appear in the log in order."""
+    """Check that each key's messages are stored in order, ignoring duplicates."""
     values = {
         (found.broker, found.queue_id, found.offset): found.value
         for found in history.of(Found)

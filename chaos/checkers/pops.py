@@ -22,9 +22,10 @@ RETRY_TOPIC: Final = f"%RETRY%{GROUP}+{TOPIC}"
 
 
 def pops_lost(history: History) -> tuple[str, ...]:
-    """Check that every sent message was popped, and possibly acknowledged by its last consumer.
+    """Check that every sent message was popped, and that its last delivery was acknowledged.
 
-    If that acknowledgement was refused, another consumer must receive the message.
+    An acknowledgement with an unknown outcome counts. If the acknowledgement was refused, the
+    message must be delivered again.
     """
     last: dict[str, int] = {}
     for popped in history.of(Popped):
@@ -43,7 +44,7 @@ def pops_lost(history: History) -> tuple[str, ...]:
 
 
 def popped_after_acknowledgement(history: History) -> tuple[str, ...]:
-    """Check that no later request pops a message that was acknowledged in time."""
+    """Check that a message is not popped again after it was acknowledged in time."""
     acknowledged = _acknowledged(history)
     return tuple(
         f"{popped.value} was acknowledged at {acknowledged[popped.value]}, but popped at "
@@ -98,7 +99,7 @@ def figures(history: History) -> str:
 
 
 def _acknowledged(history: History) -> Mapping[str, int]:
-    """Return when each message's first timely acknowledgement was confirmed."""
+    """Return, for each message, when it was first acknowledged within its invisible time."""
     first: dict[str, int] = {}
     for ack in history.of(PopAcknowledged):
         if ack.outcome is Outcome.DONE and ack.at_ms < ack.until_ms:

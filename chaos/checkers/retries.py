@@ -1,10 +1,10 @@
 """Checkers for consumer retries.
 
-A message is redelivered once for each time that it is sent back, and becomes a dead letter once.
+A message is redelivered once each time it is sent back, and becomes a dead letter at most once.
 
-A consumer that gets no response to a send-back request repeats it. Any number of copies between the
-number of acknowledged attempts and the number of all attempts is therefore correct. Usually the two
-numbers are equal.
+A consumer that gets no response to a send-back request repeats the request. The number of copies
+must therefore be at least the number of acknowledged attempts and at most the number of all
+attempts. Usually the two numbers are equal.
 """
 
 from collections import defaultdict
@@ -19,7 +19,7 @@ GROUP: Final = "chaos-retries"
 RETRY_TOPIC: Final = f"%RETRY%{GROUP}"
 DEAD_TOPIC: Final = f"%DLQ%{GROUP}"
 
-# The value, the retry count after this step, and whether the message becomes a dead letter.
+# A send-back is identified by the value, the new retry count, and whether it creates a dead letter.
 Step = tuple[str, int, bool]
 
 
@@ -34,7 +34,7 @@ def retries_lost(history: History) -> tuple[str, ...]:
 
 
 def retries_repeated(history: History) -> tuple[str, ...]:
-    """Check that no message has more copies with a given retry count than it had send-backs."""
+    """Check that no send-back attempt created more than one copy of a message."""
     send_backs = _send_backs(history)
     return tuple(
         f"{_step(step)} at most {most} times, but is stored {len(positions)} times"

@@ -12,12 +12,14 @@ from typing import Final
 from attrs import define, field, frozen
 
 MESSAGE_GROUPS: Final = 4
-"""The programs derive an ordered message's message group from its number, modulo this value."""
+"""The number of message groups. The test programs assign ordered message n to group n modulo this
+value.
+"""
 
 
 @define(kw_only=True)
 class Stream:
-    """The messages of one topic. Times are in seconds, and keys end with the message's number."""
+    """The messages of one topic. Times are in seconds, and each key ends with a sequence number."""
 
     client: str
     ordered: bool
@@ -57,9 +59,10 @@ class Stream:
 
     @property
     def out_of_order(self) -> list[str]:
-        """The acknowledged messages first delivered after a later message of their message group.
+        """The acknowledged messages that were overtaken by a later message of their message group.
 
-        Failed sends are ignored, because the next send could not wait for their outcome.
+        Only first deliveries count. Failed sends are ignored, because the producer sent the next
+        message without knowing their outcome.
         """
         if not self.ordered:
             return []
@@ -83,11 +86,14 @@ class Effect:
     """The longest time between two acknowledgements."""
     consumer_pause_s: float
     """The longest time between two deliveries, or from a message's acknowledgement to its delivery.
-    The latter reveals a single queue that is stuck while the others are consumed."""
+    The second measure detects a single stuck queue while the other queues are being consumed.
+    """
 
 
 def effects(stream: Stream, faults_s: Sequence[float]) -> list[Effect]:
-    """Return the effect of each fault. A pause is attributed to the last fault before its end."""
+    """Return the effect of each fault. A pause is attributed to the latest fault that started
+    before the pause ended.
+    """
     waits = [
         (acknowledged_s, stream.delivered[key])
         for key, acknowledged_s in stream.acknowledged.items()
@@ -133,7 +139,7 @@ class Limit:
 
 
 def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[str]:
-    """Return everything that fails a run: errors, loss, reordering, pauses and failed sends."""
+    """Return the findings that fail a run: errors, loss, reordering, pauses and failed sends."""
     found = list(stream.errors)
     if not stream.acknowledged:
         found.append("no send was acknowledged")

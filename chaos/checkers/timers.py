@@ -1,9 +1,11 @@
 """Checkers for delayed messages.
 
-A delayed message is delivered once, not early, and in order. A recalled message is not delivered.
+A delayed message is delivered exactly once, in order, and never early. A recalled message is not
+delivered.
 
-A producer retries a send only after an attempt that got no response, and the retry is the same
-message. A message that is found twice was therefore delivered twice.
+A producer retries a send only after an attempt that got no response, and the retry has the same
+unique id, so the broker deduplicates it. A message that is found twice was therefore delivered
+twice.
 """
 
 from collections import defaultdict
@@ -18,7 +20,7 @@ APART_MS: Final = 50
 """Messages whose delivery times are at least this far apart are delivered in order."""
 AHEAD_MS: Final = 10_000
 """The order is only guaranteed for delays up to this length. A message with a longer delay is moved
-before it is due, which can make it late.
+within the timer wheel before it is due, which can make it late.
 """
 
 

@@ -37,7 +37,7 @@ def committed_twice(history: History) -> tuple[str, ...]:
 
 
 def rolled_back_visible(history: History) -> tuple[str, ...]:
-    """Check that no stored message was rolled back or never committed."""
+    """Check that every stored message was committed and was not rolled back."""
     found = copies(history, [TOPIC])
     rolled_back = _decisions(history, commit=False, acknowledged=True)
     committed = _decisions(history, commit=True, acknowledged=False)

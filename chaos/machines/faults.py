@@ -17,7 +17,7 @@ RESTART_S: Final = 0.1
 """systemd's default `RestartSec`, which applies to HAProxy and keepalived."""
 
 OUTAGE_S: Final = 4.0
-"""A fault lasts at least this long, so that every health check has noticed it."""
+"""The minimum duration of a fault, which is long enough for every health check to detect it."""
 
 
 @frozen(kw_only=True)
@@ -53,9 +53,10 @@ class Site:
             await trio.sleep(POLL_S)
 
     async def choose(self, *, leads: bool | None, holds: bool | None) -> Machine:
-        """Return a machine with these roles, where None means that the role does not matter.
+        """Return a machine with the given roles. None means that a role does not matter.
 
-        Leadership is transferred if no machine has the required combination.
+        `leads` selects whether the machine runs the leader, and `holds` whether it has the virtual
+        address. Leadership is transferred if no machine has the required combination.
         """
         leader, holder = await self.wait_healthy()
         if leads is None or holds is None:
@@ -87,7 +88,7 @@ async def _outage(
     _leader, holder = await site.wait_healthy()
     if [holder] != holders:
         nodes = [machine.node for machine in holders]
-        raise AssertionError(f"the virtual address was on {nodes}, and then on {holder.node}")
+        raise AssertionError(f"the repair moved the virtual address from {nodes} to {holder.node}")
 
 
 def _killed(service: str) -> "Action":
@@ -129,9 +130,9 @@ Action = Callable[[Site, Load, Machine], Awaitable[None]]
 
 @frozen(kw_only=True)
 class Fault:
-    """An action, and the roles of the machine that it is applied to.
+    """An action, and the roles that its target machine must have.
 
-    `leads` says whether that machine runs the leader, and `holds` whether it has the virtual
+    `leads` specifies whether the machine runs the leader, and `holds` whether it has the virtual
     address.
     """
 
@@ -163,14 +164,14 @@ FAULTS: Final[Mapping[str, Fault]] = {
         holds=False,
     ),
     "silent-holder": Fault(
-        description="a follower's machine with the virtual address goes silent",
+        description="a follower's machine goes silent while it has the virtual address",
         action=_silent,
         goal="silent",
         leads=False,
         holds=True,
     ),
     "silent-both": Fault(
-        description="the leader's machine with the virtual address goes silent",
+        description="the leader's machine goes silent while it has the virtual address",
         action=_silent,
         goal="silent",
         leads=True,

@@ -1,9 +1,9 @@
-"""Machines as namespaces on one bridge, and their services as processes.
+"""Simulates machines with namespaces that are connected by one bridge, and runs their services.
 
 Invariants:
-- Everything is created inside the namespaces that `isolate` enters, so the host's network and
-  files are not changed, and the kernel removes every process when this one exits.
-- This process is the client machine: the bridge has its address.
+- Everything is created inside the namespaces that `isolate` enters. The host's network and files
+  are therefore not changed, and the kernel kills all child processes when this process exits.
+- This process acts as the client machine, and uses the address of the bridge.
 """
 
 import os
@@ -55,7 +55,8 @@ def is_isolated() -> bool:
 def isolate() -> NoReturn:
     """Replace this process with the same command running in new namespaces."""
     unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-    # The shell reaps orphans. keepalived does not start while its killed child is a zombie.
+    # The shell reaps orphaned processes. This is needed because keepalived does not restart while
+    # its killed child process is still a zombie.
     init = ["sh", "-c", '"$@"; exit', "init"]
     os.execvpe("unshare", [*unshare, *init, *sys.orig_argv], os.environ | {ISOLATED: "1"})
 
@@ -100,7 +101,7 @@ class Machine:
                 raise ChildProcessError(f"{service} exited with status {status}; see {log}")
 
     async def disconnect(self) -> None:
-        """Drop all packets from and to this machine. Its link stays up, so it gets no warning."""
+        """Drop all packets to and from this machine. The link stays up, so it is not notified."""
         await _ip(f"link set {self.node} nomaster")
 
     async def connect(self) -> None:
@@ -111,7 +112,7 @@ class Machine:
         return f" {VIRTUAL_ADDRESS}/" in await self._ip("address show eth0")
 
     async def boot(self) -> None:
-        """Give the machine its interface, and start all services."""
+        """Create the machine's network interface, and start all services."""
         await _ip(f"link add {self.node} type veth peer name eth0 netns {self._namespaces.pid}")
         await self.connect()
         await self._ip("link set lo up")

@@ -17,10 +17,10 @@ from chaos.machines.guide import NAMESRV, STABLE_PORT, VIRTUAL_ADDRESS
 from chaos.machines.network import open_machines
 
 SILENCE_S: Final = 5.0
-"""The longest send pause after a failure that has to be detected by a timeout."""
+"""The longest acceptable send pause after a failure that can only be detected by a timeout."""
 
 SHARING_S: Final = 0.5
-"""More than HAProxy needs to report a new connection to its peers."""
+"""How long to wait for HAProxy to report a new connection to its peers."""
 
 
 @frozen(kw_only=True)
@@ -73,10 +73,10 @@ async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Rep
 
 
 async def _time_idle_connection(idle_s: list[float], task_status: trio.TaskStatus[None]) -> None:
-    """Measure how long an idle connection outlives the fault, and append the time to `idle_s`.
+    """Measure how long an idle connection survives the fault, and append the time to `idle_s`.
 
-    A consumer of a quiet topic has such a connection. The load cannot show this, because its
-    consumers always have a pull that the kernel retransmits.
+    A consumer of a topic without traffic has such a connection. The regular load does not cover
+    this case, because its consumers always have a pull request that the kernel retransmits.
     """
     async with await trio.open_tcp_stream(VIRTUAL_ADDRESS, STABLE_PORT) as stream:
         await trio.sleep(SHARING_S)

@@ -1,7 +1,8 @@
 """Small disks that a scenario can fill.
 
 A disk is a tmpfs mounted on a member's data directory, so it is a real file system with a real size
-limit. This requires permission to mount. Without it, `CannotMount` explains what to do.
+limit. Mounting requires privileges. If they are missing, the `CannotMount` error explains what to
+do.
 """
 
 import os
@@ -42,7 +43,7 @@ class SmallDisk:
         with (self.directory / BALLAST).open("ab") as ballast:
             wanted = self.free_bytes - free_bytes
             if wanted > 0:
-                # Other processes allocate space too. `fill` uses up whatever remains.
+                # This can fail because other processes also allocate space. `fill` takes the rest.
                 with suppress(OSError):
                     os.posix_fallocate(ballast.fileno(), ballast.tell(), wanted)
 

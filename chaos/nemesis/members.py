@@ -27,9 +27,9 @@ async def kill(
 
 
 async def hand_over(cluster: LocalCluster, load: Load, number: int) -> None:
-    """Transfer the leadership of the broker group that `number` selects to its last follower.
+    """Transfer leadership to the follower whose name sorts last. `number` selects the broker group.
 
-    Elections favour the first eligible members, so the last one would otherwise never be the
+    Elections favour the members that sort first, so this follower would otherwise never become the
     leader.
     """
     groups = cluster.layout.broker_names
@@ -37,7 +37,7 @@ async def hand_over(cluster: LocalCluster, load: Load, number: int) -> None:
     leader = await cluster.wait_leader(group=group)
     node = max(member for member in cluster.members if member != leader)
     load.fault("made the leader", node)
-    # The transfer fails if the node lags too far behind. The old leader then continues.
+    # The transfer fails if the node lags too far behind, and the leader stays the same.
     with suppress(ResponseError):
         await Admin(cluster.namesrv_address).transfer_leader(node, broker_name=group)
     await load.more_sends()

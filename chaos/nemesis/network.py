@@ -5,14 +5,14 @@
             network.cut_off("n0", ["n1", "n2"])
             network.heal()
 
-Members connect to each other through ports of this process, one for each pair of members and
-purpose. This process forwards each connection to the port on which the target really listens.
-Clients and name servers bypass the proxy, so they can always reach every member.
+Members connect to each other through proxy ports in this process. Each member has a separate proxy
+port for every address that it connects to. The proxy forwards each connection to the target's real
+port. Clients and name servers bypass the proxy, so they can always reach every member.
 
 Invariants:
 - A *link* is one direction between two members, such as everything that n0 sends to n1. It does not
   matter which of them opened the connection.
-- A closed link neither loses nor delivers data. The bytes are buffered in order and connections
+- A closed link delays data but never loses it. The bytes are buffered in order and connections
   stay open, as if a switch dropped packets and the kernel retransmitted them. The buffered bytes
   are delivered when the link opens.
 - The buffers are bounded. When they are full, the sender's socket buffer fills up.
@@ -30,7 +30,7 @@ import trio
 from attrs import define, field
 
 CHUNK_BYTES: Final = 64 * 1024
-# Per connection and direction. This is 4 MiB in addition to the socket buffers.
+# The buffer limit per connection and direction. It adds 4 MiB to the socket buffers.
 HELD_CHUNKS_MAX: Final = 64
 RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER enabled with a zero timeout.
 
@@ -56,7 +56,7 @@ class Link:
             self._open = trio.Event()
 
     def open(self) -> None:
-        """Deliver the buffered data and everything that follows."""
+        """Resume delivery, starting with the buffered data."""
         self._open.set()
 
     async def wait_arrival(self, sent_at: float, size: int) -> None:
@@ -77,7 +77,7 @@ class Network:
     _carried: dict[trio.CancelScope, frozenset[str]] = field(factory=dict)
 
     def dialled(self, dialler: str, owner: str, address: str) -> str:
-        """Return the proxy address through which `dialler` reaches `owner`'s `address`."""
+        """Return the proxy address that `dialler` must use to reach member `owner` at `address`."""
         key = (dialler, owner, address)
         if key not in self._listeners:
             listener = self._listeners[key] = _listener(address.rpartition(":")[0])
@@ -107,7 +107,7 @@ class Network:
             link.open()
 
     def break_connections(self, node: str) -> None:
-        """Reset this member's connections to other members. It can reconnect immediately."""
+        """Reset a member's connections to other members. The member can reconnect immediately."""
         for scope, ends in self._carried.items():
             if node in ends:
                 scope.cancel()
@@ -167,7 +167,7 @@ async def open_network() -> AsyncIterator[Network]:
 async def _pump(
     source: trio.SocketStream, sink: trio.SocketStream, link: Link, broken: trio.CancelScope
 ) -> None:
-    """Forward one direction until end of file. A reset on either side resets both."""
+    """Forward data in one direction until end of file. A reset of either socket resets both."""
     send, receive = trio.open_memory_channel[tuple[float, bytes]](HELD_CHUNKS_MAX)
 
     async def read() -> None:

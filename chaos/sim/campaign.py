@@ -1,4 +1,4 @@
-"""Runs many seeds, up to a number of runs or of simulated hours, and sums up the results."""
+"""Runs many seeds and aggregates their results."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -13,7 +13,7 @@ Setting = tuple[str, int]
 
 @define
 class Totals:
-    """The sums over many runs."""
+    """The accumulated statistics of many runs."""
 
     began: float = field(factory=time.monotonic)
     runs: int = 0
@@ -47,7 +47,9 @@ class Totals:
             self.faults[kind] = self.faults.get(kind, 0) + times
 
     def describe(self) -> str:
-        """Return a summary. It includes the last trace, which is the same for identical runs."""
+        """Return a summary, including the last run's checksum for verifying that it is
+        reproducible.
+        """
         took = time.monotonic() - self.began
         faults = ", ".join(f"{times} {kind}" for kind, times in sorted(self.faults.items()))
         return (

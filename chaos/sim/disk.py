@@ -1,12 +1,12 @@
-"""A simulated disk. A crash keeps all synced writes and a random prefix of the others.
+"""A simulated disk, on which a crash keeps all synced writes and a random prefix of the others.
 
 Invariants:
 - Writes become durable in order. A write's term and vote become durable before its entries, and any
   prefix of its entries may survive.
-- `log`, `term` and `vote` are the durable image. The checks compare messages with this image, not
-  with the core's state.
-- A log may start at any index. The terms of trimmed entries are kept for the checks, but the core
-  cannot see them.
+- `log`, `term` and `vote` contain only durable data. The invariant checks compare messages with
+  this data, not with the core's state.
+- A log may start at any index. The terms of trimmed entries are kept for the invariant checks, but
+  are hidden from the core.
 """
 
 from collections import deque
@@ -30,7 +30,7 @@ class State:
 
 @frozen(kw_only=True)
 class Copy:
-    """The data that a member sends to a member that has fallen behind.
+    """The data that is transferred to a member that has fallen behind.
 
     It contains the part of the log that is known to be committed, and the matching state.
     """
@@ -67,7 +67,7 @@ class SimDisk:
         self.log: list[Entry] = []
         self.past: list[Term] = []
         self.configuration: tuple[Index, Configuration] = (0, Configuration(voters=founders))
-        """The index and the value of the configuration that applies before the start of the log."""
+        """The last configuration before the start of the log, with its index."""
         self.state = State(index=0, state=0)
         self.queue: deque[Persist] = deque()
         self.flushing: deque[Persist] = deque()
@@ -82,11 +82,11 @@ class SimDisk:
 
     @property
     def committed(self) -> Index:
-        """The highest index that the commit hint or the stored state shows to be committed."""
+        """The highest index known to be committed, from the commit hint or the stored state."""
         return max(self.commit, self.state.index)
 
     def start_flush(self) -> bool:
-        """Start flushing the queue. Return False if it is empty or a flush is running."""
+        """Start flushing the queued writes. Return False if there are none or a flush is active."""
         if self.flushing or not self.queue:
             return False
         self.flushing, self.queue = self.queue, deque()
@@ -102,7 +102,7 @@ class SimDisk:
         return write
 
     def crash(self, random: Random) -> None:
-        """Discard the unsynced writes from a random point on."""
+        """Keep a random prefix of the unsynced writes, and discard the rest."""
         pending = [*self.flushing, *self.queue]
         self.flushing.clear()
         self.queue.clear()
@@ -133,7 +133,10 @@ class SimDisk:
         )
 
     def read(self, first: Index, max_bytes: int) -> tuple[Entry, ...]:
-        """Return at least one durable entry starting at `first`, or none if it was trimmed."""
+        """Return the durable entries from `first` on, or an empty tuple if `first` was trimmed.
+
+        Reading stops once `max_bytes` is reached, but at least one entry is returned.
+        """
         entries: list[Entry] = []
         if first < self.first_index:
             return ()
@@ -145,14 +148,14 @@ class SimDisk:
         return tuple(entries)
 
     def has(self, index: Index, term: Term) -> bool:
-        """Check whether the durable log has an entry of `term` at `index`, or has trimmed one."""
+        """Check whether the entry at `index` has this term and is durable or already trimmed."""
         past = self.past
         if index <= len(past):
             return index == 0 or past[index - 1] == term
         return index <= self.last_index and self.log[index - len(past) - 1].term == term
 
     def trim_before(self, first_index: Index, state: State) -> None:
-        """Store `state` durably, and trim the entries before `first_index`, which it covers."""
+        """Store `state` durably, and trim the entries before `first_index`."""
         count = first_index - self.first_index
         for entry in self.log[:count]:
             if entry.kind == Kind.CONFIG:

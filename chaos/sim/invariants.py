@@ -15,7 +15,7 @@ match indexes.
 - I8: A leader has all committed entries.
 - I9: Logs with the same term at an index are identical up to that index.
 - I10: A leader never truncates its log.
-- I11: Messages depend only on durable state.
+- I11: A message is sent only after the state that it reports is durable.
 - I12: A leader advances the commit index only to entries of its own term.
 - I13: Match indexes are correct and durable.
 - I14: Entries are applied in order, exactly once.
@@ -24,7 +24,7 @@ match indexes.
 - I16: No entry that is still needed is trimmed.
 - I17: The number of messages is bounded.
 - I18: Reads are not stale.
-- I19 to I22: The cluster is live (checked in world.py).
+- I19 to I22: The cluster makes progress once it is healed (checked in world.py).
 - I23: Leadership transfers complete (also checked in world.py).
 """
 
@@ -57,30 +57,30 @@ from dledger_py.raft.types import (
 )
 
 STEP_SENDS_MAX = 200
-"""The most messages that one event may cause: a window (64) for each of two followers, plus a
-margin.
+"""The maximum number of messages that one event may cause. This allows a full window of 64 messages
+for each of two followers, plus a margin.
 """
 
 PENDING_EVENTS_MAX = 6_000
-"""The most messages and other events that may be pending. This is far above what windows and rates
-allow, and far below a message storm.
+"""The maximum number of pending messages and other events. A correct run stays far below this
+limit, and a message storm far exceeds it.
 """
 
 
 SENDS_PER_SECOND_MAX = 7_500
-"""The most messages per follower that all members together may send in one simulated second.
+"""The maximum number of messages per follower that the cluster may send in one simulated second.
 
 A correct run only comes close when every follower fetches two thousand entries one at a time and
-out of order, at three to four messages each. That traffic is proportional to the missing entries,
-whereas a storm grows with the number of messages.
+out of order, at three to four messages per entry. That traffic is proportional to the number of
+missing entries. In a message storm, by contrast, each message causes further messages.
 """
 
 
 NOTICES_MAX = 200
-"""The most `TooFarBehind` messages that a leader may send to a follower in one simulated second.
+"""The maximum number of `TooFarBehind` messages from a leader to a follower per simulated second.
 
-This allows one for every heartbeat (40 if clocks run fast) and some for reads, but not one for
-every response.
+The limit allows one message per heartbeat (40 if clocks run fast) and a few more for reads. It is
+exceeded if the leader sends one for every response.
 """
 
 
@@ -113,10 +113,15 @@ class Checker:
         self._require(node.core.vote == vote, "I2", node, f"forgot its vote for {vote}")
         for entry, known in zip(node.log[: node.commit], self.committed, strict=False):
             self._require(entry.term == known.term, "I7", node, "starts with {}", entry)
-        self._require(node.commit <= len(self.committed), "I5", node, "starts past the commit")
+        self._require(
+            node.commit <= len(self.committed),
+            "I5",
+            node,
+            "starts with a commit index that is too high",
+        )
         state = node.disk.state
         covered = state.index >= node.disk.first_index - 1
-        self._require(covered, "I16", node, f"{state} does not reach the log")
+        self._require(covered, "I16", node, f"has a gap between {state} and the start of its log")
         self._require(state.state == self.states[state.index], "I14", node, f"starts with {state}")
 
     def check_drop(self, node: Node, first_index: Index) -> None:
@@ -130,7 +135,9 @@ class Checker:
         up_to = copy.state.index
         terms = [*copy.past, *(entry.term for entry in copy.entries)]
         known = [entry.term for entry in self.committed[:up_to]]
-        self._require(terms[:up_to] == known, "I16", node, f"gets a wrong copy up to {up_to}")
+        self._require(
+            terms[:up_to] == known, "I16", node, f"receives an incorrect copy up to {up_to}"
+        )
         for entry in self.committed[copy.last_index :]:
             present = node.disk.has(entry.index, entry.term)
             self._require(not present, "I16", node, "loses {}, which is committed", entry)
@@ -163,7 +170,9 @@ class Checker:
         message = send.message
         disk = node.disk
         term = message.term
-        self._require(disk.term >= term, "I11", node, "{}: term {} is durable", message, disk.term)
+        self._require(
+            disk.term >= term, "I11", node, "{}: only term {} is durable", message, disk.term
+        )
         self._require(term >= self._sent_terms[node.name], "I3", node, "{}", message)
         self._sent_terms[node.name] = term
         if type(message) is AppendAccepted:
@@ -171,13 +180,17 @@ class Checker:
             durable = match <= len(node.log) and (
                 match == 0 or disk.has(match, node.log[match - 1].term)
             )
-            self._require(durable, "I11", node, "{}: {} is durable", message, disk.last_index)
+            self._require(
+                durable, "I11", node, "{}: the durable log ends at {}", message, disk.last_index
+            )
         elif type(message) in (VoteGranted, RequestVote, RequestVoteNow):
             vote = send.to if type(message) is VoteGranted else node.name
             known = self._votes.setdefault((node.name, term), vote)
             self._require(known == vote, "I2", node, "votes for {} and {} in {}", known, vote, term)
             durable = disk.term > term or disk.vote == vote
-            self._require(durable, "I11", node, "{}: vote for {} is durable", message, disk.vote)
+            self._require(
+                durable, "I11", node, "{}: the durable vote is for {}", message, disk.vote
+            )
         elif type(message) in (AppendEntries, TooFarBehind):
             # Within one step, a leader may send a message and then learn that it has been removed.
             led = self._leaders.get(term) == (node.name, node.incarnation)
@@ -201,7 +214,7 @@ class Checker:
             raise Violation(f"I17: {self._sent} messages in one second")
 
     def check_step(self, node: Node, sends: int) -> None:
-        """Check a member after it has taken a step and its effects have been recorded."""
+        """Check a member after it has handled an event and the effects have been recorded."""
         core = node.core
         log = node.log
         if core.log.last_index != len(log) or sends > STEP_SENDS_MAX:
@@ -279,7 +292,7 @@ class Checker:
             nodes = self._nodes.values()
             holders = [member.name for member in nodes if member.disk.has(commit, term)]
             has_quorum = can_decide(node.configurations[-1][1], holders)
-            self._require(has_quorum, "I11", node, f"{commit} is durable on {holders}")
+            self._require(has_quorum, "I11", node, f"{commit} is durable only on {holders}")
 
     def _check_leader(self, node: Node) -> None:
         core = node.core
@@ -339,7 +352,8 @@ class Checker:
     def _require(self, holds: bool, invariant: str, node: Node, what: str, *about: object) -> None:
         """Raise Violation unless `holds` is true.
 
-        `about` is formatted into `what` only on failure, because almost all checks pass.
+        The message `what` is formatted with `about` only on failure, because almost all checks
+        pass.
         """
         if not holds:
             what = what.format(*about) if about else what
@@ -351,9 +365,9 @@ class Checker:
 
 
 def can_decide(configuration: Configuration, names: list[NodeId]) -> bool:
-    """Check whether `names` are a majority, in both voter sets if the configuration is joint.
+    """Check whether `names` form a majority, in both voter sets if the configuration is joint.
 
-    This is implemented independently of the core, so that the core's counting is also checked.
+    This function is independent of the core, so it also verifies the core's quorum calculation.
     """
     groups = [configuration.voters, configuration.voters_old]
     return all(2 * sum(voter in names for voter in group) > len(group) for group in groups if group)

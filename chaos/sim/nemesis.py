@@ -25,7 +25,7 @@ from dledger_py.raft.types import (
 
 
 class Nemesis:
-    """Injects faults into a world until the world is healed."""
+    """Injects faults into the simulated cluster until the fault phase ends."""
 
     def __init__(self, world: World, retention: Retention) -> None:
         self._world = world
@@ -84,8 +84,8 @@ class Nemesis:
         if len(world.names) == 1:
             return  # There is no other member.
         if any(world.blocked.values()) and self._random.random() < 0.8:
-            # Usually keep to one partition at a time. Isolating a leader finds more bugs if the
-            # other members can still agree.
+            # Usually allow only one partition at a time. Isolating a leader finds more bugs if the
+            # other members can still form a majority.
             return
         names = list(world.names)
         self._random.shuffle(names)
@@ -137,7 +137,7 @@ class Nemesis:
             self._world.post(node, ElectableChanged(electable=electable))
 
     def _hand_over(self) -> None:
-        """Transfer leadership to any member, including the leader itself or one that is down."""
+        """Transfer leadership to a random member, which may be the leader itself or may be down."""
         node = self._leader_or_any()
         if node.up:
             self._world.transfer(node, self._random.choice(list(self._world.names)))
@@ -181,13 +181,13 @@ class Nemesis:
             world.at(length, self._resume, node, node.incarnation)
 
     def _resume(self, node: Node, incarnation: int) -> None:
-        """Notify the member of the stall before any other event, and then read immediately."""
+        """Notify the member that its clock stalled, and start a read before any other event."""
         if node.up and node.incarnation == incarnation:
             self._world.post(node, ClockStalled())
             self._world.read(node)
 
     def _ambush(self) -> None:
-        """Start a transfer or restart all followers, and isolate the leader before it notices."""
+        """Start a transfer or restart all followers, and isolate the leader at the same time."""
         world = self._world
         leader = self._leader_or_any()
         others = [name for name in world.names if name != leader.name]

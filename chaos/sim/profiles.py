@@ -1,12 +1,12 @@
-"""The knobs that control the faults of a run, and the profiles that draw their values.
+"""The settings (knobs) that control the faults of a run, and the profiles that choose them.
 
-- *swarm* draws every knob for each seed and turns many of them off, because a fault that is always
-  on hides the bugs that only occur without it.
+- *swarm* chooses every knob at random for each seed and turns many of them off, because a fault
+  that is always on hides the bugs that only occur without it.
 - *hell* uses targeted faults: tiny windows, leaders killed within a few round trips of their
-  election, messages delayed by several election timeouts, and slow disks. These find many bugs
-  within minutes that random faults miss.
+  election, messages delayed by several election timeouts, and slow disks. Within minutes, these
+  faults find many bugs that random faults miss.
 - *cut* cuts and heals links but leaves leaders alive. An isolated leader does not know about its
-  successor, and candidates are stranded in terms that no other member knows.
+  successor, and isolated candidates reach terms that no other member has seen.
 - *change* adds leadership transfers and membership changes to one of the profiles above.
 - *retain* adds log trimming to one of the profiles above. Members are down for a long time and
   receive copies of other members' logs.
@@ -30,10 +30,10 @@ PROFILES = ("swarm", "hell", "cut", "change", "retain", "lease")
 
 @frozen(kw_only=True)
 class Knobs:
-    """One run's settings. Times are simulated microseconds, rates are per simulated second."""
+    """One run's settings. Times are in simulated microseconds, and rates are per second."""
 
     faulty_us: int
-    """How long faults are injected. Afterwards the world is healed and must settle."""
+    """The duration of the fault phase. Afterwards, the cluster is healed and must settle."""
 
     loss: float
     repeat: float
@@ -44,7 +44,7 @@ class Knobs:
 
     late: float
     late_us: int
-    """With probability `late` a message takes up to `late_us`."""
+    """The longest delay of a late message. Each message is late with probability `late`."""
 
     crash_rate: float
     down_us: int
@@ -57,12 +57,12 @@ class Knobs:
     """The fraction of partitions that block only one direction."""
 
     unreachable: float
-    """The probability that a crash or partition is reported as `PeerUnreachable`. False reports
-    occur at a tenth of this rate.
+    """The probability that a crash or partition is reported as `PeerUnreachable`. The rate of false
+    reports is a tenth of this value.
     """
 
     skew: float
-    """Clocks tick up to this factor faster or slower."""
+    """The maximum factor by which a clock runs fast or slow."""
 
     sync_us: int
     sync_stall: float
@@ -88,7 +88,9 @@ class Knobs:
     """How often retention trims logs."""
 
     election_timeout_ticks: int = 10
-    """Fewer ticks make runs faster. Leases need more ticks, because they are rounded down."""
+    """The number of ticks per election timeout. Fewer ticks make runs faster, but leases need more
+    because their duration is rounded down to whole ticks.
+    """
 
     lease_ticks: int = 0
     stall_rate: float = 0.0
@@ -108,7 +110,7 @@ class Knobs:
 
 
 def draw(profile: str, random: Random, seconds: float) -> Knobs:
-    """Draw the knobs of a run of `profile`."""
+    """Choose the knobs for one run of `profile`."""
     return _DRAWN[profile](random, round(seconds * 1_000_000))
 
 
@@ -242,7 +244,7 @@ def _lease(random: Random, faulty_us: int) -> Knobs:
         base,
         election_timeout_ticks=50,
         lease_ticks=50 // 2 - SLACK_TICKS,
-        # Two clocks then differ by a factor of less than two.
+        # With these values, the rates of any two clocks differ by a factor of less than two.
         skew=random.choice((1.0, 1.2, 1.4)),
         stall_rate=random.choice((0.0, 0.3, 1.0)),
         ambush_rate=random.choice((0.0, 0.3, 1.0)),

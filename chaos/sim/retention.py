@@ -1,9 +1,9 @@
 """Simulates log trimming, and members that need entries that have been trimmed.
 
-Retention decides for all members how far the log may be trimmed. Each member trims its log some
-time later, but never past its applied index. A member that was down, partitioned or slow for too
-long then falls behind. It receives a copy of another member's log, usually from the leader that
-reported it as too far behind.
+`Retention` sets one index up to which all members may trim their logs. Each member trims its log
+some time later, but never past its applied index. A member that was down, partitioned or slow for
+too long then falls behind. That member receives a copy of another member's log, usually from the
+leader that reported it as too far behind.
 
 See also: nemesis.py (when retention runs), disk.py (the contents of a copy).
 """
@@ -21,7 +21,7 @@ COPY_US = 400_000
 
 
 class Retention:
-    """Trims and copies the logs in one world."""
+    """Trims and copies the logs of one simulated cluster."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -33,7 +33,7 @@ class Retention:
         self.installs = 0
 
     def decide(self, leader: Node) -> None:
-        """Expire a random part of the leader's log, and sometimes all applied entries."""
+        """Expire a random prefix of the leader's log, sometimes all applied entries."""
         up_to = leader.applied + 1
         first = up_to if self._random.random() < 0.3 else self._random.randrange(1, up_to + 1)
         if first > self.first_index:

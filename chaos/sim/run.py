@@ -24,7 +24,9 @@ class Result:
     acknowledged: int
     reads: int
     reads_at_once: int
-    """The reads that needed no round trip, because of a lease or a single-member group."""
+    """The number of reads that needed no round trip, because the leader had a lease or was the only
+    member.
+    """
 
     transfers: int
     changes: int

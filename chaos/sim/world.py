@@ -69,18 +69,20 @@ from dledger_py.raft.types import (
 )
 
 LAST_EVENTS = 60
-"""How many of the last events a failure prints."""
+"""The number of recent events to print when a run fails."""
 
 REST_TIMEOUTS = 24
-"""The number of election timeouts within which a healed world must settle. Randomisation can double
-each timeout. There must be a leader after 20 of them.
+"""The number of election timeouts within which a healed cluster must settle. A leader must be
+elected within the first 20, which allows ten elections even if randomisation doubles each timeout.
 """
 
 TRANSFER_TIMEOUTS = 2
-"""A transfer completes within one election timeout, or two if the leader steps down meanwhile."""
+"""A transfer completes within one election timeout, or two if the leader steps down in the
+meantime.
+"""
 
 CALM_TERMS_MAX = 4
-"""The most terms that a healed world may use before it settles."""
+"""The maximum number of new terms that a healed cluster may start before it settles."""
 
 
 class World:
@@ -306,7 +308,9 @@ class World:
             if index in node.waiting:
                 ticket, term = node.waiting.pop(index)
                 if term != entry.term:
-                    raise Violation(f"{node.name} forgot to complete ticket {ticket} at {index}")
+                    raise Violation(
+                        f"{node.name} did not complete ticket {ticket} at index {index}"
+                    )
                 self.acked[self._values[ticket]] = index
                 self.acked_index = max(self.acked_index, index)
         if self.random.random() < 0.2:
@@ -379,7 +383,7 @@ class World:
         self._schedule_again(self.clients.expovariate(self.knobs.read_rate), self._read_some)
 
     def _schedule_again(self, pause_s: float, call: Callable[[], None]) -> None:
-        """Schedule the call after a pause, unless the world should be settling by then."""
+        """Schedule the call after a pause, unless the clients should have stopped by then."""
         at = self.now + int(pause_s * 1_000_000)
         if at < self.knobs.faulty_us + 10 * ELECTION_TIMEOUT_US:
             self.at(at - self.now, call)
@@ -393,7 +397,7 @@ class World:
         self.reads_at_once += self.reads_passed - passed
 
     def _leader_or_any(self) -> Node:
-        """Return a leader of any term most of the time, and otherwise a random member."""
+        """Return a random member, usually one that is a leader, even if its term is stale."""
         nodes = list(self.nodes.values())
         leaders = [node for node in nodes if node.up and type(node.core.role) is Leader]
         return self.clients.choice(leaders if leaders and self.clients.random() < 0.9 else nodes)
@@ -464,7 +468,7 @@ class World:
             role = node.core.role
             if type(role) is Leader and node.core.commit >= role.start_index:
                 return
-        raise Violation("I19: a healed world has no leader that can commit")
+        raise Violation("I19: the healed cluster has no leader that can commit")
 
     def _check_settled(self, term: Term) -> None:
         committed = self.checker.committed
@@ -495,7 +499,7 @@ class World:
             if entry.kind == Kind.CONFIG:
                 final = decode(entry.payload)
         if final.is_joint:
-            raise Violation(f"I15: a healed world is stuck in the joint configuration {final}")
+            raise Violation(f"I15: the healed cluster is stuck in the joint configuration {final}")
         for node in self.nodes.values():
             if type(node.core.role) is Leader and node.core.configuration != final:
                 raise Violation(

@@ -1,8 +1,8 @@
 """Sends requests once, without the client's automatic retries, and records the outcomes.
 
 Checkers can only detect a duplicate if they know how many attempts were made. An attempt goes to
-the presumed leader of the broker group. Its outcome is done, refused (it must not have taken
-effect) or unknown. After a failure, the next attempt goes to another member.
+the presumed leader of the broker group. Its outcome is `DONE`, `REFUSED` (the request must not have
+taken effect) or `UNKNOWN`. After a failure, the next attempt goes to another member.
 """
 
 import time
@@ -71,9 +71,10 @@ class Attempts:
         *,
         accept: Collection[int] = (0,),
     ) -> AttemptResult:
-        """Send the request once to the leader of this broker group, which must have the topic.
+        """Send the request once to the leader of the broker group `broker`, which must have
+        `topic`.
 
-        The outcome is done if the response code is in `accept`.
+        The outcome is `DONE` if the response code is in `accept`.
         """
         try:
             group = (await self.routes.get(topic)).groups.get(broker)

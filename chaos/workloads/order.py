@@ -1,8 +1,8 @@
 """Producers of numbered messages, and ordered consumers that hand over their queues.
 
-A consumer works on a queue for a short time, commits its offset, and unlocks the queue for the
-others. This gives bugs in ownership changes many chances to appear. A consumer stops if no broker
-has confirmed its lock for `OWNED_S`.
+A consumer reads a queue for a short time, commits its offset, and unlocks the queue for the other
+consumers. The frequent changes of owner help to expose bugs in queue locking. A consumer stops
+reading a queue `OWNED_S` after a broker last confirmed its lock.
 """
 
 from itertools import count
@@ -54,7 +54,7 @@ class Order:
     async def produce(self, key: str, queue: Queue, stopped: trio.Event) -> None:
         """Send a key's messages until `stopped` is set, retrying each until it is acknowledged.
 
-        Some are then sent again, as if the client had missed the response.
+        Some acknowledged messages are sent again, as if the client had missed the response.
         """
         broker, queue_id = queue
         for number in count():
@@ -80,7 +80,7 @@ class Order:
         return [(f"key{number}", queues[number % len(queues)]) for number in range(KEYS)]
 
     async def consume(self, owner: str, first: int, stint_s: float = STINT_S) -> None:
-        """Consume each queue in turn, starting with number `first`, until cancelled."""
+        """Consume each queue in turn until cancelled, starting with the queue at index `first`."""
         queues = self.queues()
         for number in count(first):
             queue = queues[number % len(queues)]

@@ -35,18 +35,19 @@ POLL_MS = 500
 BATCH = 4
 
 FATES = ("taken", "taken", "silent", "taken")
-"""Messages cycle through these fates. A `silent` message is not acknowledged on its first delivery.
+"""The ways in which messages are handled, in rotation. A `silent` message is not acknowledged on
+its first delivery.
 """
 
 
 @define(eq=False, kw_only=True)
 class Pops:
-    """The producer and the consumers."""
+    """The producer and the consumers of the pop workload."""
 
     attempts: Attempts
 
     async def produce(self, stopped: trio.Event) -> None:
-        """Send messages until `stopped` is set. Each value includes the message's fate."""
+        """Send messages until `stopped` is set. Each value specifies how to handle the message."""
         brokers = self.attempts.brokers
         for number in count():
             if stopped.is_set():

@@ -24,20 +24,20 @@ TIMES_MAX = 2
 """The number of redeliveries after which a failing message becomes a dead letter."""
 
 FATES = ("handled", "once", "twice", "dropped", "hopeless", "handled")
-"""Messages cycle through these fates. A `dropped` message is rejected immediately, and a `hopeless`
-one exceeds the retry limit.
+"""The ways in which messages are handled, in rotation. A `dropped` message is rejected immediately,
+and a `hopeless` message fails until it exceeds the retry limit.
 """
 
 
 @define(eq=False, kw_only=True)
 class Retries:
-    """The producer and the consumer."""
+    """The producer and the consumer of the retry workload."""
 
     attempts: Attempts
     client: Client
 
     async def produce(self, stopped: trio.Event) -> None:
-        """Send messages until `stopped` is set. Each value includes the message's fate."""
+        """Send messages until `stopped` is set. Each value specifies how to handle the message."""
         brokers = self.attempts.brokers
         for number in count():
             if stopped.is_set():
@@ -72,7 +72,7 @@ class Retries:
             offset = max(offset, result.next_offset)
 
     async def _handle(self, message: Message) -> None:
-        """Send the message back if its fate requires that, retrying until it is acknowledged."""
+        """Send the message back if it is meant to fail, retrying until the broker confirms."""
         fate = message.body.decode().partition("-")[0]
         failures = {"once": 1, "twice": 2, "dropped": 1, "hopeless": TIMES_MAX + 1}.get(fate, 0)
         if message.reconsume_times >= failures:

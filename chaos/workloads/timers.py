@@ -27,7 +27,7 @@ LAST_MOMENT_MS = 40
 
 @define(eq=False, kw_only=True)
 class Timers:
-    """The producer, which sends one message at a time."""
+    """The producer of delayed messages, which sends one message at a time."""
 
     attempts: Attempts
     far: bool

@@ -1,7 +1,7 @@
 """A transactional producer that resolves some transactions itself and others by check-back.
 
-A message's value says how its transaction ends, so the producer can respond to a check even if the
-send of the half message got no response.
+A message's value specifies how its transaction ends, so the producer can respond to a check even if
+the send of the half message got no response.
 """
 
 from itertools import count
@@ -37,12 +37,13 @@ FATES = (
     *("rollback", "rollback-twice"),
     *("checked-commit", "checked-rollback", "checked-late", "mute"),
 )
-"""Transactions cycle through these fates.
+"""The ways in which transactions are resolved, in rotation.
 
-- `-twice`: the decision is repeated and then contradicted, which must have no effect.
+- `-twice`: the producer repeats its decision and then sends the opposite one. Neither request may
+  have any effect.
 - `-later`: the message is also delayed.
 - `checked-late`: the producer responds only to the second check.
-- `mute`: the producer responds to no check.
+- `mute`: the producer never responds to checks.
 """
 
 
@@ -56,7 +57,7 @@ class Transactions:
     _asked: dict[str, int] = field(factory=dict)
 
     async def produce(self, stopped: trio.Event) -> None:
-        """Send half messages and resolve them according to their fates, until `stopped` is set."""
+        """Send half messages and resolve them as `FATES` specifies, until `stopped` is set."""
         for number in count():
             if stopped.is_set():
                 return
@@ -101,7 +102,8 @@ class Transactions:
                 by_check=False,
             )
             if outcome is not Outcome.DONE:
-                # Leave it to a check, because the opposite decision might otherwise arrive first.
+                # Leave the transaction to a check-back. If the producer continued, the opposite
+                # decision might take effect first.
                 return
 
     async def _respond_to_check(self, frame: Frame) -> None:

@@ -50,7 +50,7 @@ class Channel(virtual.Channel):
             self._popping[queue] = self._stack.enter_context(consumer)
         if (message := self._popping[queue].receive(RECEIVE_S)) is None:
             raise Empty
-        tag = self._next_delivery_tag()  # One per delivery, as a message may be delivered twice.
+        tag = self._next_delivery_tag()  # Use a new tag, because a message may be redelivered.
         try:
             payload = json.loads(message.body)
             payload["properties"]["delivery_tag"] = tag

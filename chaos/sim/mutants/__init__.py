@@ -1,7 +1,8 @@
 """Planted bugs (mutants) that show which mistakes the simulator catches.
 
-Each mutant replaces one decision in or around the core with a mistake that a Raft implementation
-has made. If a mutant survives its seeds, a fault profile or a check has stopped working.
+Each mutant patches the core, or the code around it, with a mistake that has occurred in a real Raft
+implementation. If none of a mutant's seeds catches it, a fault profile or a check has stopped
+working.
 """
 
 from chaos.sim.mutants.consensus import CONSENSUS

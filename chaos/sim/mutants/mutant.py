@@ -1,4 +1,4 @@
-"""Defines planted bugs, and runs seeds to catch them. A bug is active inside `planted`."""
+"""Defines planted bugs, and runs seeds to catch them."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,10 +14,10 @@ Patch = tuple[Any, Any, Any]
 
 @frozen(kw_only=True)
 class Mutant:
-    """A planted bug, the profile that should catch it, and the number of seeds allowed.
+    """A planted bug, the profile that should catch it, and the number of seeds to try.
 
-    If `harmless` is set, it explains why the change is not a bug. Such a mutant must survive its
-    seeds, because a check that rejected it would also reject correct implementations.
+    If `harmless` is set, it explains why the change is not a bug. No seed may flag such a mutant,
+    because a check that rejected it would also reject correct implementations.
     """
 
     name: str

@@ -24,7 +24,7 @@ SHRINK_RUNS = 60
 
 @define
 class Totals:
-    """The sums over many runs."""
+    """The accumulated statistics of many runs."""
 
     began: float = field(factory=time.monotonic)
     runs: int = 0
@@ -51,7 +51,9 @@ class Totals:
             self.faults[kind] = self.faults.get(kind, 0) + times
 
     def describe(self) -> str:
-        """Return a summary. It includes the last trace, which is the same for identical runs."""
+        """Return a summary, including the last run's checksum for verifying that it is
+        reproducible.
+        """
         took = time.monotonic() - self.began
         faults = ", ".join(f"{times} {kind}" for kind, times in sorted(self.faults.items()))
         sums = ", ".join(f"{number} {name.replace('_', ' ')}" for name, number in self.sums.items())

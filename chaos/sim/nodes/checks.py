@@ -1,4 +1,4 @@
-"""The invariants of complete brokers, checked from outside.
+"""The invariants of the broker simulation, which are checked from outside the brokers.
 
 - W1: There is at most one leader per term.
 - W2: A member votes at most once per term, even across restarts.
@@ -8,7 +8,7 @@
 - W6: Members have the same state at the same index.
 - W7: An entry that is acknowledged to a leader is on disk.
 - W8: Consume queues are the same on all members.
-- W9: The cluster is live (checked in world.py).
+- W9: The cluster makes progress once it is healed (checked in world.py).
 - W10: An applied entry is on the disks of a majority.
 - W11: No message expires during a run.
 - W12: The leader's time is close to the true time.
@@ -64,7 +64,7 @@ class Checks:
 
     members: dict[str, Member]
     committed: bytearray = field(factory=bytearray)
-    """The log from its start up to the last entry that any member has applied."""
+    """The contents of the log, up to the last entry that any member has applied."""
     elections: int = 0
     highest_term: int = 0
     states_compared: int = 0
@@ -136,7 +136,7 @@ class Checks:
             raise Violation(f"W1: both {known} and {name} are leaders in term {term}")
 
     def _check_durable(self, member: Member, match: int) -> None:
-        """Check on the disk itself that the entry's bytes would survive a power cut."""
+        """Check on the simulated disk that the entry at index `match` would survive a power cut."""
         assert member.broker is not None
         log = member.broker.context.ledger.log
         entry = match, log.term_at(match)
@@ -150,7 +150,7 @@ class Checks:
     # ---- roles and logs
 
     def corrupted(self, name: str, position: int, good: int, bad: int) -> None:
-        """Record a corrupted byte in a member's log. The member runs on until it detects this."""
+        """Record a corrupted byte in a member's log, which the member has not detected yet."""
         self._corrupt.append((name, position, good, bad))
 
     def _written(self, member: Member, first: int, size: int) -> bytearray:
@@ -195,7 +195,7 @@ class Checks:
         self._durable.pop(member.name, None)
 
     def emptied(self, name: str) -> None:
-        """Record that a member was wiped. Its terms are reset, but its votes are kept."""
+        """Record that a member was wiped. Forget the terms that it sent, but not its votes."""
         self._terms.pop(name, None)
         self._heard.pop(name, None)
         self._emptied[name] = None
@@ -226,7 +226,7 @@ class Checks:
         self._checked[member] = position
 
     def _check_majority(self, ledger: Ledger) -> None:
-        """Check that the last applied entry, which no other member has applied, is committed."""
+        """Check that an entry is durable on a majority when it is first applied by any member."""
         index = ledger.applied_index
         raw = bytes(ledger.log.read(index, 1)[0].raw)
         if ledger.members.changing:

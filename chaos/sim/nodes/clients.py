@@ -1,7 +1,7 @@
 """The clients of a simulated cluster, which run the public client library on separate machines.
 
-Each client records an attempt before making it and the outcome afterwards, as events of
-`chaos.checkers`. It also adds both to the event log, so that outcomes are part of the trace.
+Each client records an event from `chaos.checkers` before and after every attempt. The events are
+also written to the event log, so that the run's checksum covers them.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ class Clients:
             await trio.sleep(self.random.expovariate(1 / COMMITTER_PAUSE_S))
 
     async def inspect(self) -> None:
-        """Read every queue from its first offset to its end, or raise Violation if it stalls."""
+        """Read every queue from start to end. Raise Violation if a read makes no progress."""
         TASKS.set(self._process.tasks)
         async with self.connected() as client:
             for queue_id in range(QUEUES):
@@ -202,7 +202,7 @@ class Clients:
                     offset = result.next_offset
 
     async def _retry(self, call: Callable[..., Awaitable[ResultT]], *args: object) -> ResultT:
-        """Retry until the call succeeds, because a member may be detecting corruption right now."""
+        """Retry until the call succeeds. It can fail if a member has just detected corruption."""
         while True:
             try:
                 return await call(*args)
@@ -215,7 +215,7 @@ class Clients:
         await self._request(leader, TransferLeadership(transferee_id=to), f"hand over to {to}")
 
     async def change(self, leader: str, change: str, node: str, address: str) -> None:
-        """Ask the leader to `add` a member, with its address, or to `remove` one."""
+        """Ask the leader to add or remove a member. `address` is only needed to add one."""
         request = ChangeMembers(change=change, node=node, address=address)
         await self._request(leader, request, f"{change} {node}")
 

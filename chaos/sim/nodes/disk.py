@@ -1,4 +1,4 @@
-"""A process's view of its machine's disk, which stops working when the process dies."""
+"""A process's handle on its machine's disk. The handle stops working when the process dies."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dledger_py.storage.fault_injection import FaultyFile, FaultyFiles, FaultyLo
 
 @frozen
 class ProcessFiles:
-    """A `FileSystem` for one process. Open files know which process they belong to."""
+    """A `FileSystem` for one process. Each open file is tied to the process that opened it."""
 
     _disk: FaultyFiles
     _check_alive: Callable[[], None]

@@ -1,4 +1,4 @@
-"""The event log of a run, which is used for the trace and for failure reports.
+"""The event log of a run, which is used for the run's checksum and for failure reports.
 
 It contains every log line of every process, every fault, and every client outcome, each with its
 simulated time and its source.
@@ -20,7 +20,7 @@ from attrs import define, field
 from chaos.sim.nodes.scheduling import TASKS
 
 EVENTS = 80
-"""How many of the last events a failure prints."""
+"""The number of recent events to print when a run fails."""
 
 
 class Violation(Exception):

@@ -4,7 +4,8 @@ These files are written with real system calls, so the simulation records what w
 file and directory. At a power cut, each unsynced sector and directory entry is either kept or lost,
 as on the disk of `dledger_py.storage.fault_injection`.
 
-The model covers files that are created and then grow in place. These runs never delete topics.
+The model only covers files that are created and then grow in place. That is sufficient because the
+simulation never deletes topics.
 """
 
 from __future__ import annotations
@@ -21,19 +22,19 @@ from dledger_py.broker.store import checkpoints
 from dledger_py.storage.formats import SECTOR_BYTES
 
 NAMES_LOST = 0.1
-"""The probability that an unsynced directory entry is lost. With a higher value, few crashes would
-leave files that could mislead recovery.
+"""The probability that an unsynced directory entry is lost. It is low so that most partly written
+files survive a crash and test the recovery code.
 """
 
 
 @define(eq=False)
 class DataDirectories:
-    """All members' directories below one root."""
+    """The data directories of all members, under a common root."""
 
     root: Path
     _files: dict[Path, bytes] = field(factory=dict)
     _names: dict[Path, None] = field(factory=dict)
-    """Files and directories whose names are durable."""
+    """The files and directories whose directory entries are durable."""
 
     @contextmanager
     def watched(self) -> Iterator[None]:

@@ -1,8 +1,8 @@
 """A simulated machine, and the processes that run on it one at a time.
 
-`Process` implements `runtime.host.Host` for one run of a server. Once it is killed or its machine
-loses power, its tasks have no further visible effect. Its sockets are closed, its file operations
-fail, and every waiting task gets a PowerCut exception.
+`Process` implements `runtime.host.Host` for one run of a server. Once a process is killed or its
+machine loses power, its tasks have no further visible effect. Its sockets are closed, its file
+operations fail, and every waiting task gets a PowerCut exception.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Machine:
     seed: str
     disk: FaultyFiles = field(init=False)
     disk_delay_s: float = FAST_DISK_S
-    """The longest delay before and after each piece of work in a worker thread."""
+    """The longest delay before and after each job in a worker thread."""
     clock_off_s: float = 0.0
     """The error of the wall clock."""
     booted_s: float = 0.0
@@ -161,10 +161,10 @@ class Process:
         await parking.wait(self.parked, cancellable=cancellable)
 
     def disk_is_fast(self) -> bool:
-        """Return True at random, so that both write paths are exercised.
+        """Return True or False at random, so that both write paths are exercised.
 
-        Return False if a power cut is scheduled for the middle of a write, because only worker
-        threads detect that in the simulation.
+        Always return False if a power cut is scheduled during a write, because the simulation only
+        detects such a power cut in worker threads.
         """
         machine = self.machine
         return (
@@ -240,8 +240,7 @@ class Process:
 class SimWorker:
     """A simulated worker thread, implemented as a chain of scheduled calls.
 
-    Each piece of work has a disk delay before and after it, so work queues up as it does for a real
-    thread.
+    There is a disk delay before and after each job, so jobs queue up as they do for a real thread.
     """
 
     def __init__(self, process: Process) -> None:
@@ -259,7 +258,7 @@ class SimWorker:
             self._begin()
 
     def put_and_wait(self, item: Any, timeout_s: float) -> None:
-        """Queue the item, and process it in zero time if the thread is idle."""
+        """Queue the item. If the thread is idle, process the item without advancing the clock."""
         self._queue.append(item)
         if self._busy:
             return
@@ -297,7 +296,7 @@ class SimWorker:
         self._agenda.at(self._agenda.now + self._process.disk_pause_s(), self._step)
 
     def _step(self) -> None:
-        """Do one piece of work."""
+        """Run one job."""
         process = self._process
         if process.tasks.paused:
             process.tasks.keep_call(self._step)
@@ -379,7 +378,7 @@ class SimStream(ByteStream):
                 raise anyio.BrokenResourceError from error
 
     async def send_eof(self) -> None:
-        raise NotImplementedError("our clients close both directions at once")
+        raise NotImplementedError("half-closing a connection is not simulated")
 
     async def aclose(self) -> None:
         self._socket.close()

@@ -41,7 +41,7 @@ class Member:
     process: Process | None = None
     broker: Broker | None = None
     ended: trio.Event = field(factory=_set_event)
-    """Set while the member has no process, not even one that is shutting down."""
+    """An event that is set once the member's process has exited completely."""
     fail_stops: int = 0
 
     @property
@@ -115,7 +115,7 @@ def address_of(name: str) -> str:
 
 
 async def run_name_server(machine: Machine, event_log: EventLog, folder: Path) -> None:
-    """Run the name server once."""
+    """Run one name server process until it exits."""
     process = machine.boot()
     TASKS.set(process.tasks)
     config = NamesrvConfig(listen=f"{NAME_SERVER[0]}:{NAME_SERVER[1]}", data_dir=folder / "names")

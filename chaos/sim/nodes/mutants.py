@@ -1,6 +1,6 @@
-"""Planted bugs in the code around the core. `chaos.sim.mutants` has those in the core itself.
+"""Planted bugs in the code around the Raft core. For bugs in the core, see `chaos.sim.mutants`.
 
-Each mutant replaces one decision with a mistake that some implementation has made.
+Each mutant patches the code with a mistake that has occurred in a real implementation.
 """
 
 from __future__ import annotations
@@ -96,12 +96,12 @@ def snapshot_index_off_by_one(**place: int) -> StatePlace:
 
 
 def skip_file_sync(path: Path) -> bool:
-    """Skip syncing the consume queue files, so that a snapshot can become durable first."""
+    """Skip syncing the consume queue files, so that a snapshot can become durable before them."""
     return path.exists()
 
 
 def use_and_forget_nothing(self: Members, configuration: Any, index: int) -> tuple[str, ...]:
-    """Keep what a member announced before its removal, and use it when the member is re-added."""
+    """Keep a removed member's metadata, and reuse it when the member is added again."""
     heard = dict(self._heard)
     use(self, configuration, index)
     self._heard |= heard
@@ -122,7 +122,7 @@ def expire_by_wall_clock(self: GroupClock, age_ms: int) -> int:
 
 
 def ignore_agreed_time(self: GroupClock, *bounds: Any) -> int:
-    """Ignore at startup the time on which the other members have agreed."""
+    """Ignore the other members' clocks at startup."""
     return self.read_wall().wall_min_ns
 
 
@@ -142,7 +142,7 @@ RESTART_AHEAD = (
     Fault(at_s=8, kind="power cut", target="n1", other="n0", for_s=0.5),
     Fault(at_s=14, kind="transfer", target="n0", other="n1"),
 )
-"""A plan in which only one other clock can contradict the wrong one."""
+"""A plan in which a member restarts with a wrong clock while only one other member is running."""
 
 LOST_FOLDER = (Fault(at_s=5, kind="empty", target="n1", other="n0", for_s=4.0),)
 
@@ -150,7 +150,8 @@ POWER_CUTS = tuple(
     Fault(at_s=at_s, kind="power cut", target=f"n{at_s % 3}", other="n0", for_s=0.2)
     for at_s in range(5, 28, 2)
 )
-"""Power cuts on each member in turn, so that every snapshot is needed."""
+"""A plan that cuts the power of each member in turn, so that every snapshot is used for recovery.
+"""
 
 MUTANTS = (
     Mutant(

@@ -38,7 +38,7 @@ class Nemesis:
 
 
 def _possible(world: World, fault: Fault, member: Member) -> bool:
-    """Check whether the fault would have an effect and the broker group should survive it."""
+    """Check whether the fault would have an effect, and whether the broker group can survive it."""
     operator = world.operator
     match fault.kind:
         case (
@@ -51,7 +51,7 @@ def _possible(world: World, fault: Fault, member: Member) -> bool:
             return (
                 world.damaged is None and member.process is not None and operator.has_all_voters()
             )
-        # With three members, removing one during another's repair would leave only one.
+        # In a group of three, removing a member while another is being repaired leaves only one.
         case "send away":
             return operator.has_all_voters() and (world.damaged is None or len(world.members) > 3)
         case "pause":
@@ -136,7 +136,8 @@ def _links_of(world: World, member: Member) -> list[tuple[str, str]]:
 async def _restart_while_cut_off(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Restart a member while it is partitioned.
 
-    It starts with entries that no other member has, and gets no information about them.
+    The member starts with entries that no other member has, and cannot find out whether they were
+    committed.
     """
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_block_links, world, fault, _links_of(world, member))
@@ -226,8 +227,8 @@ async def _slow_disk(world: World, fault: Fault, member: Member, other: Member) 
 async def _corrupt(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Flip a bit in the log of one member.
 
-    Only a minority may be corrupt. A run only ever corrupts one member, because finding out when
-    that member has repaired its log would take the rest of the run.
+    Only a minority of the members may be corrupt. Each run corrupts at most one member, because
+    confirming that the member has repaired its log would take the rest of the run.
     """
     assert member.process is not None
     world.damaged = member
@@ -239,8 +240,8 @@ async def _corrupt(world: World, fault: Fault, member: Member, other: Member) ->
 async def _corrupt_while_running(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Flip a bit in the log of a running member.
 
-    The member must detect this when it reads the log for others, or in the background. It then
-    exits and is restarted.
+    The member must detect the corruption, either when it serves a read or in its background check.
+    It then exits and is restarted.
     """
     world.damaged = member
     _flip_a_bit(world, fault, member)

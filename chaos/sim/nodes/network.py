@@ -1,14 +1,15 @@
 """Simulated sockets, which model the behaviour of TCP that servers and clients can observe.
 
-A connection consists of two sockets. Bytes sent on one reach the other in order, in pieces of
-random size, after the delay of that direction of the link. A direction that is cut holds the bytes
-back until it is healed or the sender's TCP_USER_TIMEOUT expires. Buffers are small, so that partial
-sends occur. `Network` identifies machines only by their addresses.
+A connection consists of two sockets. Bytes sent on one socket reach the other in order, in chunks
+of random size, after the link's delay in that direction. If a direction is cut, the bytes are
+buffered until it is restored or the sender's TCP_USER_TIMEOUT expires. Buffers are small, so that
+partial sends occur. `Network` identifies machines only by their addresses.
 
 Invariants:
 - Bytes are never lost, repeated or reordered within a connection.
-- A connection may break at any time, and both sides then see what a kernel would show them. Data
-  that has arrived can still be read after an orderly close, but is discarded by a reset.
+- A connection may break at any time, and both sides then get the errors that a real kernel would
+  report. Data that has arrived can still be read after an orderly close, but is discarded by a
+  reset.
 
 `trace` is a checksum of every byte that arrived, with its time and direction.
 """
@@ -39,7 +40,7 @@ SYN_RETRY_S = (1.0, 3.0, 7.0)
 """The delays before an unanswered connection attempt is retried, as on Linux."""
 
 BACK_OFF_MAX_S = 2.0
-"""The longest delay before a held-back segment is retransmitted after its link is restored."""
+"""The longest delay before a blocked segment is retransmitted after its link is restored."""
 
 _IN, _OUT, _BROKEN = select.EPOLLIN, select.EPOLLOUT, select.EPOLLERR | select.EPOLLHUP
 
@@ -74,12 +75,12 @@ class Network:
         self._connected: dict[SimSocket, None] = {}
         self._held: dict[SimSocket, None] = {}
         self._unreported: dict[SimSocket, tuple[SimSocket, Link]] = {}
-        # The sockets that sent to a closed peer whose reset cannot get through, each with that peer
-        # and the blocked link.
+        # The sockets that are waiting for a reset from a closed peer, which cannot arrive because
+        # the link is blocked. Each socket maps to that peer and that link.
         self._ports: dict[str, int] = {}
         self._descriptor = 1000
         self.tap: Callable[[SimSocket, bytes], None] | None = None
-        """Called with all data that the connecting side of a connection sends."""
+        """A callback that receives all data sent by the side that opened a connection."""
 
     # ---- faults
 
@@ -119,7 +120,7 @@ class Network:
             del self._listeners[address]
 
     def switch_on(self, machine: str) -> None:
-        """Restore the machine's power. It resets any connections that it had before."""
+        """Restore the machine's power. The machine resets any connections that it had before."""
         self._off.pop(machine, None)
         self._release_held()
 
@@ -235,7 +236,7 @@ class Network:
     def _arrive_reset(self, sock: SimSocket, link: Link) -> None:
         peer = sock.peer
         assert peer is not None
-        # The peer's data is not acknowledged, so the peer retransmits it until it times out.
+        # If the reset is blocked, the peer retransmits its unacknowledged data until it times out.
         if self._stuck(link):
             if peer not in self._unreported and not peer.error and not peer.gone:
                 self._unreported[peer] = sock, link
@@ -309,9 +310,9 @@ class SimSocket:
     gone: bool = False
     """Whether this end was closed or its machine was switched off."""
     lost: bool = False
-    """Whether its machine was switched off, which discards its unsent data."""
+    """Whether this end's machine was switched off, which discards the unsent data."""
     aborts: bool = False
-    """Whether closing this socket resets the connection and discards any held-back data."""
+    """Whether closing this socket resets the connection and discards any undelivered data."""
     error: int = 0
     ended: bool = False
     inbox: bytearray = field(factory=bytearray)

@@ -1,8 +1,8 @@
 """A simulated operator, who removes members from the broker group and adds missing ones back.
 
-The faults determine the desired members, and the leader's log shows the actual ones. The operator
-uses the normal protocol and retries each request, because a response may be lost or the leader may
-change.
+The injected faults determine the desired membership, and the leader's log shows the actual
+membership. The operator uses the normal protocol and retries each request, because a response may
+be lost or the leader may change.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ class Operator:
     lost: dict[str, int] = field(factory=dict)
     """The members whose directories were emptied, with the old directory ids."""
     _removed: dict[str, None] = field(factory=dict)
-    """The members in `lost` that have since been removed. One removal must be enough."""
+    """The members in `lost` that have since been removed. Each is removed only once, to verify that
+    one removal is sufficient.
+    """
     _asking: bool = False
     was_asked: bool = False
     """Whether the operator has ever requested a membership change."""

@@ -34,7 +34,7 @@ class WaitingTasks:
 
 @define(eq=False)
 class WaitQueue:
-    """Tasks that wait for one thing to become readable, writable or otherwise ready."""
+    """The tasks that are waiting for one socket, poller or timer to become ready."""
 
     _tasks: dict[trio.lowlevel.Task, tuple[int, WaitingTasks]] = field(factory=dict)
 

@@ -1,4 +1,4 @@
-"""The fault plan of a run, which is a list drawn from the seed before the run starts.
+"""The fault plan of a run, which is a list of faults generated from the seed in advance.
 
 Because the plan is a list, `shrink` can simplify a failing run by omitting faults, and the
 remaining faults still occur at the same times.
@@ -53,8 +53,8 @@ def _lasting(kind: str, for_s: tuple[float, float], size: tuple[float, float] = 
 
 
 CLOCK_JUMPS_S = (2.0, 20.0, 3600.0, 4 * 86_400.0, 3650 * 86_400.0)
-"""Clock jumps that are within the tolerance, or exceed the tolerance, the invisible times, the
-retention time, or every limit.
+"""The sizes of clock jumps. The first is within the clock tolerance. The others exceed, in order,
+the tolerance, the invisible times, the retention time, and all limits.
 """
 
 
@@ -99,10 +99,10 @@ KINDS: dict[str, tuple[float, Draw]] = {
 
 
 def draw(random: Random, members: tuple[str, ...], seconds: float) -> tuple[Fault, ...]:
-    """Draw the faults of one run, in time order.
+    """Generate the faults of one run, in time order.
 
-    Some runs have many faults and others have few. Each run omits some kinds entirely, because
-    frequent faults hide rare bugs.
+    Some runs have many faults and others have few. Each run omits some kinds of fault entirely,
+    because frequent faults hide rare bugs.
     """
     pause_s = random.choice((0.8, 2.0, 4.0, 8.0))
     kinds = [kind for kind in KINDS if random.random() < 0.6] or ["kill"]
@@ -124,7 +124,7 @@ def shrink(
 ) -> tuple[Fault, ...]:
     """Return a shorter plan that still `fails`, using at most `runs_max` runs.
 
-    This uses delta debugging, which omits smaller and smaller pieces of the plan.
+    This function uses delta debugging, which omits progressively smaller parts of the plan.
     """
     piece = max(1, len(faults) // 2)
     while faults and runs_max > 0:

@@ -1,7 +1,8 @@
 """Pop consumers for a simulated cluster, which acknowledge, fail or suspend each message.
 
-They check invariant W13: a message has no more failed attempts than its consumer caused. A pop
-whose response is lost may cost a message one attempt, so each such pop raises the bound by one.
+The consumers check invariant W13: the broker never counts more failed attempts for a message than
+its consumer caused. A pop whose response is lost may count as a failed attempt, so each such pop
+raises the bound by one.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import Record, decode_records
 
 INVISIBLE_MS = 3_000
-RETURNED_MS = 1_000  # Long enough for snapshots and restarts to overlap with suspended messages.
+RETURNED_MS = 1_000  # This delay is long enough for snapshots and restarts to occur during it.
 ACCEPTED = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT)
 
 
 @define(eq=False)
 class PopClient:
-    """The only consumer of its consumer group. It shares the process and lifetime of `clients`."""
+    """The only consumer in its consumer group. It runs in the same process as `clients`."""
 
     clients: Clients
     members: tuple[str, ...]
@@ -74,7 +75,7 @@ class PopClient:
             await trio.sleep(RETRY_S)
 
     async def _pop(self, connection: Connection) -> None:
-        """Pop once, check the attempts of the messages, and complete them."""
+        """Pop once, check each message's attempt count, and acknowledge, fail or suspend it."""
         request = PopMessage(
             consumer_group=self.group,
             topic=TOPIC,
@@ -153,8 +154,8 @@ class PopClient:
 
 
 def _name_of(record: Record) -> str:
-    """Return the log position of the original message.
+    """Return the log position of the original message, which identifies it on all members.
 
-    The rest of the message id is an address, which depends on the member.
+    The rest of the message id is a broker address, which differs between members.
     """
     return (record.property(props.ORIGIN_MESSAGE_ID) or record.offset_message_id)[-16:]

@@ -1,14 +1,14 @@
-"""A deterministic event loop: Trio with a seeded task order and a clock that only jumps.
+"""A deterministic event loop, built from Trio with a seeded task order and a simulated clock.
 
 Invariants:
-- The order in which tasks run is drawn from the seed, after the tasks are sorted by age. It does
-  not depend on memory addresses or hashes, so it is the same in every process.
-- Nothing waits for the real machine. There are no threads or open sockets, so the clock jumps to
-  the next deadline whenever no task can run.
+- Runnable tasks are sorted by age and then shuffled using the seed. The order does not depend on
+  memory addresses or hashes, so it is the same in every process.
+- Nothing waits in real time. There are no threads or open sockets, so the clock jumps to the next
+  deadline whenever no task can run.
 - A paused process's tasks do not run. Their wake-ups are deferred until the pause ends, as with
   SIGSTOP and SIGCONT.
 
-Trio has no public API for this (python-trio/trio#2675). Only this module uses its private names,
+Trio has no public API for this (python-trio/trio#2675). Only this module uses Trio's private names,
 and only with releases that are known to work.
 """
 
@@ -31,7 +31,7 @@ RELEASES = ("0.35.",)
 """The Trio releases whose private names have been checked."""
 
 assert trio.__version__.startswith(RELEASES), (
-    f"check the scheduler of trio {trio.__version__}, then add it to RELEASES"
+    f"trio {trio.__version__} is untested; check its scheduler and add it to RELEASES"
 )
 
 
@@ -68,11 +68,10 @@ TASKS: ContextVar[Tasks] = ContextVar("TASKS")
 
 
 class Agenda:
-    """The scheduled events of the simulated world outside the processes.
+    """The queue of scheduled events that occur outside the simulated processes.
 
-    The clock runs these events between two iterations of the event loop. An event that wakes no
-    task therefore costs no iteration, and an event that wakes a task is handled in the iteration
-    that it causes.
+    The clock runs these events between iterations of the event loop. An event that wakes no task
+    therefore needs no iteration, and an event that wakes a task needs only one.
     """
 
     def __init__(self) -> None:
@@ -96,7 +95,7 @@ class Agenda:
                 call(*args)
             deadline = runner.deadlines.next_deadline()
         if not runner.runq:
-            assert deadline < float("inf"), "no task can run, and none ever will"
+            assert deadline < float("inf"), "deadlock: no task can run, and nothing is scheduled"
             self.now = max(self.now, deadline)
 
 
@@ -156,6 +155,6 @@ def _pausable() -> Iterator[None]:
 def random_source(seed: str, name: str) -> Random:
     """Return a separate random generator for `name`.
 
-    An extra draw from one generator then has no effect on the others.
+    Drawing an extra number from one generator does not affect the others.
     """
     return Random(f"{seed}/{name}")

@@ -52,7 +52,7 @@ REJOIN_S = 20.0 + RESPONSE_TIMEOUT_S
 
 CONVERGE_S = 10.0 + RESPONSE_TIMEOUT_S
 """Once clients stop writing, all members must catch up with the leader within this time. A member
-that is repairing its log may have to wait for a peer that lost power before it tries another.
+that is repairing its log may first have to time out on a peer that has lost power.
 """
 
 DELIVER_S = 90.0
@@ -61,10 +61,10 @@ DELIVER_S = 90.0
 """
 
 SERVICE_RESTART_S = 0.5
-"""The delay before a member that exits after the healing is restarted."""
+"""The delay before a member is restarted if it exits after the cluster has been healed."""
 
 COMPARE_S = 1.0
-"""How often states are compared."""
+"""The interval at which the members' states are compared."""
 
 
 Ts = TypeVarTuple("Ts")
@@ -92,7 +92,7 @@ class World:
     namesrv_machine: Machine = field(init=False)
     starts: int = 0
     damaged: Member | None = None
-    """The member whose disk may be damaged, or was emptied."""
+    """The member whose disk may be corrupt or was wiped."""
     operator: Operator = field(init=False)
     _names_wanted: trio.Event = field(factory=trio.Event)
     failure: Violation | None = None
@@ -264,7 +264,7 @@ class World:
     # ---- members
 
     async def restart(self, member: Member) -> None:
-        """Start a member once its previous process has exited, unless it is running."""
+        """Start a member that is not running, after waiting for its previous process to exit."""
         if not member.alive:
             await member.ended.wait()
             self.start(member)
@@ -337,7 +337,7 @@ class World:
         self._names_wanted.set()
 
     def kill_namesrv(self) -> None:
-        # Otherwise it is already down, and a task is waiting on the event.
+        # If the event is not set, the name server is already down and a task is waiting on it.
         if self._names_wanted.is_set():
             self._names_wanted = trio.Event()
         if self.namesrv_machine.process is not None:
