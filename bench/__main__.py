@@ -76,12 +76,12 @@ async def _measure(plan: Options) -> list[Row]:
                     Path(scratch), flush="async" if policy == "async" else "sync"
                 )
                 async with cluster.running():
-                    rows += await _one_round(cluster, policy, plan)
+                    rows += await _run_round(cluster, policy, plan)
             print(f"round {number + 1} of {plan.rounds}, flush {policy}", file=sys.stderr)
     return rows
 
 
-async def _one_round(cluster: LocalCluster, policy: str, plan: Options) -> list[Row]:
+async def _run_round(cluster: LocalCluster, policy: str, plan: Options) -> list[Row]:
     leader = await cluster.wait_leader()
     address = cluster.members[leader].address
     rows = []
@@ -99,24 +99,24 @@ async def _one_round(cluster: LocalCluster, policy: str, plan: Options) -> list[
 async def _load(cluster: LocalCluster, leader: str, address: str, args: list[str]) -> Row:
     before = _cpu_seconds(cluster)
     command = [sys.executable, "-m", "bench.load", *args, "--address", address]
-    done = await trio.run_process(command, capture_stdout=True)
-    row: Row = json.loads(done.stdout)
-    spent = {node: after - before[node] for node, after in _cpu_seconds(cluster).items()}
-    per_message = 1e6 / row["count"]
-    row["leader_us"] = spent.pop(leader) * per_message
-    row["follower_us"] = statistics.mean(spent.values()) * per_message
-    row["client_us"] = row.pop("client_cpu_s") * per_message
+    completed = await trio.run_process(command, capture_stdout=True)
+    row: Row = json.loads(completed.stdout)
+    cpu_s = {node: after - before[node] for node, after in _cpu_seconds(cluster).items()}
+    us_per_message = 1e6 / row["count"]
+    row["leader_us"] = cpu_s.pop(leader) * us_per_message
+    row["follower_us"] = statistics.mean(cpu_s.values()) * us_per_message
+    row["client_us"] = row.pop("client_cpu_s") * us_per_message
     row["rss_mb"] = max(_rss_mb(member.pid) for member in cluster.members.values())
     return row
 
 
 def _cpu_seconds(cluster: LocalCluster) -> Mapping[str, float]:
     """Return the user and system CPU time of each broker."""
-    found = {}
+    cpu_by_node = {}
     for node, member in cluster.members.items():
         fields = Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()
-        found[node] = (int(fields[11]) + int(fields[12])) / TICKS_PER_S
-    return found
+        cpu_by_node[node] = (int(fields[11]) + int(fields[12])) / TICKS_PER_S
+    return cpu_by_node
 
 
 def _rss_mb(pid: int | None) -> float:

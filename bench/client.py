@@ -23,7 +23,7 @@ from dledger_py.cluster.local import LocalCluster
 from dledger_py.runtime import logs
 
 IN_FLIGHT: Final = (1, 64, 256)
-SLICE: Final = 4096
+SLICE_MESSAGES: Final = 4096
 """The number of messages per slice. With one send in flight, slices are an eighth of this size."""
 
 TOPIC: Final = "Bench"
@@ -48,29 +48,29 @@ the CPU time per message in µs and the number of messages per second.
 
 
 async def _measure(slices: int, body: bytes) -> Slices:
-    found: Slices = {}
+    results: Slices = {}
     with tempfile.TemporaryDirectory(prefix="dledger-bench-") as scratch:
         cluster = LocalCluster(Path(scratch), flush="async")
         async with cluster.running():
             await cluster.wait_leader()
             address = cluster.namesrv_address
             for in_flight in IN_FLIGHT:
-                trio_row = await _slices(address, in_flight, slices, body)
-                found["trio", in_flight] = trio_row
-                found["asyncio", in_flight] = await trio.to_thread.run_sync(
+                trio_row = await _measure_slices(address, in_flight, slices, body)
+                results["trio", in_flight] = trio_row
+                results["asyncio", in_flight] = await trio.to_thread.run_sync(
                     lambda depth: anyio.run(
-                        _slices, address, depth, slices, body, backend="asyncio"
+                        _measure_slices, address, depth, slices, body, backend="asyncio"
                     ),
                     in_flight,
                 )
-    return found
+    return results
 
 
-async def _slices(
+async def _measure_slices(
     address: str, in_flight: int, slices: int, body: bytes
 ) -> list[tuple[float, float]]:
-    count = max(1, SLICE // (8 if in_flight == 1 else 1) // in_flight)
-    found = []
+    count = max(1, SLICE_MESSAGES // (8 if in_flight == 1 else 1) // in_flight)
+    results = []
     async with connect(address) as mq:
         await _send(mq, count, body)
         for _ in range(slices):
@@ -80,8 +80,8 @@ async def _slices(
                     tasks.start_soon(_send, mq, count, body)
             sent = count * in_flight
             cpu, clock = time.thread_time() - cpu, time.perf_counter() - clock
-            found.append((cpu / sent * 1e6, sent / clock))
-    return found
+            results.append((cpu / sent * 1e6, sent / clock))
+    return results
 
 
 async def _send(mq: Client, count: int, body: bytes) -> None:

@@ -47,7 +47,7 @@ PAGES: Final = (
     "/group?name=group-0",
 )
 GROUPS: Final = 60
-LOADS: Final = 20
+PAGE_LOADS: Final = 20
 ROUND_SENDS: Final = 80_000
 REFRESH_FACTOR: Final = 10
 
@@ -60,8 +60,8 @@ def main() -> None:
     if options.topics < GROUPS or options.rounds < 1:
         parser.error(f"--topics must be at least {GROUPS}, and --rounds must be at least 1")
     logs.configure(level="error")
-    with tempfile.TemporaryDirectory(prefix="dledger-bench-") as folder:
-        trio.run(_run, LocalCluster(Path(folder), flush="async"), options)
+    with tempfile.TemporaryDirectory(prefix="dledger-bench-") as directory:
+        trio.run(_run, LocalCluster(Path(directory), flush="async"), options)
 
 
 async def _run(cluster: LocalCluster, options: argparse.Namespace) -> None:
@@ -109,21 +109,21 @@ async def _fill(bench: Bench, topics: int) -> None:
 
 def _get(address: str, page: str) -> tuple[float, int]:
     """Return the page's uncached load time in milliseconds and its refresh interval in seconds."""
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
     with closing(HTTPConnection(address)) as connection:
         connection.request("GET", page)
         response = connection.getresponse()
         interval = re.search(rb'data-refresh="(\d+)"', response.read())
     if response.status != 200 or interval is None:
         raise RuntimeError(f"{page} returned status {response.status}")
-    return 1000 * (time.perf_counter() - began_s), int(interval[1])
+    return 1000 * (time.perf_counter() - start_s), int(interval[1])
 
 
 def _measure(address: str, page: str, pids: Sequence[int]) -> tuple[str, float]:
     """Return a summary line for the page, and the number of cores needed to keep it refreshed."""
     before = sample_usage(pids)
-    times_ms, intervals_s = zip(*(_get(address, page) for _ in range(LOADS)), strict=True)
-    cpu_s = usage_between(before, sample_usage(pids), load_s=0).server_cpu_s / LOADS
+    times_ms, intervals_s = zip(*(_get(address, page) for _ in range(PAGE_LOADS)), strict=True)
+    cpu_s = usage_between(before, sample_usage(pids), load_s=0).server_cpu_s / PAGE_LOADS
     return (
         f"{page:<22} p50 {median(times_ms):4.0f} ms  max {max(times_ms):4.0f} ms  "
         f"{1000 * cpu_s:4.0f} ms of CPU every {intervals_s[0]:>2} s"
@@ -142,7 +142,7 @@ async def _compare_rates(bench: Bench, console: trio.Process, address: str, roun
             args = ("--body-bytes", 1024, "--in-flight", 64, "--count", ROUND_SENDS)
             rates[is_open].append((await bench.load("send", "Topic-0", *args))["per_s"])
             nursery.cancel_scope.cancel()
-    used = usage_between(before, sample_usage(bench.pids), load_s=0)
+    usage = usage_between(before, sample_usage(bench.pids), load_s=0)
     for is_open, samples in rates.items():
         print(
             f"{'tenfold refreshes' if is_open else 'console stopped'}:"
@@ -150,16 +150,16 @@ async def _compare_rates(bench: Bench, console: trio.Process, address: str, roun
         )
     ratio = median(a / b for a, b in zip(rates[True], rates[False], strict=True))
     print(f"median ratio of adjacent rounds: {ratio:.3f}")
-    cores = used.server_cpu_s / used.seconds
+    cores = usage.server_cpu_s / usage.seconds
     print(f"the loaded servers use {cores:.2f} cores")
     return cores
 
 
 async def _keep_open(address: str) -> None:
     while True:
-        began_s = trio.current_time()
+        start_s = trio.current_time()
         _, interval_s = await trio.to_thread.run_sync(_get, address, "/")
-        await trio.sleep_until(began_s + interval_s / REFRESH_FACTOR)
+        await trio.sleep_until(start_s + interval_s / REFRESH_FACTOR)
 
 
 if __name__ == "__main__":

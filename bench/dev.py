@@ -21,16 +21,16 @@ def start(nodes: int) -> tuple[float, float, float, float]:
     memory in megabytes at that point, and the seconds until the first message is stored.
     """
     command = [sys.executable, *f"-m dledger_py.cli dev --json --port 0 --nodes {nodes}".split()]
-    began = time.monotonic()
+    start_s = time.monotonic()
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None
             address = json.loads(process.stdout.readline())["namesrv"]
-            ready_s = time.monotonic() - began
+            ready_s = time.monotonic() - start_s
             stat = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
             with connect(address) as mq:
                 mq.send("Orders", b"hello")
-                sent_s = time.monotonic() - began
+                sent_s = time.monotonic() - start_s
         finally:
             process.terminate()
     cpu_s = (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")

@@ -15,7 +15,7 @@ from typing import Final
 
 MANUAL: Final = Path(__file__).parent.parent / "docs/testing.md"
 
-MANY: Final = """
+MANY_TESTS: Final = """
 import glob, os, threading, time
 from pathlib import Path
 from statistics import median
@@ -56,16 +56,16 @@ def manual_tests() -> list[str]:
 
 def run(python: str, title: str, tests: str, *arguments: str) -> None:
     """Run the tests in a new pytest process, and print how long the process took."""
-    with TemporaryDirectory() as folder:
-        Path(folder, "test_it.py").write_text(tests)
-        began_s, used_s = time.monotonic(), sum(os.times()[2:4])
+    with TemporaryDirectory() as directory:
+        Path(directory, "test_it.py").write_text(tests)
+        start_s, cpu_before_s = time.monotonic(), sum(os.times()[2:4])
         command = [python, "-m", "pytest", "-q", *arguments]
-        done = subprocess.run(command, cwd=folder, capture_output=True, text=True)
-        if done.returncode:
-            sys.exit(done.stdout + done.stderr)
-        line = f"{title:24} {time.monotonic() - began_s:5.1f} s"
-        line += f", {sum(os.times()[2:4]) - used_s:4.1f} s of CPU"
-        if (start := Path(folder, "start")).exists():
+        completed = subprocess.run(command, cwd=directory, capture_output=True, text=True)
+        if completed.returncode:
+            sys.exit(completed.stdout + completed.stderr)
+        line = f"{title:24} {time.monotonic() - start_s:5.1f} s"
+        line += f", {sum(os.times()[2:4]) - cpu_before_s:4.1f} s of CPU"
+        if (start := Path(directory, "start")).exists():
             line += f"; median startup {start.read_text()}; no leaks"
         print(line)
 
@@ -76,8 +76,8 @@ def main(python: str = sys.executable) -> None:
     run(python, "five tests, plain", plain)
     run(python, "five tests, Trio", with_async, "-o", "trio_mode=true")
     run(python, "five tests, asyncio", with_async, "-o", "asyncio_mode=auto")
-    run(python, "200 tests", MANY)
-    run(python, "200 tests, two workers", MANY, "-n", "2")
+    run(python, "200 tests", MANY_TESTS)
+    run(python, "200 tests, two workers", MANY_TESTS, "-n", "2")
 
 
 if __name__ == "__main__":

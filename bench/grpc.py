@@ -25,7 +25,7 @@ from typing import Final
 import trio
 from attrs import frozen
 
-from bench.grpc_load import HOST, Channel, accepting_any_certificate
+from bench.grpc_load import HOST, Channel, unverified_tls_context
 from bench.peers.children import Children, open_children
 from bench.peers.maven import fetch_jars
 from bench.peers.measure import PROC, TICKS_PER_S, cpu_seconds, rss_mb
@@ -41,8 +41,8 @@ EMPTY_TOPIC: Final = "Empty"
 GROUP: Final = "waiting"
 CONSUMERS: Final = 1000
 ROUND_S: Final = 5.0
-SETTLE_S: Final = 3.0  # Time for the last receive to reach the broker.
-START_S: Final = 180.0
+SETTLE_DELAY_S: Final = 3.0  # Time for the last receive to reach the broker.
+START_TIMEOUT_S: Final = 180.0
 
 
 @frozen(kw_only=True)
@@ -88,11 +88,11 @@ class Launcher:
         ]
         return await self._start(f"Apache {APACHE_VERSION}", port, command, "startup successfully")
 
-    async def _start(self, name: str, port: int, command: list[str], started: str) -> Proxy:
+    async def _start(self, name: str, port: int, command: list[str], ready_text: str) -> Proxy:
         folder = self.cluster.directory / name
         self.children.start(name, command, folder=folder, env={"ROCKETMQ_HOME": str(folder)})
-        with trio.fail_after(START_S):
-            while started not in self.children.tail(name):
+        with trio.fail_after(START_TIMEOUT_S):
+            while ready_text not in self.children.tail(name):
                 self.children.check()
                 await trio.sleep(0.1)
         return Proxy(name=name, port=port, pid=self.children.pid(name))
@@ -139,9 +139,9 @@ def print_sends(proxies: list[Proxy], rounds: int) -> None:
     print("| proxy | µs a send, median | each round | sends/s | MB |\n|---|---|---|---|---|")
     for proxy in proxies:
         costs, rates = zip(*(result[proxy] for result in results), strict=True)
-        each_round = ", ".join(f"{cost:.0f}" for cost in costs)
+        round_costs = ", ".join(f"{cost:.0f}" for cost in costs)
         print(
-            f"| {proxy.name} | {median(costs):.0f} | {each_round} | {median(rates):,.0f} |"
+            f"| {proxy.name} | {median(costs):.0f} | {round_costs} | {median(rates):,.0f} |"
             f" {rss_mb(proxy.pid):.0f} |"
         )
 
@@ -156,7 +156,7 @@ def print_memory(proxy: Proxy, broker_name: str, tls: ssl.SSLContext | None) -> 
         # Start the consumers after all handshakes, because a receive call only waits for 20 s.
         for channel in channels:
             channel.start_consumer(EMPTY_TOPIC, GROUP, broker_name)
-        time.sleep(SETTLE_S)
+        time.sleep(SETTLE_DELAY_S)
         after_mb = rss_mb(proxy.pid)
         for channel in channels:
             channel.ping()
@@ -182,7 +182,7 @@ async def run(folder: Path, ports: PortReservations, options: argparse.Namespace
             await trio.to_thread.run_sync(print_sends, proxies, options.rounds)
         await update_group(admin, GROUP, {}, cluster=name)
         print(f"\n| {CONSUMERS:,} consumers | MB before | with them | added |\n|---|---|---|---|")
-        for kind, tls in (("plain text", None), ("TLS", accepting_any_certificate())):
+        for kind, tls in (("plain text", None), ("TLS", unverified_tls_context())):
             async with open_children() as children:
                 proxy = await Launcher(cluster, children, ports).start_ours(kind)
                 await trio.to_thread.run_sync(print_memory, proxy, cluster.broker_name, tls)

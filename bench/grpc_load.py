@@ -59,7 +59,7 @@ class Channel:
         properties.tag, properties.born_host = "TagA", "bench"
         properties.born_timestamp.GetCurrentTime()
         responses: dict[int, bytes] = {}
-        stored, until_s = 0, time.monotonic() + seconds
+        stored_count, until_s = 0, time.monotonic() + seconds
         while (sending := time.monotonic() < until_s) or responses:
             while sending and len(responses) < IN_FLIGHT and self._window > 2 * BODY_BYTES:
                 properties.message_id = f"01{secrets.token_hex(16).upper()}"
@@ -70,8 +70,8 @@ class Channel:
                 elif flags & frames.END_STREAM:
                     response = responses.pop(stream_id)[PREFIX_BYTES:]
                     _check(service.SendMessageResponse.FromString(response).status)
-                    stored += 1
-        return stored
+                    stored_count += 1
+        return stored_count
 
     def start_consumer(self, topic: str, group: str, broker_name: str) -> None:
         """Open a Telemetry stream and start a ReceiveMessage call."""
@@ -169,7 +169,7 @@ class Channel:
                 yield kind, flags, stream_id, payload
 
 
-def accepting_any_certificate() -> ssl.SSLContext:
+def unverified_tls_context() -> ssl.SSLContext:
     """Return a TLS context that accepts any certificate, as the Java and Go clients do."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

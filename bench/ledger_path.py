@@ -54,7 +54,7 @@ class CountingMachine:
         return Applied(reply=self.count)
 
 
-class Loop:
+class ClosedLoop:
     """Keeps a number of proposals in flight and records their latencies."""
 
     def __init__(self, ledger: Ledger, payload: bytes) -> None:
@@ -65,13 +65,13 @@ class Loop:
         self.refused: list[LedgerError] = []
 
     def propose(self) -> None:
-        began = perf_counter()
+        start_s = perf_counter()
 
         def complete(result: object) -> None:
             if isinstance(result, LedgerError):
                 self.refused.append(result)
                 return
-            self.latencies_s.append(perf_counter() - began)
+            self.latencies_s.append(perf_counter() - start_s)
             if self._running:
                 self.propose()
 
@@ -84,7 +84,7 @@ class Loop:
         self._running = False
 
 
-async def member(
+async def run_member(
     name: str, peers: dict[str, str], folder: str, flush: str, profile: str, *, tls: bool
 ) -> None:
     config = LedgerConfig(
@@ -106,12 +106,12 @@ async def member(
         print(json.dumps({"leader": name}), flush=True)
         while line := await trio.to_thread.run_sync(sys.stdin.readline):
             size, in_flight, seconds, last = json.loads(line)
-            loop = Loop(ledger, os.urandom(size))
+            loop = ClosedLoop(ledger, os.urandom(size))
             with profiled(profile if last else ""):
-                began = perf_counter()
+                start_s = perf_counter()
                 await loop.run(in_flight, seconds)
-                took_s = perf_counter() - began
-            print(json.dumps(summary(loop, took_s)), flush=True)
+                elapsed_s = perf_counter() - start_s
+            print(json.dumps(summary(loop, elapsed_s)), flush=True)
 
 
 @contextmanager
@@ -128,11 +128,11 @@ def profiled(file: str) -> Iterator[None]:
         profile.dump_stats(file)
 
 
-def summary(loop: Loop, took_s: float) -> dict[str, float]:
+def summary(loop: ClosedLoop, elapsed_s: float) -> dict[str, float]:
     latencies = sorted(loop.latencies_s) or [0.0]
     return {
         "commits": len(loop.latencies_s),
-        "commits_per_s": round(len(loop.latencies_s) / took_s),
+        "commits_per_s": round(len(loop.latencies_s) / elapsed_s),
         "p50_ms": round(latencies[len(latencies) // 2] * 1000, 3),
         "p99_ms": round(latencies[len(latencies) * 99 // 100] * 1000, 3),
         "refused": len(loop.refused),
@@ -163,7 +163,7 @@ def main() -> None:
     if options.member:
         structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
         peers = json.loads(options.peers)
-        run = partial(member, tls=options.tls)
+        run = partial(run_member, tls=options.tls)
         trio.run(run, options.member, peers, options.folder, options.flush, options.profile)
         return
     loads = LOADS
@@ -185,7 +185,7 @@ def compare(
     common += ["--profile", options.profile]
     if options.tls:
         common.append("--tls")
-        certify(folder, peers)
+        issue_certificates(folder, peers)
     members = {
         name: subprocess.Popen(
             [sys.executable, "-m", "bench.ledger_path", "--member", name, *common],
@@ -224,15 +224,15 @@ def compare(
             process.wait()
 
 
-def certify(folder: str, names: Iterable[str]) -> None:
+def issue_certificates(folder: str, names: Iterable[str]) -> None:
     """Issue a certificate for each member from a CA that is created for this run."""
     import trustme  # Only --tls needs this test dependency.
 
     ca = trustme.CA()
     for name in names:
-        issued = ca.issue_cert(name)
-        issued.cert_chain_pems[0].write_to_path(f"{folder}/{name}.certificate")
-        issued.private_key_pem.write_to_path(f"{folder}/{name}.key")
+        certificate = ca.issue_cert(name)
+        certificate.cert_chain_pems[0].write_to_path(f"{folder}/{name}.certificate")
+        certificate.private_key_pem.write_to_path(f"{folder}/{name}.key")
         ca.cert_pem.write_to_path(f"{folder}/{name}.ca")
 
 

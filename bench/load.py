@@ -29,7 +29,7 @@ from dledger_py.remoting.wire.frame import encode_request
 
 FIRST_OPAQUE = 1_000_000_000  # The id always has ten digits, so it can be overwritten in place.
 RECEIVE_BYTES = 1 << 20
-FAILED_MAX = 10  # The run is aborted after this many rejected sends.
+REJECTED_SENDS_MAX = 10  # The run is aborted after this many rejected sends.
 
 
 class ResponseHeader(msgspec.Struct):
@@ -56,7 +56,7 @@ class Template:
         return (b"%d" % opaque).join(self._parts)
 
 
-class Wire:
+class BrokerConnection:
     """A blocking connection to a broker."""
 
     def __init__(self, address: str) -> None:
@@ -88,7 +88,7 @@ class Wire:
 
 def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) -> dict[str, float]:
     """Run a closed loop of unbatched sends. Raise RuntimeError if too many are rejected."""
-    wire = Wire(address)
+    connection = BrokerConnection(address)
     body = b"x" * body_bytes
     templates = [
         Template(
@@ -105,54 +105,56 @@ def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) 
         )
         for queue_id in range(4)
     ]
-    _create(wire, templates[0])
-    began: dict[int, float] = {}
+    _create_topic(connection, templates[0])
+    start_times: dict[int, float] = {}
     latencies: list[float] = []
-    refused = 0
+    rejected_count = 0
     opaque = FIRST_OPAQUE
     clock = time.perf_counter
 
-    def more(number: int) -> bytes:
+    def next_requests(number: int) -> bytes:
         nonlocal opaque
         now = clock()
         parts = []
         for _ in range(number):
             opaque += 1
-            began[opaque] = now
+            start_times[opaque] = now
             parts.append(templates[opaque & 3].with_id(opaque))
         return b"".join(parts)
 
     start, cpu = clock(), time.process_time()
-    wire.send(more(min(in_flight, count)))
+    connection.send(next_requests(min(in_flight, count)))
     while len(latencies) < count:
-        done = 0
+        response_count = 0
         now = clock()
-        for response, _size in wire.responses():
-            now = now if done else clock()
-            latencies.append(now - began.pop(response.opaque))
-            done += 1
+        for response, _size in connection.responses():
+            now = now if response_count else clock()
+            latencies.append(now - start_times.pop(response.opaque))
+            response_count += 1
             if response.code != 0:
-                refused += 1
-                if refused > FAILED_MAX:
+                rejected_count += 1
+                if rejected_count > REJECTED_SENDS_MAX:
                     raise RuntimeError(
                         f"sends are being rejected: {response.code} {response.remark}"
                     )
-        wanted = min(done, count - (opaque - FIRST_OPAQUE))
-        if wanted > 0:
-            wire.send(more(wanted))
-    return _figures(latencies, clock() - start, time.process_time() - cpu) | {"refused": refused}
+        send_count = min(response_count, count - (opaque - FIRST_OPAQUE))
+        if send_count > 0:
+            connection.send(next_requests(send_count))
+    return _statistics(latencies, clock() - start, time.process_time() - cpu) | {
+        "refused": rejected_count
+    }
 
 
-def _create(wire: Wire, template: Template) -> None:
+def _create_topic(connection: BrokerConnection, template: Template) -> None:
     """Send one message in advance to create the topic."""
-    wire.send(template.with_id(FIRST_OPAQUE))
-    while not list(wire.responses()):
+    connection.send(template.with_id(FIRST_OPAQUE))
+    while not list(connection.responses()):
         pass
 
 
 def drain(address: str, topic: str, queues: int) -> dict[str, float]:
     """Read all queues from the start, with one pull in flight per queue."""
-    wire = Wire(address)
+    connection = BrokerConnection(address)
     offsets = dict.fromkeys(range(queues), 0)
 
     def pull(queue_id: int) -> bytes:
@@ -170,29 +172,29 @@ def drain(address: str, topic: str, queues: int) -> dict[str, float]:
     clock = time.perf_counter
     messages = body_bytes = 0
     latencies = []
-    began = dict.fromkeys(offsets, clock())
+    start_times = dict.fromkeys(offsets, clock())
     start, cpu = clock(), time.process_time()
-    wire.send(b"".join(pull(queue_id) for queue_id in offsets))
+    connection.send(b"".join(pull(queue_id) for queue_id in offsets))
     open_queues = set(offsets)
     while open_queues:
-        for response, size in list(wire.responses()):
+        for response, size in list(connection.responses()):
             queue_id = response.opaque - 1
-            latencies.append(clock() - began[queue_id])
+            latencies.append(clock() - start_times[queue_id])
             if response.code != 0:
                 open_queues.discard(queue_id)
                 continue
-            following = int(response.ext["nextBeginOffset"])
-            messages += following - offsets[queue_id]
+            next_offset = int(response.ext["nextBeginOffset"])
+            messages += next_offset - offsets[queue_id]
             body_bytes += size
-            offsets[queue_id] = following
-            began[queue_id] = clock()
-            wire.send(pull(queue_id))
+            offsets[queue_id] = next_offset
+            start_times[queue_id] = clock()
+            connection.send(pull(queue_id))
     seconds = clock() - start
-    figures = _figures(latencies, seconds, time.process_time() - cpu)
-    return figures | {"count": messages, "per_s": messages / seconds, "bytes": body_bytes}
+    results = _statistics(latencies, seconds, time.process_time() - cpu)
+    return results | {"count": messages, "per_s": messages / seconds, "bytes": body_bytes}
 
 
-def _figures(latencies: list[float], seconds: float, cpu_s: float) -> dict[str, float]:
+def _statistics(latencies: list[float], seconds: float, cpu_s: float) -> dict[str, float]:
     ordered = sorted(latencies)
 
     def percentile(share: float) -> float:
@@ -221,12 +223,12 @@ def main() -> int:
     parser.add_argument("--queues", type=int, default=4)
     options = parser.parse_args()
     if options.load == "send":
-        figures = send(
+        results = send(
             options.address, options.topic, options.in_flight, options.count, options.body_bytes
         )
     else:
-        figures = drain(options.address, options.topic, options.queues)
-    print(json.dumps(figures))
+        results = drain(options.address, options.topic, options.queues)
+    print(json.dumps(results))
     return 0
 
 

@@ -50,13 +50,13 @@ TOPICS_PER_REQUEST: Final = 500
 CONNECTIONS: Final = (64, 500, 2_000)
 ONE_QUEUE: Final = ("--in-flight", 64, "--queues", 1)
 
-SENDS: Final = 25_000
+ROUND_SENDS: Final = 25_000
 """The number of sends in one round. They take about a second of CPU time, which the kernel counts
 in ticks of 10 ms. Nine rounds write enough data to trigger one snapshot.
 """
 
 REFERENCE_SENDS: Final = 12_000
-SAMPLE_S: Final = 0.02
+SAMPLE_INTERVAL_S: Final = 0.02
 SNAPSHOT_ROUNDS_MAX: Final = 30
 
 FILL_STEP_BYTES: Final = 1 << 30
@@ -80,8 +80,8 @@ class Bench:
         leader = await self.cluster.wait_leader(timeout_s=START_TIMEOUT_S)
         command = [str(self.generator), kind, "--dialect", "remoting", "--topic", topic]
         command += ["--address", self.cluster.members[leader].address, *map(str, args)]
-        done = await trio.run_process(command, capture_stdout=True, capture_stderr=True)
-        row: Row = json.loads(done.stdout) if done.stdout.strip() else {}
+        completed = await trio.run_process(command, capture_stdout=True, capture_stderr=True)
+        row: Row = json.loads(completed.stdout) if completed.stdout.strip() else {}
         return row
 
     async def cost(self, topic: str, *args: object, count: int) -> Row:
@@ -94,7 +94,7 @@ class Bench:
         async def sample() -> None:
             while True:
                 samples.append(sample_usage(self.pids))
-                await trio.sleep(SAMPLE_S)
+                await trio.sleep(SAMPLE_INTERVAL_S)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(sample)
@@ -102,8 +102,8 @@ class Bench:
             row = await self.load("send", topic, *args)
             nursery.cancel_scope.cancel()
         samples.append(sample_usage(self.pids))
-        used = usage_between(start_sample(samples, seconds=row["seconds"]), samples[-1], load_s=0)
-        return row | {"cost_us": used.server_cpu_s / used.seconds * 1e6 / row["per_s"]}
+        usage = usage_between(start_sample(samples, seconds=row["seconds"]), samples[-1], load_s=0)
+        return row | {"cost_us": usage.server_cpu_s / usage.seconds * 1e6 / row["per_s"]}
 
     async def create_topics(self, prefix: str, count: int) -> None:
         """Create topics in batches, because brokers re-register all topics after each request."""
@@ -162,7 +162,7 @@ class Comparison:
     _rows: list[Row] = field(factory=list, init=False)
     _reference_us: float = field(default=0.0, init=False)
 
-    async def run(self, topic: str, *args: object, rounds: int, count: int = SENDS) -> None:
+    async def run(self, topic: str, *args: object, rounds: int, count: int = ROUND_SENDS) -> None:
         for _ in range(rounds):
             before_us = self._reference_us if self._rows else await self._run_reference()
             row = await self.bench.cost(topic, *args, count=count)
@@ -175,7 +175,7 @@ class Comparison:
         rows, self._rows = self._rows, []
         columns = {key: [row[key] for row in rows] for key in rows[0]}
         ratios = columns["ratio"]
-        _say(
+        _print_line(
             f"{title}: {median(ratios):.2f} times the reference ({min(ratios):.2f} to "
             f"{max(ratios):.2f}, mean {mean(ratios):.2f}, {len(rows)} rounds)  "
             f"{median(columns['cost_us']):.0f} µs per message  {median(columns['per_s']):,.0f}/s "
@@ -193,7 +193,7 @@ class Comparison:
 
 
 @asynccontextmanager
-async def _compared(bench: Bench) -> AsyncIterator[Comparison]:
+async def _open_comparison(bench: Bench) -> AsyncIterator[Comparison]:
     cluster = LocalCluster(bench.cluster.directory / "reference", flush=bench.cluster.flush)
     async with cluster.running():
         reference = Bench(cluster=cluster, generator=bench.generator)
@@ -214,9 +214,13 @@ async def queues(bench: Bench, _options: argparse.Namespace) -> None:
     await _for_all_nodes(bench, bench.cluster.stop)
     await _for_all_nodes(bench, bench.cluster.start)
     await bench.load("send", "Many", *_spread_args(QUEUES), "--prepared", "--count", QUEUES)
-    async with _compared(bench) as comparison:
+    async with _open_comparison(bench) as comparison:
         # The first two loads almost trigger a snapshot, so the third load overlaps with it.
-        for count, rounds, sends in ((100, 5, 18_000), (1_000, 5, 18_000), (QUEUES, 9, SENDS)):
+        for count, rounds, sends in (
+            (100, 5, 18_000),
+            (1_000, 5, 18_000),
+            (QUEUES, 9, ROUND_SENDS),
+        ):
             await comparison.run("Many", *_spread_args(count), rounds=rounds, count=sends)
             comparison.report(f"{count:,} queues")
 
@@ -224,10 +228,10 @@ async def queues(bench: Bench, _options: argparse.Namespace) -> None:
 async def snapshot(bench: Bench, options: argparse.Namespace) -> None:
     """Send to one queue while the first snapshot creates the files of 10,000 other queues."""
     await _prepare_queues(bench)
-    async with _compared(bench) as comparison:
+    async with _open_comparison(bench) as comparison:
         await _fill(bench, LedgerSettings().snapshot_every_bytes, options.fill_bytes)
         for _ in range(SNAPSHOT_ROUNDS_MAX):
-            await comparison.run("One", *ONE_QUEUE, rounds=1, count=3 * SENDS)
+            await comparison.run("One", *ONE_QUEUE, rounds=1, count=3 * ROUND_SENDS)
             if bench.has_snapshots():
                 break
         comparison.report(f"one queue, during the first snapshot of {QUEUES:,}")
@@ -251,7 +255,7 @@ async def _for_all_nodes(bench: Bench, action: Callable[[str], Awaitable[object]
 
 async def connections(bench: Bench, _options: argparse.Namespace) -> None:
     """Measure an increasing number of connections, each with one send in flight."""
-    async with _compared(bench) as comparison:
+    async with _open_comparison(bench) as comparison:
         for count in CONNECTIONS:
             args = ("--connections", count, "--in-flight", 1, "--queues", 1, "--warm", 2 * count)
             await comparison.run("One", *args, rounds=7)
@@ -262,27 +266,27 @@ async def log(bench: Bench, options: argparse.Namespace) -> None:
     """Fill the log, and time a restart of all servers after SIGKILL and after a clean shutdown."""
     cluster = bench.cluster
     await _fill(bench, int(options.gib * 2**30), options.fill_bytes)
-    async with _compared(bench) as comparison:
+    async with _open_comparison(bench) as comparison:
         await comparison.run("One", *ONE_QUEUE, rounds=9)
         comparison.report(f"{options.gib:g} GiB of log")
-    for how, end in (("kill -9 of all", cluster.kill), ("a clean stop", cluster.stop)):
+    for description, end in (("kill -9 of all", cluster.kill), ("a clean stop", cluster.stop)):
         await _for_all_nodes(bench, end)
-        began_s = trio.current_time()
+        start_s = trio.current_time()
         await _for_all_nodes(bench, cluster.start)
-        serving_s = trio.current_time() - began_s
+        serving_s = trio.current_time() - start_s
         await bench.load("send", "Log", "--count", 1)
-        _say(
-            f"after {how}: {serving_s:.2f} s until all nodes are ready, "
-            f"{trio.current_time() - began_s:.2f} s until a send is acknowledged, RSS "
+        _print_line(
+            f"after {description}: {serving_s:.2f} s until all nodes are ready, "
+            f"{trio.current_time() - start_s:.2f} s until a send is acknowledged, RSS "
             f"{bench.memory()}"
         )
 
 
-async def _fill(bench: Bench, wanted: int, body_bytes: int) -> None:
+async def _fill(bench: Bench, target_bytes: int, body_bytes: int) -> None:
     failures = 0
     batch = max(1, min(128, FILL_REQUEST_BYTES // body_bytes))
-    while (size := _log_size_bytes(bench.cluster)) < wanted:
-        count = min(FILL_STEP_BYTES, wanted - size) // body_bytes + 1
+    while (size := _log_size_bytes(bench.cluster)) < target_bytes:
+        count = min(FILL_STEP_BYTES, target_bytes - size) // body_bytes + 1
         args = ("--body-bytes", body_bytes, "--batch", batch, "--in-flight", 8, "--count", count)
         try:
             await bench.load("send", "Log", *args)
@@ -292,8 +296,8 @@ async def _fill(bench: Bench, wanted: int, body_bytes: int) -> None:
             failures += 1
             if failures == FILL_FAILURES_MAX:
                 raise
-            _say(f"  aborted: {error.stderr.decode().strip()}")
-        _say(
+            _print_line(f"  aborted: {error.stderr.decode().strip()}")
+        _print_line(
             f"  {_log_size_bytes(bench.cluster) / 2**30:.1f} GiB on each node, RSS {bench.memory()}"
         )
 
@@ -301,7 +305,7 @@ async def _fill(bench: Bench, wanted: int, body_bytes: int) -> None:
 async def soak(bench: Bench, options: argparse.Namespace) -> None:
     """Send and consume messages at a constant rate for the given number of minutes."""
     args = ("--rate", options.rate, "--body-bytes", 1024, "--queues", QUEUES_PER_TOPIC)
-    _say(f"minute {0:>3}: {bench.memory()}")
+    _print_line(f"minute {0:>3}: {bench.memory()}")
     for minute in range(1, options.minutes + 1):
         # Use a new consumer and new connections every minute, as a real deployment would.
         try:
@@ -309,9 +313,11 @@ async def soak(bench: Bench, options: argparse.Namespace) -> None:
         except subprocess.CalledProcessError as error:
             # A one-second stall of the machine causes a leader change, and the generator does not
             # follow leader changes.
-            _say(f"minute {minute:>3}: {bench.memory()}  aborted: {error.stderr.decode().strip()}")
+            _print_line(
+                f"minute {minute:>3}: {bench.memory()}  aborted: {error.stderr.decode().strip()}"
+            )
             continue
-        _say(
+        _print_line(
             f"minute {minute:>3}: {bench.memory()}  p50 {row['p50_ms']:.2f} ms  "
             f"p99 {row['p99_ms']:.2f} ms  log {_log_size_bytes(bench.cluster) / 2**30:.1f} GiB"
         )
@@ -351,9 +357,9 @@ def main() -> int:
     try:
         trio.run(_run, options, generator)
     except* subprocess.CalledProcessError as errors:
-        for failed in errors.exceptions:
-            assert isinstance(failed, subprocess.CalledProcessError)
-            print(f"bench-scale: {failed.stderr.decode().strip()}", file=sys.stderr)
+        for failure in errors.exceptions:
+            assert isinstance(failure, subprocess.CalledProcessError)
+            print(f"bench-scale: {failure.stderr.decode().strip()}", file=sys.stderr)
         status = 1
     return status
 
@@ -375,7 +381,7 @@ def _log_size_bytes(cluster: LocalCluster) -> int:
     )
 
 
-def _say(line: str) -> None:
+def _print_line(line: str) -> None:
     print(line, flush=True)
 
 

@@ -32,20 +32,20 @@ SCRAPES: Final = 5
 CALLERS: Final = 50
 
 
-class Steps(trio.abc.Instrument):
+class StepTimer(trio.abc.Instrument):
     """Records how long each step of the task that created this instrument blocks the event loop."""
 
     def __init__(self) -> None:
-        self.took_ms: list[float] = []
+        self.durations_ms: list[float] = []
         self._task = trio.lowlevel.current_task()
-        self._began_s = time.thread_time()
+        self._start_s = time.thread_time()
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self._began_s = time.thread_time()
+        self._start_s = time.thread_time()
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         if task is self._task:
-            self.took_ms.append((time.thread_time() - self._began_s) * 1000)
+            self.durations_ms.append((time.thread_time() - self._start_s) * 1000)
 
 
 async def fill(connection: Connection, numbers: range) -> None:
@@ -99,20 +99,21 @@ async def measure(count: int, folder: Path) -> None:
             for first in range(CALLERS):
                 callers.start_soon(fill, connection, range(first, count, CALLERS))
         await endpoint.respond("/metrics")  # The first scrape triggers the imports.
-        steps, totals_ms = Steps(), []
+        steps, totals_ms = StepTimer(), []
         trio.lowlevel.add_instrument(steps)
         for _ in range(SCRAPES):
             await trio.sleep(count * QUEUES * REUSED_MS_PER_QUEUE / 1000)
-            began_s = time.thread_time()
-            _status, pieces = await endpoint.respond("/metrics")
+            start_s = time.thread_time()
+            _status, chunks = await endpoint.respond("/metrics")
             await trio.lowlevel.checkpoint()
-            totals_ms.append((time.thread_time() - began_s) * 1000)
-        text = b"".join(pieces)
+            totals_ms.append((time.thread_time() - start_s) * 1000)
+        text = b"".join(chunks)
         series = sum(not line.startswith(b"#") for line in text.splitlines())
         print(
             f"{count} topics and groups: {series} series, {len(text) / 1e6:.2f} MB, "
             f"{statistics.median(totals_ms):.0f} ms; median slice "
-            f"{statistics.median(steps.took_ms):.1f} ms, longest {max(steps.took_ms):.1f} ms"
+            f"{statistics.median(steps.durations_ms):.1f} ms, longest "
+            f"{max(steps.durations_ms):.1f} ms"
         )
         nursery.cancel_scope.cancel()
 

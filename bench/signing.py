@@ -24,7 +24,9 @@ from dledger_py.remoting.wire.schema import Request
 
 USER: Final = "bench"
 SETUP_TIMEOUT_S: Final = 60
-RETRY_S: Final = 0.1  # A new broker group rejects new users until it has raised its feature level.
+RETRY_DELAY_S: Final = (
+    0.1  # A new broker group rejects new users until it has raised its feature level.
+)
 
 
 def enforcing_settings(key_file: Path) -> list[str]:
@@ -49,5 +51,5 @@ async def add_publisher(broker: str, keys: ClusterKeys, topic: str) -> Credentia
         async with open_connection(host, int(port), credentials=server) as connection:
             for request, body in requests:
                 while (await connection.call(request, body, accept=accept)).code:  # noqa: ASYNC110
-                    await trio.sleep(RETRY_S)
+                    await trio.sleep(RETRY_DELAY_S)
     return Credentials(USER, secret)

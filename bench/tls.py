@@ -75,11 +75,11 @@ def main() -> None:
 
 async def _run(folder: Path, options: argparse.Namespace) -> None:
     ca = trustme.CA()
-    issued = ca.issue_cert(HOST, key_type=trustme.KeyType["RSA" if options.rsa else "ECDSA"])
+    certificate = ca.issue_cert(HOST, key_type=trustme.KeyType["RSA" if options.rsa else "ECDSA"])
     files = {
         "ca": ca.cert_pem,
-        "certificate": issued.cert_chain_pems[0],
-        "key": issued.private_key_pem,
+        "certificate": certificate.cert_chain_pems[0],
+        "key": certificate.private_key_pem,
     }
     for name, content in files.items():
         (folder / name).touch(0o600)
@@ -94,7 +94,7 @@ async def _run(folder: Path, options: argparse.Namespace) -> None:
         await trio.to_thread.run_sync(_print_storms, target, options.rounds, options.seconds)
 
 
-def _sends(size_kib: int, count: int) -> bytes:
+def _encode_sends(size_kib: int, count: int) -> bytes:
     """Encode `count` sends, each with a unique id as a real client would use."""
     ids = (secrets.token_hex(16).upper() for _ in range(count))
     headers = ({**FIELDS, "i": f"UNIQ_KEY\x01{unique_id}\x02WAIT\x01true\x02"} for unique_id in ids)
@@ -126,33 +126,33 @@ def _print_costs(target: Target, rounds: int) -> None:
     print("| µs of processor time | plain | TLS | difference | `ssl` alone |")
     print("|---|---:|---:|---:|---:|")
     for size_kib, count, writes in LOADS:
-        requests = _sends(size_kib, count)
+        requests = _encode_sends(size_kib, count)
         rows = []
         for _ in range(rounds):
             row = []
             for context in (None, target.client_context()):
                 with target.connect(context) as sock:
-                    responses = bytes(_call(sock, _sends(size_kib, count), count))
-                    began_s = cpu_s(target.pid)
+                    responses = bytes(_call(sock, _encode_sends(size_kib, count), count))
+                    start_s = cpu_s(target.pid)
                     for _ in range(writes):
-                        _call(sock, _sends(size_kib, count), count)
-                    row.append(cpu_s(target.pid) - began_s)
-            rows.append([*row, _library_s(target, requests, responses, writes)])
-        plain, tls, alone = (
+                        _call(sock, _encode_sends(size_kib, count), count)
+                    row.append(cpu_s(target.pid) - start_s)
+            rows.append([*row, _ssl_only_seconds(target, requests, responses, writes)])
+        plain, tls, ssl_only = (
             median(column) * 1e6 / writes / count for column in zip(*rows, strict=True)
         )
-        figures = " | ".join(f"{value:.1f}" for value in (plain, tls, tls - plain, alone))
+        figures = " | ".join(f"{value:.1f}" for value in (plain, tls, tls - plain, ssl_only))
         print(f"| {size_kib} KiB, {count} in flight | {figures} |")
-    began_s = cpu_s(target.pid)
+    start_s = cpu_s(target.pid)
     context = target.client_context()
     for _ in range(HANDSHAKES):
         target.connect(context).close()
-    tls = (cpu_s(target.pid) - began_s) / HANDSHAKES
-    alone = median(_shake_hands(target)[0] for _ in range(HANDSHAKES // 10))
-    print(f"| a new connection | | {tls * 1e6:.0f} | | {alone * 1e6:.0f} |")
+    tls = (cpu_s(target.pid) - start_s) / HANDSHAKES
+    ssl_only = median(_handshake(target)[0] for _ in range(HANDSHAKES // 10))
+    print(f"| a new connection | | {tls * 1e6:.0f} | | {ssl_only * 1e6:.0f} |")
 
 
-def _shake_hands(target: Target) -> tuple[float, ssl.SSLObject, Any, ssl.MemoryBIO, ssl.MemoryBIO]:
+def _handshake(target: Target) -> tuple[float, ssl.SSLObject, Any, ssl.MemoryBIO, ssl.MemoryBIO]:
     """Perform a TLS handshake in memory.
 
     Return the server's CPU seconds, the client, the server, and the two buffers between them.
@@ -164,29 +164,29 @@ def _shake_hands(target: Target) -> tuple[float, ssl.SSLObject, Any, ssl.MemoryB
     client = target.client_context().wrap_bio(to_client, to_server, server_hostname=HOST)
     # The type stubs do not declare the form of `read` that takes a buffer.
     server: Any = context.wrap_bio(to_server, to_client, server_side=True)
-    took_s = dict.fromkeys((client, server), 0.0)
+    elapsed_s = dict.fromkeys((client, server), 0.0)
     for side in (client, server, client, server):
-        began_s = time.thread_time()
+        start_s = time.thread_time()
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
-        took_s[side] += time.thread_time() - began_s
-    return took_s[server], client, server, to_server, to_client
+        elapsed_s[side] += time.thread_time() - start_s
+    return elapsed_s[server], client, server, to_server, to_client
 
 
-def _library_s(target: Target, requests: bytes, responses: bytes, writes: int) -> float:
-    _, client, server, to_server, to_client = _shake_hands(target)
-    buffer, took_s = bytearray(1 << 16), []
+def _ssl_only_seconds(target: Target, requests: bytes, responses: bytes, writes: int) -> float:
+    _, client, server, to_server, to_client = _handshake(target)
+    buffer, elapsed_s = bytearray(1 << 16), []
     for _ in range(writes):
         client.write(requests)
-        arrived = to_server.read()
-        began_s = time.perf_counter()
-        to_server.write(arrived)
+        ciphertext = to_server.read()
+        start_s = time.perf_counter()
+        to_server.write(ciphertext)
         while to_server.pending:
             server.read(len(buffer), buffer)
         server.write(responses)
         to_client.read()
-        took_s.append(time.perf_counter() - began_s)
-    return median(took_s) * writes
+        elapsed_s.append(time.perf_counter() - start_s)
+    return median(elapsed_s) * writes
 
 
 def _print_storms(target: Target, rounds: int, seconds: float) -> None:
@@ -200,21 +200,21 @@ def _print_storms(target: Target, rounds: int, seconds: float) -> None:
         ("TLS handshakes, 256 in flight", STORM_THREADS, True, 256),
     )
     with (
-        ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as other,
+        ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as executor,
         target.connect(target.client_context()) as sock,
     ):
-        other.submit(_storm, target, 0, False, 0).result()  # Wait for the worker's imports.
+        executor.submit(_storm, target, 0, False, 0).result()  # Wait for the worker's imports.
         for name, threads, tls, count in storms:
             rows = []
             for _ in range(rounds):
-                storm = other.submit(_storm, target, threads, tls, seconds)
-                until_s, took_ms = time.perf_counter() + seconds, []
+                storm = executor.submit(_storm, target, threads, tls, seconds)
+                until_s, latencies_ms = time.perf_counter() + seconds, []
                 while time.perf_counter() < until_s:
-                    requests, began_s = _sends(1, count), time.perf_counter()
+                    requests, start_s = _encode_sends(1, count), time.perf_counter()
                     _call(sock, requests, count)
-                    took_ms.append((time.perf_counter() - began_s) * 1000)
-                p99 = quantiles(took_ms, n=100, method="inclusive")[98]
-                rows.append((storm.result(), median(took_ms), p99, max(took_ms)))
+                    latencies_ms.append((time.perf_counter() - start_s) * 1000)
+                p99 = quantiles(latencies_ms, n=100, method="inclusive")[98]
+                rows.append((storm.result(), median(latencies_ms), p99, max(latencies_ms)))
             per_s, *latencies = (median(column) for column in zip(*rows, strict=True))
             print(f"| {name} | {per_s:.0f} | {' | '.join(f'{ms:.2f}' for ms in latencies)} |")
 
@@ -225,11 +225,11 @@ def _storm(target: Target, threads: int, tls: bool, seconds: float) -> float:
     Each thread waits for the broker to close a connection before it opens the next one.
     """
     context = target.client_context() if tls else None
-    began_s = time.monotonic()
+    start_s = time.monotonic()
 
     def connect_repeatedly(_: int) -> int:
         count = 0
-        while time.monotonic() < began_s + seconds:
+        while time.monotonic() < start_s + seconds:
             with target.connect(context) as sock:
                 sock.shutdown(socket.SHUT_WR)
                 sock.recv(1024)
@@ -237,7 +237,7 @@ def _storm(target: Target, threads: int, tls: bool, seconds: float) -> float:
         return count
 
     with ThreadPoolExecutor(STORM_THREADS) as pool:
-        return sum(pool.map(connect_repeatedly, range(threads))) / (time.monotonic() - began_s)
+        return sum(pool.map(connect_repeatedly, range(threads))) / (time.monotonic() - start_s)
 
 
 if __name__ == "__main__":

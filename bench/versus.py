@@ -91,10 +91,10 @@ class Side:
             command += ["--access-key", self.credentials.access_key]
             environment["DLEDGER_SECRET_KEY"] = self.credentials.secret_key
         before = self._used_s()
-        done = subprocess.run(
+        completed = subprocess.run(
             [str(word) for word in command], capture_output=True, check=True, env=environment
         )
-        row = json.loads(done.stdout)
+        row = json.loads(completed.stdout)
         leader, follower = (
             (after - earlier) * 1e6 / kind.count
             for after, earlier in zip(self._used_s(), before, strict=True)
@@ -112,9 +112,9 @@ class Side:
 
 
 @contextmanager
-def running(given: str, flush: str, directory: Path, *more_settings: str) -> Iterator[Side]:
-    """Run a cluster for `given`, which has the form `DIRECTORY[:KEY=VALUE,…]`."""
-    folder, _, settings = given.partition(":")
+def run_cluster(spec: str, flush: str, directory: Path, *more_settings: str) -> Iterator[Side]:
+    """Run a cluster for `spec`, which has the form `DIRECTORY[:KEY=VALUE,…]`."""
+    folder, _, settings = spec.partition(":")
     program = [str(Path(folder).resolve() / ".venv" / "bin" / "dledger"), "cluster"]
     data = ["--data", str(directory)]
     options = [
@@ -128,22 +128,22 @@ def running(given: str, flush: str, directory: Path, *more_settings: str) -> Ite
         [*program, "up", *data, *options], cwd=folder, check=True, stdout=subprocess.DEVNULL
     )
     try:
-        done = subprocess.run(
+        completed = subprocess.run(
             [*program, "status", *data, "--json"], cwd=folder, check=True, capture_output=True
         )
-        yield side_of(given, json.loads(done.stdout))
+        yield side_of(spec, json.loads(completed.stdout))
     finally:
         subprocess.run([*program, "down", *data], cwd=folder, stdout=subprocess.DEVNULL)
 
 
 @contextmanager
-def running_signed(given: str, flush: str, directory: Path) -> Iterator[Side]:
-    """Run a cluster like `running`, but with access control enforced."""
+def run_signed_cluster(spec: str, flush: str, directory: Path) -> Iterator[Side]:
+    """Run a cluster like `run_cluster`, but with access control enforced."""
     key_file = directory.with_suffix(".key")
     keys = ClusterKeys.create(key_file)
-    with running(given, flush, directory, *enforcing_settings(key_file)) as side:
+    with run_cluster(spec, flush, directory, *enforcing_settings(key_file)) as side:
         credentials = trio.run(add_publisher, side.leader, keys, TOPIC)
-        yield evolve(side, name=f"{given} (signed)", credentials=credentials)
+        yield evolve(side, name=f"{spec} (signed)", credentials=credentials)
 
 
 def side_of(name: str, status: Mapping[str, Any]) -> Side:
@@ -185,13 +185,13 @@ def compared(
 ) -> Iterator[Comparison]:
     """Run each kind of burst on all sides, reversing the order of the sides in each round."""
     for kind in kinds:
-        found = Comparison(kind, {side.name: [] for side in sides})
+        kind_comparison = Comparison(kind, {side.name: [] for side in sides})
         for number in range(rounds + 1):
             for side in sides if number % 2 else reversed(sides):
-                figures = side.burst(generator, kind)
+                result = side.burst(generator, kind)
                 if number:
-                    found.by_side[side.name].append(figures)
-        yield found
+                    kind_comparison.by_side[side.name].append(result)
+        yield kind_comparison
 
 
 def main() -> int:
@@ -207,7 +207,7 @@ def main() -> int:
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dledger-versus-")))
         clusters = []
         for number, checkout in enumerate(sides):
-            start = running_signed if options.signed and number else running
+            start = run_signed_cluster if options.signed and number else run_cluster
             clusters.append(
                 stack.enter_context(start(checkout, options.flush, scratch / str(number)))
             )

@@ -35,7 +35,7 @@ def main() -> int:
     directory = options.data or Path(tempfile.mkdtemp(prefix="dledger-chaos-"))
     passed = False
     try:
-        verdict = trio.run(run, directory, _say)
+        verdict = trio.run(run, directory, _print_progress)
         passed = verdict.passed
         print(f"\n{title}\n{verdict.text if isinstance(verdict, Report) else report(verdict)}")
     finally:
@@ -46,13 +46,13 @@ def main() -> int:
     return 0 if passed else 1
 
 
-def _say(text: str) -> None:
+def _print_progress(text: str) -> None:
     print(text, flush=True)
 
 
-def _with_default_scenario(words: list[str]) -> list[str]:
-    named = bool(words) and not words[0].startswith("-")
-    return words if named or {"-h", "--help"} & set(words) else ["leader-kills", *words]
+def _with_default_scenario(args: list[str]) -> list[str]:
+    has_scenario = bool(args) and not args[0].startswith("-")
+    return args if has_scenario or {"-h", "--help"} & set(args) else ["leader-kills", *args]
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -257,7 +257,7 @@ def _machines(options: argparse.Namespace) -> tuple[str, Run]:
 
 def _build(clients: tuple[str, ...]) -> None:
     for client in clients:
-        _say(f"building the {client} program")
+        _print_progress(f"building the {client} program")
         try:
             programs.build(client)
         except programs.BuildFailed as error:

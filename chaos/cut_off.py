@@ -64,14 +64,14 @@ async def _cut_and_heal(
     others = [node for node in cluster.members if node != leader]
     outbound = not plan.one_way or number % 2 == 1
     inbound = not plan.one_way or number % 2 == 0
-    what = (
+    description = (
         "cut off" if outbound and inbound else "cut off outbound" if outbound else "cut off inbound"
     )
-    load.fault(what, leader)
+    load.fault(description, leader)
     network.cut_off(leader, others, outwards=outbound, inwards=inbound)
     successor = await cluster.wait_leader(other_than=leader)
     await load.more_sends()
     load.fault("healed", leader)
     network.heal()
     await load.more_sends()
-    return f"{leader} {what}, {successor} took over"
+    return f"{leader} {description}, {successor} took over"

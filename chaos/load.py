@@ -55,9 +55,9 @@ class Load:
 
     async def wait_until(self, condition: Callable[[], bool], *, what: str) -> None:
         """Wait until the recorded events satisfy `condition`, or raise TimeoutError."""
-        with trio.move_on_after(RECOVERY_TIMEOUT_S) as waiting:
+        with trio.move_on_after(RECOVERY_TIMEOUT_S) as timeout:
             await self.recorder.wait_until(condition)
-        if waiting.cancelled_caught:
+        if timeout.cancelled_caught:
             self.say(f"stalled while waiting for {what}")
             raise TimeoutError(f"timed out after {RECOVERY_TIMEOUT_S:g} s waiting for {what}")
 

@@ -23,7 +23,7 @@ from dledger_py.admin import Admin
 from dledger_py.cluster.local import LocalCluster
 
 GAP_MAX_S: Final = 2.0
-POLL_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 
 
 @frozen(kw_only=True)
@@ -90,16 +90,16 @@ async def _replace(cluster: LocalCluster, admin: Admin, load: Load) -> None:
     load.say(f"{node} lost its data directory, was replaced and is a voter again")
 
 
-async def _wait_membership(admin: Admin, node: str, wanted: str) -> None:
-    """Wait until the leader reports the node's membership as `wanted` ("" for a non-member)."""
+async def _wait_membership(admin: Admin, node: str, expected: str) -> None:
+    """Wait until the leader reports the node's membership as `expected` ("" for a non-member)."""
     with trio.move_on_after(RECOVERY_TIMEOUT_S):
         while True:
             states = await admin.raft_status()
             has_leader = any(state.role == "leader" for state in states)
             memberships = {state.node: state.membership for state in states}
-            if has_leader and memberships.get(node, "") == wanted:
+            if has_leader and memberships.get(node, "") == expected:
                 return
-            await trio.sleep(POLL_S)
+            await trio.sleep(POLL_INTERVAL_S)
     raise TimeoutError(
-        f"{node} did not become a {wanted or 'non-member'} within {RECOVERY_TIMEOUT_S:g} s"
+        f"{node} did not become a {expected or 'non-member'} within {RECOVERY_TIMEOUT_S:g} s"
     )

@@ -55,7 +55,9 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
         await cluster.wait_leader()
         async with under_load(cluster, recorder, say) as load:
             await load.more_sends()
-            times = cycle([(s, leads) for s in plan.pauses_s for leads in (True, False)])
+            times = cycle(
+                [(s, pause_leader) for s in plan.pauses_s for pause_leader in (True, False)]
+            )
             for number in range(1, plan.times + 1):
                 summary = await pause(cluster, load, *next(times))
                 say(f"pause {number} of {plan.times}: {summary}")

@@ -22,19 +22,19 @@ from chaos.load import RECOVERY_TIMEOUT_S, Load, Say, under_load
 from chaos.nemesis.members import hand_over, kill, pause, recover
 from chaos.recorder import Recorder
 from chaos.verdict import Checker, Verdict, check_history
-from chaos.workloads.attempts import open_attempts
-from chaos.workloads.order import LONG_STINT_S, STINT_S, Order
+from chaos.workloads.attempts import open_single_attempt_client
+from chaos.workloads.order import LOCK_HOLD_S, LONG_LOCK_HOLD_S, OrderWorkload
 from chaos.workloads.order import QUEUES as ORDER_QUEUES
 from chaos.workloads.pops import QUEUES as POP_QUEUES
-from chaos.workloads.pops import Pops
+from chaos.workloads.pops import PopWorkload
 from chaos.workloads.retries import QUEUES as RETRY_QUEUES
-from chaos.workloads.retries import Retries
+from chaos.workloads.retries import RetryWorkload
 from chaos.workloads.timers import QUEUES as TIMER_QUEUES
-from chaos.workloads.timers import Timers
-from chaos.workloads.topic_reader import Follower
+from chaos.workloads.timers import TimerWorkload
+from chaos.workloads.topic_reader import TopicReader
 from chaos.workloads.transactions import GROUP as TRANSACTION_GROUP
 from chaos.workloads.transactions import QUEUES as TRANSACTION_QUEUES
-from chaos.workloads.transactions import Transactions, enqueue_check
+from chaos.workloads.transactions import TransactionWorkload, enqueue_check
 from dledger_py.admin import Admin
 from dledger_py.client import ClientError, connect
 from dledger_py.cluster.local import LocalCluster
@@ -47,7 +47,7 @@ from dledger_py.remoting.commands.heartbeats import (
 from dledger_py.remoting.wire.frame import Frame
 
 WHO: Final = ("leader", "all", "paused")
-HAND_OVER_EVERY: Final = 3
+KILLS_PER_TRANSFER: Final = 3
 """Before every third kill, leadership is transferred to the member that would otherwise never be
 elected.
 """
@@ -60,9 +60,9 @@ snapshot and partly from the log.
 CHECK_TIMEOUT_MS: Final = 1_000
 CHECK_INTERVAL_MS: Final = 1_000
 CHECKS_MAX: Final = 5
-CONSUMERS_IN_ORDER: Final = 4
-POLL_S: Final = 0.5
-QUIET_S: Final = 2.0
+ORDERED_CONSUMERS: Final = 4
+POLL_INTERVAL_S: Final = 0.5
+QUIET_PERIOD_S: Final = 2.0
 """How long to wait for late events at the end of a run. These are duplicate deliveries, and
 rollbacks of half messages whose sends got no response.
 """
@@ -163,7 +163,9 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
 
 
 async def _inject_faults(cluster: LocalCluster, load: Load, plan: Plan) -> None:
-    pause_kinds = cycle([(seconds, leads) for seconds in PAUSES_S for leads in (True, False)])
+    pause_kinds = cycle(
+        [(seconds, pause_leader) for seconds in PAUSES_S for pause_leader in (True, False)]
+    )
     random = Random()
     for number in range(1, plan.times + 1):
         await trio.sleep(random.uniform(0, plan.between_s))
@@ -172,7 +174,7 @@ async def _inject_faults(cluster: LocalCluster, load: Load, plan: Plan) -> None:
                 f"pause {number} of {plan.times}: {await pause(cluster, load, *next(pause_kinds))}"
             )
             continue
-        if number % HAND_OVER_EVERY == 0:
+        if number % KILLS_PER_TRANSFER == 0:
             await hand_over(cluster, load, number)
         victims = await kill(cluster, load, number, all_members=plan.who == "all")
         await recover(cluster, load, victims)
@@ -186,7 +188,7 @@ def _check(history: History) -> Verdict:
     return check_history(
         history,
         findings=[f"wrongly_checked: {finding}" for finding in wrongly_checked],
-        further=CHECKERS,
+        extra_checkers=CHECKERS,
         figures=[
             module.figures(history) for module in (timers, transactions, order, retries, pops)
         ],
@@ -210,7 +212,7 @@ async def feature_workloads(
     check_sender, checks = trio.open_memory_channel[Frame](10_000)
     async with (
         connect(namesrv) as client,
-        open_attempts(
+        open_single_attempt_client(
             namesrv,
             brokers,
             recorder,
@@ -219,36 +221,36 @@ async def feature_workloads(
         trio.open_nursery() as background,
     ):
         stopped = trio.Event()
-        follower = Follower(client=client, recorder=recorder, topics=TOPICS_TO_READ)
-        transaction_workload = Transactions(attempts=attempts, checks=checks)
-        in_order = Order(attempts=attempts, client=client)
-        retry_workload = Retries(attempts=attempts, client=client)
-        pop_workload = Pops(attempts=attempts)
-        background.start_soon(attempts.beat, transactions.TOPIC, HEARTBEAT)
+        reader = TopicReader(client=client, recorder=recorder, topics=TOPICS_TO_READ)
+        transaction_workload = TransactionWorkload(attempts=attempts, checks=checks)
+        order_workload = OrderWorkload(attempts=attempts, client=client)
+        retry_workload = RetryWorkload(attempts=attempts, client=client)
+        pop_workload = PopWorkload(attempts=attempts)
+        background.start_soon(attempts.send_heartbeats, transactions.TOPIC, HEARTBEAT)
         background.start_soon(transaction_workload.respond_to_checks)
         background.start_soon(retry_workload.consume)
         background.start_soon(pop_workload.consume)
-        background.start_soon(follower.follow)
-        for number in range(CONSUMERS_IN_ORDER):
-            stint_s = STINT_S if number else LONG_STINT_S
-            background.start_soon(in_order.consume, f"owner{number}", number, stint_s)
+        background.start_soon(reader.follow)
+        for number in range(ORDERED_CONSUMERS):
+            hold_s = LOCK_HOLD_S if number else LONG_LOCK_HOLD_S
+            background.start_soon(order_workload.consume, f"owner{number}", number, hold_s)
         async with trio.open_nursery() as producers:
-            producers.start_soon(Timers(attempts=attempts, far=far).run, stopped)
+            producers.start_soon(TimerWorkload(attempts=attempts, far=far).run, stopped)
             producers.start_soon(transaction_workload.produce, stopped)
             producers.start_soon(retry_workload.produce, stopped)
             producers.start_soon(pop_workload.produce, stopped)
-            for key, queue in in_order.places():
-                producers.start_soon(in_order.produce, key, queue, stopped)
+            for key, queue in order_workload.key_assignments():
+                producers.start_soon(order_workload.produce, key, queue, stopped)
             yield
             stopped.set()
-        await _Outstanding(admin=admin, recorder=recorder, say=say).wait()
+        await _PendingWorkWaiter(admin=admin, recorder=recorder, say=say).wait()
         background.cancel_scope.cancel()
     async with connect(namesrv) as client:
-        await Follower(client=client, recorder=recorder, topics=TOPICS_TO_READ).read_all()
+        await TopicReader(client=client, recorder=recorder, topics=TOPICS_TO_READ).read_all()
 
 
 @define(eq=False, kw_only=True)
-class _Outstanding:
+class _PendingWorkWaiter:
     """Waits for pending work to complete. The checkers report anything that is still missing."""
 
     admin: Admin
@@ -256,11 +258,11 @@ class _Outstanding:
     say: Say
 
     async def wait(self) -> None:
-        with trio.move_on_after(RECOVERY_TIMEOUT_S) as waiting:
+        with trio.move_on_after(RECOVERY_TIMEOUT_S) as timeout:
             while await self._has_pending_work():  # noqa: ASYNC110 - state of other processes, without events
-                await trio.sleep(POLL_S)
-            await trio.sleep(QUIET_S)
-        if waiting.cancelled_caught:
+                await trio.sleep(POLL_INTERVAL_S)
+            await trio.sleep(QUIET_PERIOD_S)
+        if timeout.cancelled_caught:
             self.say(f"some work was still pending after {RECOVERY_TIMEOUT_S:g} s")
 
     async def _has_pending_work(self) -> bool:

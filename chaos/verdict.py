@@ -33,18 +33,18 @@ def check_history(
     *,
     gap_max_s: float = float("inf"),
     findings: Sequence[str] = (),
-    further: Sequence[Checker] = (),
+    extra_checkers: Sequence[Checker] = (),
     figures: Sequence[str] = (),
 ) -> Verdict:
     """Run all checkers on a history.
 
-    A scenario can add its own `findings`, `further` checkers, and `figures` for the report.
+    A scenario can add its own `findings`, `extra_checkers` checkers, and `figures` for the report.
     `gap_max_s` is the longest acceptable time without an acknowledged send.
     """
     gaps = write_gaps(history)
     found = [
         f"{checker.__name__}: {finding}"
-        for checker in (*CHECKERS, *further)
+        for checker in (*CHECKERS, *extra_checkers)
         for finding in checker(history)
     ]
     found += [f"stalled: {finding}" for finding in stalled(gaps, at_most_s=gap_max_s)]
@@ -65,10 +65,10 @@ def report(verdict: Verdict) -> str:
         f" {gap.seconds * 1000:6.0f} ms"
         for number, gap in enumerate(verdict.gaps, 1)
     ]
-    for what in dict.fromkeys(gap.what for gap in verdict.gaps):
-        ms = [gap.seconds * 1000 for gap in verdict.gaps if gap.what == what]
+    for description in dict.fromkeys(gap.what for gap in verdict.gaps):
+        ms = [gap.seconds * 1000 for gap in verdict.gaps if gap.what == description]
         lines.append(
-            f"  {what}: {len(ms)} times, median gap {statistics.median(ms):.0f} ms,"
+            f"  {description}: {len(ms)} times, median gap {statistics.median(ms):.0f} ms,"
             f" longest {max(ms):.0f} ms"
         )
     lines.append(
@@ -76,12 +76,12 @@ def report(verdict: Verdict) -> str:
         f" {verdict.duplicates} duplicates stored"
     )
     lines += [f"  {line}" for line in verdict.figures]
-    lines += [f"  FAILED {finding}" for finding in verdict.findings[:FINDINGS_SHOWN]]
+    lines += [f"  FAILED {finding}" for finding in verdict.findings[:PRINTED_FINDINGS_MAX]]
     lines.append("passed: nothing lost, nothing rewound" if verdict.passed else "FAILED")
     return "\n".join(lines)
 
 
-FINDINGS_SHOWN = 50
+PRINTED_FINDINGS_MAX = 50
 """The maximum number of findings to print. One fault often affects hundreds of messages in the same
 way.
 """

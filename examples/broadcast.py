@@ -22,7 +22,7 @@ async def instance(
     address: str,
     name: str,
     run: str,
-    emptied: dict[str, list[str]],
+    cleared_caches: dict[str, list[str]],
     *,
     task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED,
 ) -> None:
@@ -33,23 +33,25 @@ async def instance(
         task_status.started()
         async for change in changes:
             async with change.ack_on_success():
-                emptied[name].append(change.body.decode())
+                cleared_caches[name].append(change.body.decode())
                 print(f"{name} clears its {change.body.decode()} cache")
-            if len(emptied[name]) == 2:
+            if len(cleared_caches[name]) == 2:
                 return
 
 
 async def main(address: str) -> None:
     run = uuid.uuid4().hex[:6]
-    emptied: dict[str, list[str]] = {name: [] for name in INSTANCES}
+    cleared_caches: dict[str, list[str]] = {name: [] for name in INSTANCES}
     async with connect(address) as mq:
         with anyio.fail_after(60):
             async with anyio.create_task_group() as instances:
                 for name in INSTANCES:
-                    await instances.start(instance, address, name, run, emptied)
+                    await instances.start(instance, address, name, run, cleared_caches)
                 for cache in ("prices", "users"):
                     await mq.send(TOPIC, cache.encode(), tag=run)
-    assert all(sorted(found) == ["prices", "users"] for found in emptied.values()), emptied
+    assert all(sorted(caches) == ["prices", "users"] for caches in cleared_caches.values()), (
+        cleared_caches
+    )
     print("done: every instance received both messages")
 
 

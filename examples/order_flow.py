@@ -78,7 +78,7 @@ async def take_payments(mq: Client, run: str) -> None:
                     await mq.send(PAYMENTS, message.body, tag=run, keys=[order], group=order)
 
 
-async def take_from_the_shelf(mq: Client, shop: Shop, run: str) -> None:
+async def deliver_orders(mq: Client, shop: Shop, run: str) -> None:
     async with mq.consumer(f"stock-{run}", {PAYMENTS: run}, from_="first") as payments:
         async for message in payments:
             async with message.ack_on_success(retry_after=1):
@@ -127,7 +127,7 @@ async def main(address: str) -> None:
         anyio.create_task_group() as services,
     ):
         services.start_soon(take_payments, mq, run)
-        services.start_soon(take_from_the_shelf, mq, shop, run)
+        services.start_soon(deliver_orders, mq, shop, run)
         services.start_soon(cancel_unpaid, mq, shop, run)
         await place_orders(mq, shop, run)
         with anyio.fail_after(60):

@@ -26,7 +26,7 @@ EVENTS = ("placed", "paid", "packed", "shipped", "delivered")
 ORDERS = 20
 
 
-class Ledger:
+class OrderHistory:
     """The events of each order, shared by both consumers."""
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class Ledger:
             self.complete.set()
 
 
-async def consume(address: str, group: str, ledger: Ledger, handled: dict[str, int]) -> None:
+async def consume(address: str, group: str, history: OrderHistory, handled: dict[str, int]) -> None:
     name = f"consumer {len(handled) + 1}"
     handled[name] = 0
     async with (
@@ -54,34 +54,34 @@ async def consume(address: str, group: str, ledger: Ledger, handled: dict[str, i
         async for message in messages:
             async with message.ack_on_success(retry_after=0.01):
                 order, event = message.body.decode().split()
-                ledger.add(order, event)
+                history.add(order, event)
                 handled[name] += 1
             await anyio.lowlevel.checkpoint()
 
 
 async def send_all(mq: Client, run: str) -> None:
-    async def events_of(order: str) -> None:
+    async def send_events(order: str) -> None:
         for event in EVENTS:
             await mq.send(TOPIC, f"{order} {event}".encode(), tag=run, group=order)
 
     async with anyio.create_task_group() as tasks:
         for number in range(ORDERS):
-            tasks.start_soon(events_of, f"o-{number}")
+            tasks.start_soon(send_events, f"o-{number}")
 
 
 async def main(address: str) -> None:
     group = f"ordered-{uuid.uuid4().hex[:6]}"
-    ledger, handled = Ledger(), dict[str, int]()
+    history, handled = OrderHistory(), dict[str, int]()
     async with connect(address) as mq, anyio.create_task_group() as tasks:
-        tasks.start_soon(consume, address, group, ledger, handled)
-        tasks.start_soon(consume, address, group, ledger, handled)
+        tasks.start_soon(consume, address, group, history, handled)
+        tasks.start_soon(consume, address, group, history, handled)
         await send_all(mq, group)
         with anyio.fail_after(60):
-            await ledger.complete.wait()
+            await history.complete.wait()
         tasks.cancel_scope.cancel()
-    assert all(tuple(events) == EVENTS for events in ledger.events.values()), ledger.events
+    assert all(tuple(events) == EVENTS for events in history.events.values()), history.events
     print(f"{ORDERS} orders of {len(EVENTS)} events; handled: {handled}")
-    print(f"done: all events were handled in order, despite {ledger.failures} failures")
+    print(f"done: all events were handled in order, despite {history.failures} failures")
 
 
 if __name__ == "__main__":

@@ -31,27 +31,27 @@ async def serve(
                     await request.reply(price.encode())
 
 
-async def ask(mq: Client, group: str, product: str, answers: dict[str, str]) -> None:
+async def request_price(mq: Client, group: str, product: str, replies: dict[str, str]) -> None:
     reply = await mq.request(TOPIC, product.encode(), tag=group, timeout_s=30)
-    answers[product] = reply.body.decode()
-    print(f"{product}: {answers[product]}")
+    replies[product] = reply.body.decode()
+    print(f"{product}: {replies[product]}")
 
 
 async def main(address: str) -> None:
     group = f"prices-{uuid.uuid4().hex[:6]}"
-    answers: dict[str, str] = {}
+    replies: dict[str, str] = {}
     async with connect(address) as mq, anyio.create_task_group() as services:
         await services.start(serve, address, group)
         await services.start(serve, address, group)
         async with anyio.create_task_group() as requests:
             for product in PRICES:
-                requests.start_soon(ask, mq, group, product, answers)
+                requests.start_soon(request_price, mq, group, product, replies)
         try:
             await mq.request(TOPIC, b"moon", tag=group, timeout_s=1)
         except NoReply as error:
             print(f"moon: {error}")
         services.cancel_scope.cancel()
-    assert answers == PRICES, answers
+    assert replies == PRICES, replies
     print("done: each request received the matching reply")
 
 

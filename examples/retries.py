@@ -31,7 +31,7 @@ def pay(message: Message) -> None:
 async def main(address: str) -> None:
     group = f"cashier-{uuid.uuid4().hex[:6]}"
     paid: list[str] = []
-    tries = 0
+    attempts = 0
     async with connect(address) as mq:
         for provider in ("card", "bank", "broken"):
             await mq.send(TOPIC, provider.encode(), tag=group)
@@ -41,22 +41,25 @@ async def main(address: str) -> None:
             consumer = mq.consumer(group, subscription, from_="first", max_reconsume_times=2)
             async with consumer as messages:
                 async for message in messages:
-                    tries += 1
+                    attempts += 1
                     provider, attempt = message.body.decode(), message.delivery_attempt
                     print(f"{provider}: attempt {attempt}")
                     async with message.ack_on_success(retry_after=1):
                         pay(message)
                         paid.append(provider)
-                    if tries == 6:  # The payments take one, two and three attempts.
+                    if attempts == 6:  # The payments take one, two and three attempts.
                         break
 
             async with mq.consumer(
                 f"audit-{group}", f"%DLQ%{group}", from_="first"
             ) as dead_letters:
-                letter = await anext(dead_letters)
-                letter.ack()
-    print(f"dead letter: {letter.body.decode()} from {letter.topic}, id {letter.message_id}")
-    assert (sorted(paid), letter.body) == (["bank", "card"], b"broken"), (paid, letter)
+                dead_letter = await anext(dead_letters)
+                dead_letter.ack()
+    print(
+        f"dead letter: {dead_letter.body.decode()} from {dead_letter.topic}, id "
+        f"{dead_letter.message_id}"
+    )
+    assert (sorted(paid), dead_letter.body) == (["bank", "card"], b"broken"), (paid, dead_letter)
     print("done: two payments succeeded, and the third became a dead letter")
 
 

@@ -20,20 +20,22 @@ SALES = [("eu", 250), ("us", 900), ("eu", 20), ("uk", 101), ("eu", 100)]
 
 async def main(address: str) -> None:
     run = uuid.uuid4().hex[:6]
-    wanted = Sql(f"run = '{run}' AND region IN ('eu', 'uk') AND amount > 100")
+    large_orders = Sql(f"run = '{run}' AND region IN ('eu', 'uk') AND amount > 100")
     async with connect(address) as mq:
         for region, amount in SALES:
             properties = {"region": region, "amount": str(amount), "run": run}
             await mq.send(TOPIC, f"{amount} from {region}".encode(), properties=properties)
 
-        found = []
+        received = []
         with anyio.fail_after(60):
-            async with mq.consumer(f"large-{run}", {TOPIC: wanted}, from_="first") as messages:
+            async with mq.consumer(
+                f"large-{run}", {TOPIC: large_orders}, from_="first"
+            ) as messages:
                 async for message in messages:
                     message.ack()
-                    found.append(message.body.decode())
-                    print(f"large order: {found[-1]}")
-                    if len(found) == 2:
+                    received.append(message.body.decode())
+                    print(f"large order: {received[-1]}")
+                    if len(received) == 2:
                         break
 
             try:
@@ -41,7 +43,7 @@ async def main(address: str) -> None:
                     await anext(messages)
             except ConsumerFailed as error:
                 print(f"an invalid filter is rejected: {error}")
-    assert sorted(found) == ["101 from uk", "250 from eu"], found
+    assert sorted(received) == ["101 from uk", "250 from eu"], received
     print("done: the broker delivered only the two matching sales out of five")
 
 

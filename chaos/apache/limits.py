@@ -29,13 +29,13 @@ ALLOWANCES: Final[Mapping[Fault, Limit]] = {
 open, so clients may wait until it resumes.
 """
 
-ROUTE_REFRESH_S: Final = 30.0
+ROUTE_REFRESH_INTERVAL_S: Final = 30.0
 """Every client refreshes its routes from the name server at this interval."""
 
-HEARTBEAT_S: Final = 30.0
+HEARTBEAT_INTERVAL_S: Final = 30.0
 """Every client sends heartbeats at this interval."""
 
-REBALANCE_S: Final = 20.0
+REBALANCE_INTERVAL_S: Final = 20.0
 """An ordered consumer renews its queue locks at this interval. The locks may expire during a long
 pause.
 """
@@ -45,11 +45,11 @@ PULL_TIMEOUT_S: Final = 30.0
 """How long a client waits for the response to a pull on a broken connection, unless it fails fast.
 """
 
-RELOCK_S: Final = 1.0
+RELOCK_DELAY_S: Final = 1.0
 """The time that an ordered consumer needs to lock its queues again after its pulls are restarted.
 """
 
-OFFSET_COMMIT_S: Final = 5.0
+OFFSET_COMMIT_INTERVAL_S: Final = 5.0
 """The interval between offset commits. A disconnected consumer reconnects at its next commit."""
 
 
@@ -67,23 +67,23 @@ class Behaviour:
     """How long the producer may wait after a reconnect before it sends a heartbeat. Until then, the
     new broker cannot deliver reply messages to the producer.
     """
-    repeats_sends: bool = True
-    repeats_ordered_sends: bool = True
+    retries_sends: bool = True
+    retries_ordered_sends: bool = True
     """Whether the client retries an ordered send on the same broker group after its connection
     breaks.
     """
 
 
-_JAVA: Final = Behaviour(pull_retry_s=1.0, fails_fast=True, repeats_ordered_sends=False)
+_JAVA: Final = Behaviour(pull_retry_s=1.0, fails_fast=True, retries_ordered_sends=False)
 _GO: Final = Behaviour(pull_retry_s=3.0, fails_fast=False, restarts_pulls=True)
 BEHAVIOURS: Final[Mapping[str, Behaviour]] = {
     "java": _JAVA,
     "java55": _JAVA,
-    "java49": evolve(_JAVA, announce_s=HEARTBEAT_S),
+    "java49": evolve(_JAVA, announce_s=HEARTBEAT_INTERVAL_S),
     "go": _GO,
     "go213": _GO,
     "node": Behaviour(
-        pull_retry_s=3.0, fails_fast=True, repeats_sends=False, repeats_ordered_sends=False
+        pull_retry_s=3.0, fails_fast=True, retries_sends=False, retries_ordered_sends=False
     ),
     "python": Behaviour(pull_retry_s=0.0, fails_fast=False),
 }
@@ -109,15 +109,15 @@ def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> 
         send_s += SEND_TIMEOUT_S
     if not behaviour.fails_fast and not (drained and behaviour.pull_retry_s):
         restarted = behaviour.restarts_pulls and setup.stable_address
-        consumer_s += OFFSET_COMMIT_S if restarted else PULL_TIMEOUT_S
+        consumer_s += OFFSET_COMMIT_INTERVAL_S if restarted else PULL_TIMEOUT_S
         if restarted and ordered:
-            consumer_s += RELOCK_S
+            consumer_s += RELOCK_DELAY_S
     if not setup.stable_address:
-        consumer_s = max(consumer_s, ROUTE_REFRESH_S + behaviour.pull_retry_s)
+        consumer_s = max(consumer_s, ROUTE_REFRESH_INTERVAL_S + behaviour.pull_retry_s)
         if ordered:
-            consumer_s += REBALANCE_S
+            consumer_s += REBALANCE_INTERVAL_S
         if ordered or not (setup.groups > 1 or setup.write_only_names):
-            send_s = ROUTE_REFRESH_S
+            send_s = ROUTE_REFRESH_INTERVAL_S
     return Limit(
         send_s=send_s + allowance.send_s,
         consumer_s=consumer_s + allowance.consumer_s,
@@ -132,5 +132,5 @@ def _failed_sends(behaviour: Behaviour, fault: Fault, ordered: bool) -> int | No
     """
     if fault == "pause":
         return None
-    repeats = behaviour.repeats_ordered_sends if ordered else behaviour.repeats_sends
-    return 0 if repeats or fault == "stop" else 1
+    retries = behaviour.retries_ordered_sends if ordered else behaviour.retries_sends
+    return 0 if retries or fault == "stop" else 1

@@ -45,7 +45,7 @@ START_ATTEMPTS: Final = 4
 """On a busy machine, the first request of a cold JVM can time out before the client has started."""
 
 START_TIMEOUT_S: Final = 90.0
-POLL_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 UNLIMITED: Final = 10**6
 """The message count and the deadline (in seconds) passed to the programs. Neither is reached,
 because the load stops the programs first.
@@ -74,8 +74,8 @@ class Load:
         deadline = trio.current_time() + RECOVERY_TIMEOUT_S
         for stream, count in zip(self.streams, counts, strict=True):
             if not await _wait_delivered(stream, count, deadline) and not stream.errors:
-                what = "sends" if len(stream.acknowledged) < count else "deliveries"
-                stream.errors.append(f"{what} did not resume")
+                operation = "sends" if len(stream.acknowledged) < count else "deliveries"
+                stream.errors.append(f"{operation} did not resume")
         return not any(stream.errors for stream in self.streams)
 
 
@@ -211,5 +211,5 @@ async def _wait_delivered(stream: Stream, count: int, deadline: float) -> bool:
     while sum(key in stream.delivered for key in islice(stream.acknowledged, count)) < count:
         if stream.errors or trio.current_time() > deadline:
             return False
-        await trio.sleep(POLL_S)
+        await trio.sleep(POLL_INTERVAL_S)
     return True

@@ -82,7 +82,7 @@ def _build_python() -> None:
 
 def call(command: Sequence[str], folder: Path) -> None:
     try:
-        done = subprocess.run(
+        completed = subprocess.run(
             command,
             cwd=folder,
             timeout=BUILD_TIMEOUT_S,
@@ -93,9 +93,9 @@ def call(command: Sequence[str], folder: Path) -> None:
         )
     except subprocess.TimeoutExpired as error:
         raise BuildFailed(f"{' '.join(command)}: timed out after {BUILD_TIMEOUT_S} s") from error
-    if done.returncode != 0:
-        tail = "\n".join(f"  {line}" for line in done.stdout.splitlines()[-20:])
-        raise BuildFailed(f"{' '.join(command)}: exit code {done.returncode}\n{tail}")
+    if completed.returncode != 0:
+        tail = "\n".join(f"  {line}" for line in completed.stdout.splitlines()[-20:])
+        raise BuildFailed(f"{' '.join(command)}: exit code {completed.returncode}\n{tail}")
 
 
 def _java_command(folder: Path, jars: Path = BUILD / "java" / "lib") -> Sequence[str]:

@@ -34,30 +34,30 @@ class Report:
 def check_load(load: Load, limit_of: Callable[[Stream], Limit]) -> Report:
     """Check the results of a finished load and return the report."""
     faults_s = [at_s for at_s, _description in load.faults]
-    found = [
+    all_findings = [
         finding
         for stream in load.streams
         for finding in findings(stream, faults_s, limit_of(stream))
     ]
-    measured = [(stream, effects(stream, faults_s)) for stream in load.streams if faults_s]
+    measurements = [(stream, effects(stream, faults_s)) for stream in load.streams if faults_s]
     lines = [_row(COLUMNS), "|---" + "|---:" * (len(COLUMNS) - 1) + "|"]
-    lines += [_row(_cells(stream, stream_effects)) for stream, stream_effects in measured]
+    lines += [_row(_cells(stream, stream_effects)) for stream, stream_effects in measurements]
     lines += ["", "Each fault, as send pause/consumer pause in seconds:"]
-    for stream, stream_effects in measured:
+    for stream, stream_effects in measurements:
         pauses = (
             f"{effect.send_pause_s:.2f}/{effect.consumer_pause_s:.2f}" for effect in stream_effects
         )
         lines.append(f"  {stream.name:15} {' '.join(pauses)}")
-    for stream, _effects in measured:
+    for stream, _effects in measurements:
         errors = Counter(
             text[:ERROR_CHARACTERS] for at_s, text in stream.failed if at_s >= faults_s[0]
         )
         lines += [
             f"  {stream.name}, most frequent error: {text!r}" for text, _ in errors.most_common(1)
         ]
-    lines += [f"FAILED {finding}" for finding in found]
-    lines.append("FAILED" if found else "passed: no loss, no reordering, no limit exceeded")
-    return Report(text="\n".join(lines), findings=tuple(found))
+    lines += [f"FAILED {finding}" for finding in all_findings]
+    lines.append("FAILED" if all_findings else "passed: no loss, no reordering, no limit exceeded")
+    return Report(text="\n".join(lines), findings=tuple(all_findings))
 
 
 def _cells(stream: Stream, stream_effects: Sequence[Effect]) -> list[object]:
@@ -68,9 +68,9 @@ def _cells(stream: Stream, stream_effects: Sequence[Effect]) -> list[object]:
         len(stream.acknowledged),
         sum(effect.failed_sends for effect in stream_effects),
         *(
-            f"{pick(pauses):.2f} s"
+            f"{aggregate(pauses):.2f} s"
             for pauses in (sends, deliveries)
-            for pick in (statistics.median, max)
+            for aggregate in (statistics.median, max)
         ),
         len(stream.undelivered),
         stream.duplicated,

@@ -25,7 +25,7 @@ from chaos.checkers.history import (
 )
 
 QueueKey = tuple[str, int]  # broker, queue id
-Place = tuple[str, int, int]  # broker, queue id, offset
+Location = tuple[str, int, int]  # broker, queue id, offset
 
 
 def lost(history: History) -> tuple[str, ...]:
@@ -40,7 +40,7 @@ def lost(history: History) -> tuple[str, ...]:
 
 def displaced(history: History) -> tuple[str, ...]:
     """Check that all observers saw the same message at each position."""
-    seen: dict[Place, str] = {}
+    seen: dict[Location, str] = {}
     found = []
     for event in history.events:
         if isinstance(event, Acknowledged | Received | Stored):

@@ -29,46 +29,48 @@ def value_of(key: str, number: int) -> str:
 def owned_twice(history: History) -> tuple[str, ...]:
     """Check that a queue is acquired only after its previous owner has released it."""
     owners: dict[QueueKey, str] = {}
-    wrong = []
+    findings = []
     for event in history.events:
         if isinstance(event, QueueTaken):
             queue = (event.broker, event.queue_id)
             other = owners.get(queue)
             if other is not None and other != event.owner:
-                wrong.append(f"{event.owner} acquired {_name(queue)} while {other} owned it")
+                findings.append(f"{event.owner} acquired {_name(queue)} while {other} owned it")
             owners[queue] = event.owner
         elif isinstance(event, QueueLeft) and owners.get((event.broker, event.queue_id)) == (
             event.owner
         ):
             del owners[event.broker, event.queue_id]
-    return tuple(wrong)
+    return tuple(findings)
 
 
 def left_out(history: History) -> tuple[str, ...]:
     """Check that no owner skips an offset."""
     next_offsets: dict[QueueKey, int] = defaultdict(int)
-    wrong = []
+    findings = []
     for event in history.of(Consumed):
         queue = (event.broker, event.queue_id)
         if event.offset > next_offsets[queue]:
-            wrong.append(
+            findings.append(
                 f"{event.owner} handled offset {event.offset} of {_name(queue)}, but the next "
                 f"offset was {next_offsets[queue]}"
             )
         next_offsets[queue] = max(next_offsets[queue], event.offset + 1)
-    return tuple(wrong)
+    return tuple(findings)
 
 
 def keys_reordered(history: History) -> tuple[str, ...]:
     """Check that each key's messages are handled in order and without gaps, ignoring repeats."""
     last: dict[str, int] = {}
-    wrong = []
+    findings = []
     for event in history.of(Consumed):
         before = last.setdefault(event.key, -1)
         if event.number > before + 1:
-            wrong.append(f"{value_of(event.key, event.number)} was handled after number {before}")
+            findings.append(
+                f"{value_of(event.key, event.number)} was handled after number {before}"
+            )
         last[event.key] = max(before, event.number)
-    return tuple(wrong)
+    return tuple(findings)
 
 
 def stored_reordered(history: History) -> tuple[str, ...]:
@@ -79,14 +81,14 @@ def stored_reordered(history: History) -> tuple[str, ...]:
         if found.topic == TOPIC
     }
     last: dict[str, int] = {}
-    wrong = []
+    findings = []
     for _position, value in sorted(values.items()):
         key, _, number = value.rpartition("-")
         before = last.setdefault(key, -1)
         if int(number) > before + 1:
-            wrong.append(f"{value} is stored after number {before}")
+            findings.append(f"{value} is stored after number {before}")
         last[key] = max(before, int(number))
-    return tuple(wrong)
+    return tuple(findings)
 
 
 def numbers_repeated(history: History) -> tuple[str, ...]:
@@ -103,8 +105,8 @@ def unhandled(history: History) -> tuple[str, ...]:
     handled = {value_of(event.key, event.number) for event in history.of(Consumed)}
     return tuple(
         f"{value} was acknowledged but never handled"
-        for value, tried in outcomes(history, TOPIC).items()
-        if Outcome.DONE in tried and value not in handled
+        for value, attempts in outcomes(history, TOPIC).items()
+        if Outcome.DONE in attempts and value not in handled
     )
 
 

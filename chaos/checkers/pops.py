@@ -38,8 +38,8 @@ def pops_lost(history: History) -> tuple[str, ...]:
     return tuple(
         f"{value} was sent but "
         + (f"not acknowledged after its pop at {last[value]}" if value in last else "never popped")
-        for value, tried in outcomes(history, TOPIC).items()
-        if Outcome.DONE in tried and (value, last.get(value)) not in completed
+        for value, attempts in outcomes(history, TOPIC).items()
+        if Outcome.DONE in attempts and (value, last.get(value)) not in completed
     )
 
 
@@ -84,7 +84,7 @@ def pops_idle(history: History) -> tuple[str, ...]:
         "message was acknowledged": bool(_acknowledged(history)),
         "message was redelivered": any(popped.times for popped in history.of(Popped)),
     }
-    return tuple(f"no {what}" for what, occurred in kinds.items() if not occurred)
+    return tuple(f"no {description}" for description, occurred in kinds.items() if not occurred)
 
 
 def figures(history: History) -> str:

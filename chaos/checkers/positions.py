@@ -9,16 +9,16 @@ from collections.abc import Iterable, Mapping
 
 from chaos.checkers.history import Found, History, Outcome, Tried
 
-Place = tuple[str, str, int, int]  # topic, broker, queue id, offset
+Location = tuple[str, str, int, int]  # topic, broker, queue id, offset
 
 
 def copies(history: History, topics: Iterable[str]) -> Mapping[str, list[Found]]:
     """Return the copies of each value in these topics. An unknown value has an empty list."""
-    wanted = set(topics)
-    positions: dict[Place, Found] = {}
+    topic_set = set(topics)
+    positions: dict[Location, Found] = {}
     for found in history.of(Found):
-        if found.topic in wanted:
-            positions.setdefault(_place(found), found)
+        if found.topic in topic_set:
+            positions.setdefault(_location(found), found)
     by_value: dict[str, list[Found]] = defaultdict(list)
     for found in positions.values():
         by_value[found.value].append(found)
@@ -36,13 +36,13 @@ def outcomes(history: History, topic: str) -> Mapping[str, list[Outcome]]:
 
 def moved(history: History) -> tuple[str, ...]:
     """Check that every message read during the run is still at its position at the end."""
-    last = {_place(found): found.value for found in history.of(Found) if found.at_end}
-    earlier = {_place(found): found.value for found in history.of(Found) if not found.at_end}
+    last = {_location(found): found.value for found in history.of(Found) if found.at_end}
+    earlier = {_location(found): found.value for found in history.of(Found) if not found.at_end}
     return tuple(
-        f"{_where(place)} contained {value}, but at the end it contains "
-        f"{last.get(place, 'nothing')}"
-        for place, value in earlier.items()
-        if last.get(place) != value
+        f"{_describe_location(location)} contained {value}, but at the end it contains "
+        f"{last.get(location, 'nothing')}"
+        for location, value in earlier.items()
+        if last.get(location) != value
     )
 
 
@@ -72,12 +72,12 @@ def unexpected_messages(history: History) -> tuple[str, ...]:
     )
 
 
-def _place(found: Found) -> Place:
+def _location(found: Found) -> Location:
     return found.topic, found.broker, found.queue_id, found.offset
 
 
-def _where(place: Place) -> str:
-    topic, broker, queue_id, offset = place
+def _describe_location(location: Location) -> str:
+    topic, broker, queue_id, offset = location
     return f"queue {queue_id} of {topic} {broker} offset {offset}"
 
 

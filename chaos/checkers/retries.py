@@ -25,11 +25,12 @@ Step = tuple[str, int, bool]
 
 def retries_lost(history: History) -> tuple[str, ...]:
     """Check that every acknowledged send-back put a copy in the retry or dead-letter topic."""
-    found = _found(history)
+    found = _copies_by_step(history)
     return tuple(
-        f"{_step(step)} {done} times, but is stored {len(found.get(step, ()))} times"
-        for step, tried in _send_backs(history).items()
-        if len(found.get(step, ())) < (done := tried.count(Outcome.DONE))
+        f"{_describe_step(step)} {acknowledged_count} times, but is stored "
+        f"{len(found.get(step, ()))} times"
+        for step, attempts in _send_backs(history).items()
+        if len(found.get(step, ())) < (acknowledged_count := attempts.count(Outcome.DONE))
     )
 
 
@@ -37,21 +38,22 @@ def retries_repeated(history: History) -> tuple[str, ...]:
     """Check that no send-back attempt created more than one copy of a message."""
     send_backs = _send_backs(history)
     return tuple(
-        f"{_step(step)} at most {most} times, but is stored {len(positions)} times"
-        for step, positions in _found(history).items()
-        if len(positions) > (most := _possible(send_backs.get(step, [])))
+        f"{_describe_step(step)} at most {count_max} times, but is stored {len(positions)} times"
+        for step, positions in _copies_by_step(history).items()
+        if len(positions) > (count_max := _count_not_refused(send_backs.get(step, [])))
     )
 
 
 def retries_early(history: History) -> tuple[str, ...]:
     """Check that no message is redelivered before its retry delay has passed."""
     earliest: dict[Step, int] = {}
-    for back in history.of(SentBack):
-        step = _step_of(back)
-        earliest[step] = min(back.earliest_ms, earliest.get(step, back.earliest_ms))
+    for send_back in history.of(SentBack):
+        step = _step_of(send_back)
+        earliest[step] = min(send_back.earliest_ms, earliest.get(step, send_back.earliest_ms))
     return tuple(
-        f"{_step(step)}, and was redelivered {earliest[step] - found.stored_ms} ms too early"
-        for step, positions in _found(history).items()
+        f"{_describe_step(step)}, and was redelivered {earliest[step] - found.stored_ms} ms "
+        "too early"
+        for step, positions in _copies_by_step(history).items()
         for found in positions
         if step in earliest and found.stored_ms < earliest[step]
     )
@@ -62,14 +64,16 @@ def originals_lost(history: History) -> tuple[str, ...]:
     found = copies(history, [TOPIC])
     return tuple(
         f"{value} was acknowledged and is stored {len(found.get(value, ()))} times"
-        for value, tried in outcomes(history, TOPIC).items()
-        if not tried.count(Outcome.DONE) <= len(found.get(value, ())) <= _possible(tried)
+        for value, attempts in outcomes(history, TOPIC).items()
+        if not attempts.count(Outcome.DONE)
+        <= len(found.get(value, ()))
+        <= _count_not_refused(attempts)
     )
 
 
 def retries_idle(history: History) -> tuple[str, ...]:
     """Check that the run included redeliveries, repeated redeliveries and dead letters."""
-    steps = _found(history)
+    steps = _copies_by_step(history)
     kinds = {
         "message was redelivered": any(not dead for _, _, dead in steps),
         "message was redelivered twice": any(times >= 2 and not dead for _, times, dead in steps),
@@ -78,12 +82,12 @@ def retries_idle(history: History) -> tuple[str, ...]:
         ),
         "message exceeded its retry limit": any(times > 1 and dead for _, times, dead in steps),
     }
-    return tuple(f"no {what}" for what, occurred in kinds.items() if not occurred)
+    return tuple(f"no {description}" for description, occurred in kinds.items() if not occurred)
 
 
 def figures(history: History) -> str:
     """Return a summary line for the report."""
-    unknown = sum(1 for back in history.of(SentBack) if back.outcome is Outcome.UNKNOWN)
+    unknown = sum(1 for send_back in history.of(SentBack) if send_back.outcome is Outcome.UNKNOWN)
     redelivered, dead = (
         sum(len(positions) for positions in copies(history, [topic]).values())
         for topic in (RETRY_TOPIC, DEAD_TOPIC)
@@ -96,12 +100,12 @@ def figures(history: History) -> str:
 
 def _send_backs(history: History) -> Mapping[Step, list[Outcome]]:
     steps: dict[Step, list[Outcome]] = defaultdict(list)
-    for back in history.of(SentBack):
-        steps[_step_of(back)].append(back.outcome)
+    for send_back in history.of(SentBack):
+        steps[_step_of(send_back)].append(send_back.outcome)
     return steps
 
 
-def _found(history: History) -> Mapping[Step, list[Found]]:
+def _copies_by_step(history: History) -> Mapping[Step, list[Found]]:
     steps: dict[Step, list[Found]] = defaultdict(list)
     for positions in copies(history, [RETRY_TOPIC, DEAD_TOPIC]).values():
         for found in positions:
@@ -109,15 +113,15 @@ def _found(history: History) -> Mapping[Step, list[Found]]:
     return steps
 
 
-def _possible(tried: list[Outcome]) -> int:
-    return sum(1 for outcome in tried if outcome is not Outcome.REFUSED)
+def _count_not_refused(attempts: list[Outcome]) -> int:
+    return sum(1 for outcome in attempts if outcome is not Outcome.REFUSED)
 
 
-def _step_of(back: SentBack) -> Step:
-    return back.value, back.times + 1, back.dead
+def _step_of(send_back: SentBack) -> Step:
+    return send_back.value, send_back.times + 1, send_back.dead
 
 
-def _step(step: Step) -> str:
+def _describe_step(step: Step) -> str:
     value, times, dead = step
     return f"{value} was {'dead-lettered' if dead else 'sent back'} with retry count {times}"
 

@@ -132,21 +132,21 @@ class Limit:
             ("deliveries", consumer_pause_s, self.consumer_s),
         ]
         return [
-            f"{what} paused for {pause_s:.2f} s, and the limit is {limit_s:g} s"
-            for what, pause_s, limit_s in pauses
+            f"{operation} paused for {pause_s:.2f} s, and the limit is {limit_s:g} s"
+            for operation, pause_s, limit_s in pauses
             if pause_s > limit_s
         ]
 
 
 def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[str]:
     """Return the findings that fail a run: errors, loss, reordering, pauses and failed sends."""
-    found = list(stream.errors)
+    problems = list(stream.errors)
     if not stream.acknowledged:
-        found.append("no send was acknowledged")
+        problems.append("no send was acknowledged")
     if lost := stream.undelivered:
-        found.append(f"{len(lost)} acknowledged messages were not delivered, first {lost[0]}")
+        problems.append(f"{len(lost)} acknowledged messages were not delivered, first {lost[0]}")
     if late := stream.out_of_order:
-        found.append(f"{len(late)} messages were delivered out of order, first {late[0]}")
+        problems.append(f"{len(late)} messages were delivered out of order, first {late[0]}")
     for number, effect in enumerate(effects(stream, faults_s), 1):
         exceeded = limit.exceeded(
             send_pause_s=effect.send_pause_s, consumer_pause_s=effect.consumer_pause_s
@@ -155,5 +155,5 @@ def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[st
             exceeded.append(
                 f"{effect.failed_sends} sends failed, and the limit is {limit.failed_sends}"
             )
-        found += [f"fault {number}: {finding}" for finding in exceeded]
-    return [f"{stream.name}: {finding}" for finding in found]
+        problems += [f"fault {number}: {finding}" for finding in exceeded]
+    return [f"{stream.name}: {finding}" for finding in problems]

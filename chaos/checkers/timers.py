@@ -16,9 +16,9 @@ from chaos.checkers.history import Found, History, Outcome, Recalled, Timed, Tri
 from chaos.checkers.positions import copies, outcomes
 
 TOPIC: Final = "ChaosTimers"
-APART_MS: Final = 50
+ORDER_RESOLUTION_MS: Final = 50
 """Messages whose delivery times are at least this far apart are delivered in order."""
-AHEAD_MS: Final = 10_000
+ORDERED_DELAY_MAX_MS: Final = 10_000
 """The order is only guaranteed for delays up to this length. A message with a longer delay is moved
 within the timer wheel before it is due, which can make it late.
 """
@@ -30,8 +30,8 @@ def timers_lost(history: History) -> tuple[str, ...]:
     recalls = _recalls(history)
     return tuple(
         f"{value} was acknowledged but never delivered"
-        for value, tried in outcomes(history, TOPIC).items()
-        if Outcome.DONE in tried
+        for value, attempts in outcomes(history, TOPIC).items()
+        if Outcome.DONE in attempts
         and value not in found
         and all(outcome is Outcome.REFUSED for outcome in recalls.get(value, ()))
     )
@@ -72,24 +72,24 @@ def timers_reordered(history: History) -> tuple[str, ...]:
 
     Messages with the same delay level must appear in the order in which they were acknowledged.
     Messages with individual delivery times must appear in the order of those times, provided that
-    the times are `APART_MS` apart and the delays were at most `AHEAD_MS`.
+    the times are `ORDER_RESOLUTION_MS` apart and the delays were at most `ORDERED_DELAY_MAX_MS`.
 
     Only messages that were acknowledged before they were due are checked, because a message that is
     sent late is also delivered late.
     """
     acknowledged_ms = {
-        tried.value: tried.at_ms
-        for tried in history.of(Tried)
-        if tried.topic == TOPIC and tried.outcome is Outcome.DONE
+        attempts.value: attempts.at_ms
+        for attempts in history.of(Tried)
+        if attempts.topic == TOPIC and attempts.outcome is Outcome.DONE
     }
     found = copies(history, [TOPIC])
     by_level: dict[tuple[str, int, int], list[Timed]] = defaultdict(list)
     for timed in history.of(Timed):
-        ahead_ms = timed.earliest_ms - acknowledged_ms.get(timed.value, timed.earliest_ms)
-        exact = timed.exact and ahead_ms <= AHEAD_MS
-        if ahead_ms > 0 and timed.value in found and (timed.level or exact):
+        delay_ms = timed.earliest_ms - acknowledged_ms.get(timed.value, timed.earliest_ms)
+        exact = timed.exact and delay_ms <= ORDERED_DELAY_MAX_MS
+        if delay_ms > 0 and timed.value in found and (timed.level or exact):
             by_level[timed.broker, timed.queue_id, timed.level].append(timed)
-    wrong = []
+    findings = []
     for same_level in by_level.values():
         if not same_level[0].level:
             same_level.sort(key=lambda timed: timed.earliest_ms)
@@ -99,15 +99,15 @@ def timers_reordered(history: History) -> tuple[str, ...]:
             earlier = [
                 other
                 for other in before
-                if timed.level or timed.earliest_ms - other.earliest_ms >= APART_MS
+                if timed.level or timed.earliest_ms - other.earliest_ms >= ORDER_RESOLUTION_MS
             ]
             before.append(timed)
             last = max(earlier, key=lambda other: found[other.value][0].offset, default=None)
             if last is not None and found[last.value][0].offset > offset:
-                wrong.append(
+                findings.append(
                     f"{timed.value} was delivered before {last.value}, which was due first"
                 )
-    return tuple(wrong)
+    return tuple(findings)
 
 
 def timers_idle(history: History) -> tuple[str, ...]:
@@ -120,13 +120,13 @@ def timers_idle(history: History) -> tuple[str, ...]:
         "message with a delivery time was delivered": any(not t.level for t in delivered),
         "recall was acknowledged": recalled,
     }
-    return tuple(f"no {what}" for what, occurred in kinds.items() if not occurred)
+    return tuple(f"no {description}" for description, occurred in kinds.items() if not occurred)
 
 
 def figures(history: History) -> str:
     """Return a summary line for the report."""
     found = copies(history, [TOPIC])
-    late = [
+    lateness_ms = [
         found[timed.value][0].stored_ms - timed.earliest_ms
         for timed in history.of(Timed)
         if timed.value in found
@@ -134,7 +134,8 @@ def figures(history: History) -> str:
     recalls = _recalls(history)
     recalled = sum(1 for outcome in recalls.values() if Outcome.DONE in outcome)
     return (
-        f"delayed: {len(late)} delivered, at most {max(late, default=0)} ms late; {recalled} of "
+        f"delayed: {len(lateness_ms)} delivered, at most {max(lateness_ms, default=0)} ms "
+        f"late; {recalled} of "
         f"{len(recalls)} recalls were in time"
     )
 

@@ -30,7 +30,7 @@ def committed_missing(history: History) -> tuple[str, ...]:
 def committed_twice(history: History) -> tuple[str, ...]:
     """Check that a half message results in at most one message, either committed or expired."""
     return tuple(
-        f"{value} is stored {len(positions)} times: {_where(positions)}"
+        f"{value} is stored {len(positions)} times: {_describe_locations(positions)}"
         for value, positions in copies(history, [TOPIC, EXPIRED_TOPIC]).items()
         if len(positions) > 1
     )
@@ -74,8 +74,8 @@ def unresolved(history: History) -> tuple[str, ...]:
     rolled_back = _decisions(history, commit=False, acknowledged=False)
     return tuple(
         f"the half message {value} was acknowledged but was neither committed nor expired"
-        for value, tried in outcomes(history, TOPIC).items()
-        if Outcome.DONE in tried and value not in found and value not in rolled_back
+        for value, attempts in outcomes(history, TOPIC).items()
+        if Outcome.DONE in attempts and value not in found and value not in rolled_back
     )
 
 
@@ -86,13 +86,13 @@ def checks_repeated(history: History) -> tuple[str, ...]:
     between those two steps.
     """
     seen: set[tuple[str, int]] = set()
-    wrong = []
+    findings = []
     for check in history.of(Checked):
         key = (check.value, check.number)
         if check.number < 1 or key in seen:
-            wrong.append(f"check {check.number} of {check.value} was received twice")
+            findings.append(f"check {check.number} of {check.value} was received twice")
         seen.add(key)
-    return tuple(wrong)
+    return tuple(findings)
 
 
 def wrongly_checked(history: History, *, timeout_ms: int, checks_max: int) -> tuple[str, ...]:
@@ -118,7 +118,7 @@ def transactions_idle(history: History) -> tuple[str, ...]:
         "commit was sent in response to a check": (True, True),
         "rollback was sent in response to a check": (False, True),
     }
-    return tuple(f"no {what}" for what, kind in kinds.items() if kind not in done)
+    return tuple(f"no {description}" for description, kind in kinds.items() if kind not in done)
 
 
 def figures(history: History) -> str:
@@ -152,7 +152,7 @@ def _decisions(
     return by_value
 
 
-def _where(positions: list[Found]) -> str:
+def _describe_locations(positions: list[Found]) -> str:
     return ", ".join(f"{found.topic} queue {found.queue_id} {found.offset}" for found in positions)
 
 

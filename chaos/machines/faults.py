@@ -12,11 +12,11 @@ from chaos.machines.network import Machine
 from dledger_py.admin import Admin
 
 HEALTHY_TIMEOUT_S: Final = 90.0
-POLL_S: Final = 0.25
-RESTART_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.25
+RESTART_DELAY_S: Final = 0.1
 """systemd's default `RestartSec`, which applies to HAProxy and keepalived."""
 
-OUTAGE_S: Final = 4.0
+OUTAGE_MIN_S: Final = 4.0
 """The minimum duration of a fault, which is long enough for every health check to detect it."""
 
 
@@ -50,23 +50,23 @@ class Site:
                     f"the machines did not become healthy: {len(holders)} have the virtual address,"
                     f" and the findings are {[finding.text for finding in health.findings]}"
                 )
-            await trio.sleep(POLL_S)
+            await trio.sleep(POLL_INTERVAL_S)
 
-    async def choose(self, *, leads: bool | None, holds: bool | None) -> Machine:
+    async def choose(self, *, is_leader: bool | None, has_address: bool | None) -> Machine:
         """Return a machine with the given roles. None means that a role does not matter.
 
-        `leads` selects whether the machine runs the leader, and `holds` whether it has the virtual
-        address. Leadership is transferred if no machine has the required combination.
+        `is_leader` selects whether the machine runs the leader, and `has_address` whether it has
+        the virtual address. Leadership is transferred if no machine has the required combination.
         """
         leader, holder = await self.wait_healthy()
-        if leads is None or holds is None:
-            return leader if leads else holder
+        if is_leader is None or has_address is None:
+            return leader if is_leader else holder
         others = [machine for machine in self.machines if machine is not holder]
-        candidates = [holder] if leads == holds else others
+        candidates = [holder] if is_leader == has_address else others
         if leader not in candidates:
             await Admin(DIRECT_NAMESRV).transfer_leader(candidates[0].node)
             leader, holder = await self.wait_healthy()
-        return leader if leads else holder
+        return leader if is_leader else holder
 
 
 async def _outage(
@@ -80,40 +80,40 @@ async def _outage(
     The clients must recover before the repair, and the repair must not move the virtual address.
     """
     await cause()
-    await trio.sleep(OUTAGE_S)
+    await trio.sleep(OUTAGE_MIN_S)
     await load.wait_recovered()
     holders = await site.holders()
     await repair()
-    await trio.sleep(OUTAGE_S)
+    await trio.sleep(OUTAGE_MIN_S)
     _leader, holder = await site.wait_healthy()
     if [holder] != holders:
         nodes = [machine.node for machine in holders]
         raise AssertionError(f"the repair moved the virtual address from {nodes} to {holder.node}")
 
 
-def _killed(service: str) -> "Action":
+def _kill_action(service: str) -> "Action":
     return lambda site, load, machine: _outage(
         site, load, lambda: machine.kill(service), lambda: machine.start(service)
     )
 
 
-def _stopped(service: str) -> "Action":
+def _stop_action(service: str) -> "Action":
     return lambda site, load, machine: _outage(
         site, load, lambda: machine.stop(service), lambda: machine.start(service)
     )
 
 
-def _crashed(service: str) -> "Action":
+def _crash_action(service: str) -> "Action":
     async def crash(_site: Site, _load: Load, machine: Machine) -> None:
         await machine.kill(service)
-        await trio.sleep(RESTART_S)
+        await trio.sleep(RESTART_DELAY_S)
         await machine.start(service)
-        await trio.sleep(OUTAGE_S)
+        await trio.sleep(OUTAGE_MIN_S)
 
     return crash
 
 
-async def _silent(site: Site, load: Load, machine: Machine) -> None:
+async def _disconnect(site: Site, load: Load, machine: Machine) -> None:
     await _outage(site, load, machine.disconnect, machine.connect)
 
 
@@ -132,73 +132,79 @@ Action = Callable[[Site, Load, Machine], Awaitable[None]]
 class Fault:
     """An action, and the roles that its target machine must have.
 
-    `leads` specifies whether the machine runs the leader, and `holds` whether it has the virtual
-    address.
+    `is_leader` specifies whether the machine runs the leader, and `has_address` whether it has the
+    virtual address.
     """
 
     description: str
     action: Action
-    goal: Literal["stop", "kill", "silent"]
-    leads: bool | None = None
-    holds: bool | None = None
+    limit_kind: Literal["stop", "kill", "silent"]
+    is_leader: bool | None = None
+    has_address: bool | None = None
 
 
 FAULTS: Final[Mapping[str, Fault]] = {
     "kill": Fault(
-        description="the leader is killed", action=_killed("broker"), goal="kill", leads=True
+        description="the leader is killed",
+        action=_kill_action("broker"),
+        limit_kind="kill",
+        is_leader=True,
     ),
     "stop": Fault(
-        description="the leader is stopped", action=_stopped("broker"), goal="stop", leads=True
+        description="the leader is stopped",
+        action=_stop_action("broker"),
+        limit_kind="stop",
+        is_leader=True,
     ),
     "upgrade": Fault(
         description="all name servers and brokers are restarted in turn",
         action=_upgrade,
-        goal="stop",
-        leads=True,
+        limit_kind="stop",
+        is_leader=True,
     ),
     "silent-leader": Fault(
         description="the leader's machine goes silent while another has the virtual address",
-        action=_silent,
-        goal="silent",
-        leads=True,
-        holds=False,
+        action=_disconnect,
+        limit_kind="silent",
+        is_leader=True,
+        has_address=False,
     ),
     "silent-holder": Fault(
         description="a follower's machine goes silent while it has the virtual address",
-        action=_silent,
-        goal="silent",
-        leads=False,
-        holds=True,
+        action=_disconnect,
+        limit_kind="silent",
+        is_leader=False,
+        has_address=True,
     ),
     "silent-both": Fault(
         description="the leader's machine goes silent while it has the virtual address",
-        action=_silent,
-        goal="silent",
-        leads=True,
-        holds=True,
+        action=_disconnect,
+        limit_kind="silent",
+        is_leader=True,
+        has_address=True,
     ),
     "haproxy-crash": Fault(
         description="HAProxy is killed and restarted",
-        action=_crashed("haproxy"),
-        goal="silent",
-        holds=True,
+        action=_crash_action("haproxy"),
+        limit_kind="silent",
+        has_address=True,
     ),
     "haproxy-kill": Fault(
         description="HAProxy is killed and stays down",
-        action=_killed("haproxy"),
-        goal="silent",
-        holds=True,
+        action=_kill_action("haproxy"),
+        limit_kind="silent",
+        has_address=True,
     ),
     "keepalived-crash": Fault(
         description="keepalived is killed and restarted",
-        action=_crashed("keepalived"),
-        goal="silent",
-        holds=True,
+        action=_crash_action("keepalived"),
+        limit_kind="silent",
+        has_address=True,
     ),
     "keepalived-stop": Fault(
         description="keepalived is stopped",
-        action=_stopped("keepalived"),
-        goal="silent",
-        holds=True,
+        action=_stop_action("keepalived"),
+        limit_kind="silent",
+        has_address=True,
     ),
 }

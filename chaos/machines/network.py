@@ -23,11 +23,11 @@ from chaos.machines.guide import ADDRESSES, VIRTUAL_ADDRESS, write_configuration
 
 CLIENT_ADDRESS: Final = "10.0.0.100"
 BRIDGE: Final = "switch"
-ISOLATED: Final = "CHAOS_ISOLATED"
+ISOLATED_VARIABLE: Final = "CHAOS_ISOLATED"
 PROGRAMS: Final = ("haproxy", "keepalived", "nft", "curl", "ip", "unshare", "nsenter")
 SERVICES: Final = ("namesrv", "broker", "haproxy", "keepalived")
 
-_PREPARE: Final = """
+_PREPARE_SCRIPT: Final = """
 mount -t tmpfs tmpfs /run
 mkdir /run/haproxy
 mount --bind etc/haproxy /etc/haproxy
@@ -49,7 +49,7 @@ def check_host() -> None:
 
 
 def is_isolated() -> bool:
-    return ISOLATED in os.environ
+    return ISOLATED_VARIABLE in os.environ
 
 
 def isolate() -> NoReturn:
@@ -58,7 +58,7 @@ def isolate() -> NoReturn:
     # The shell reaps orphaned processes. This is needed because keepalived does not restart while
     # its killed child process is still a zombie.
     init = ["sh", "-c", '"$@"; exit', "init"]
-    os.execvpe("unshare", [*unshare, *init, *sys.orig_argv], os.environ | {ISOLATED: "1"})
+    os.execvpe("unshare", [*unshare, *init, *sys.orig_argv], os.environ | {ISOLATED_VARIABLE: "1"})
 
 
 @define(eq=False, kw_only=True)
@@ -142,9 +142,11 @@ class Machine:
     def _inside(self, command: Sequence[str]) -> list[str]:
         return ["nsenter", "--net", "--mount", f"--target={self._namespaces.pid}", *command]
 
-    async def _ip(self, words: str) -> str:
-        done = await trio.run_process(self._inside(["ip", *words.split()]), capture_stdout=True)
-        return done.stdout.decode()
+    async def _ip(self, arguments: str) -> str:
+        completed = await trio.run_process(
+            self._inside(["ip", *arguments.split()]), capture_stdout=True
+        )
+        return completed.stdout.decode()
 
 
 @asynccontextmanager
@@ -167,7 +169,9 @@ async def open_machines(directory: Path) -> AsyncIterator[list[Machine]]:
 async def _create(node: str, folder: Path) -> Machine:
     write_configuration(node, folder / "etc")
     namespaces = await trio.lowlevel.open_process(
-        ["unshare", "--net", "--mount", "sh", "-ec", _PREPARE], cwd=folder, stdout=subprocess.PIPE
+        ["unshare", "--net", "--mount", "sh", "-ec", _PREPARE_SCRIPT],
+        cwd=folder,
+        stdout=subprocess.PIPE,
     )
     assert namespaces.stdout is not None
     if not await namespaces.stdout.receive_some():
@@ -175,5 +179,5 @@ async def _create(node: str, folder: Path) -> Machine:
     return Machine(node=node, folder=folder, namespaces=namespaces)
 
 
-async def _ip(words: str) -> None:
-    await trio.run_process(["ip", *words.split()])
+async def _ip(arguments: str) -> None:
+    await trio.run_process(["ip", *arguments.split()])

@@ -16,10 +16,10 @@ from chaos.machines.faults import FAULTS, Fault, Site
 from chaos.machines.guide import NAMESRV, STABLE_PORT, VIRTUAL_ADDRESS
 from chaos.machines.network import open_machines
 
-SILENCE_S: Final = 5.0
+DETECTION_MAX_S: Final = 5.0
 """The longest acceptable send pause after a failure that can only be detected by a timeout."""
 
-SHARING_S: Final = 0.5
+PEER_SYNC_DELAY_S: Final = 0.5
 """How long to wait for HAProxy to report a new connection to its peers."""
 
 
@@ -51,12 +51,14 @@ async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Rep
         await site.wait_healthy()
         async with open_load(NAMESRV, plan.clients, directory / "clients") as load:
             for number in range(1, plan.times + 1):
-                machine = await site.choose(leads=fault.leads, holds=fault.holds)
+                machine = await site.choose(
+                    is_leader=fault.is_leader, has_address=fault.has_address
+                )
                 if not await load.wait_recovered():
                     break
                 say(f"{fault.description}, {number} of {plan.times}: {machine.node}")
                 async with trio.open_nursery() as nursery:
-                    if fault.holds:
+                    if fault.has_address:
                         await nursery.start(_time_idle_connection, idle_s)
                     load.fault(fault.description)
                     await fault.action(site, load, machine)
@@ -64,8 +66,8 @@ async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Rep
             await load.wait_recovered()
     report = check_load(load, lambda stream: _limit(stream, fault))
     failed = []
-    if any(seconds >= SILENCE_S for seconds in idle_s):
-        failed.append(f"an idle connection was not reset within {SILENCE_S:g} s")
+    if any(seconds >= DETECTION_MAX_S for seconds in idle_s):
+        failed.append(f"an idle connection was not reset within {DETECTION_MAX_S:g} s")
     *lines, verdict = report.text.splitlines()
     lines += [f"  an idle connection outlived the fault by {seconds:.2f} s" for seconds in idle_s]
     lines += [*(f"FAILED {finding}" for finding in failed), "FAILED" if failed else verdict]
@@ -79,16 +81,16 @@ async def _time_idle_connection(idle_s: list[float], task_status: trio.TaskStatu
     this case, because its consumers always have a pull request that the kernel retransmits.
     """
     async with await trio.open_tcp_stream(VIRTUAL_ADDRESS, STABLE_PORT) as stream:
-        await trio.sleep(SHARING_S)
+        await trio.sleep(PEER_SYNC_DELAY_S)
         task_status.started()
         start_s = trio.current_time()
-        with trio.move_on_after(SILENCE_S), suppress(trio.BrokenResourceError):
+        with trio.move_on_after(DETECTION_MAX_S), suppress(trio.BrokenResourceError):
             await stream.receive_some()
         idle_s.append(trio.current_time() - start_s)
 
 
 def _limit(stream: Stream, fault: Fault) -> Limit:
-    if fault.goal != "silent":
-        return limit(stream.client, fault.goal, Setup(), ordered=stream.ordered)
+    if fault.limit_kind != "silent":
+        return limit(stream.client, fault.limit_kind, Setup(), ordered=stream.ordered)
     after_kill = limit(stream.client, "kill", Setup(), ordered=stream.ordered)
-    return Limit(send_s=SILENCE_S, consumer_s=after_kill.consumer_s + SILENCE_S)
+    return Limit(send_s=DETECTION_MAX_S, consumer_s=after_kill.consumer_s + DETECTION_MAX_S)

@@ -15,7 +15,7 @@ from typing import Final
 
 from attrs import frozen
 
-BALLAST: Final = "ballast"
+BALLAST_FILE: Final = "ballast"
 BLOCK_BYTES: Final = 4096  # One page, which is the file system's allocation unit.
 
 HINT: Final = (
@@ -40,23 +40,23 @@ class SmallDisk:
 
     def leave(self, free_bytes: int) -> None:
         """Allocate space until at most `free_bytes` are free."""
-        with (self.directory / BALLAST).open("ab") as ballast:
-            wanted = self.free_bytes - free_bytes
-            if wanted > 0:
+        with (self.directory / BALLAST_FILE).open("ab") as ballast:
+            excess_bytes = self.free_bytes - free_bytes
+            if excess_bytes > 0:
                 # This can fail because other processes also allocate space. `fill` takes the rest.
                 with suppress(OSError):
-                    os.posix_fallocate(ballast.fileno(), ballast.tell(), wanted)
+                    os.posix_fallocate(ballast.fileno(), ballast.tell(), excess_bytes)
 
     def fill(self) -> None:
         """Allocate all free space."""
         self.leave(0)
-        with (self.directory / BALLAST).open("ab", buffering=0) as ballast, suppress(OSError):
+        with (self.directory / BALLAST_FILE).open("ab", buffering=0) as ballast, suppress(OSError):
             while True:
                 ballast.write(bytes(BLOCK_BYTES))
 
     def relieve(self) -> None:
         """Free the space that `leave` and `fill` allocated."""
-        (self.directory / BALLAST).unlink(missing_ok=True)
+        (self.directory / BALLAST_FILE).unlink(missing_ok=True)
 
 
 @contextmanager
@@ -83,10 +83,10 @@ def _mounted(directory: Path, size_bytes: int) -> Iterator[SmallDisk]:
         _run("umount", str(directory))
 
 
-def _run(*words: str) -> None:
+def _run(*arguments: str) -> None:
     try:
-        done = subprocess.run(words, capture_output=True, text=True, check=False)
+        completed = subprocess.run(arguments, capture_output=True, text=True, check=False)
     except FileNotFoundError as error:
-        raise CannotMount(f"the {words[0]} command was not found: {HINT}") from error
-    if done.returncode != 0:
-        raise CannotMount(f"{' '.join(words)}: {done.stderr.strip()}; {HINT}")
+        raise CannotMount(f"the {arguments[0]} command was not found: {HINT}") from error
+    if completed.returncode != 0:
+        raise CannotMount(f"{' '.join(arguments)}: {completed.stderr.strip()}; {HINT}")

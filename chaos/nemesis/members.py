@@ -47,21 +47,23 @@ async def recover(cluster: LocalCluster, load: Load, killed: tuple[str, ...]) ->
     """Wait for any survivors to take over, restart the killed nodes, and wait for more sends."""
     if len(killed) < len(cluster.members):
         await load.more_sends()
-    async with trio.open_nursery() as starting:
+    async with trio.open_nursery() as nursery:
         for node in killed:
-            starting.start_soon(cluster.start, node)
+            nursery.start_soon(cluster.start, node)
     await load.more_sends()
 
 
-async def pause(cluster: LocalCluster, load: Load, seconds: float, leads: bool) -> str:
+async def pause(cluster: LocalCluster, load: Load, seconds: float, pause_leader: bool) -> str:
     """Pause the first broker group's leader or a follower with SIGSTOP, and return a summary."""
     leader = await cluster.wait_leader()
-    node = leader if leads else next(member for member in cluster.members if member != leader)
-    what = "leader" if leads else "follower"
-    load.fault(f"paused {seconds:g} s as {what}", node)
+    node = (
+        leader if pause_leader else next(member for member in cluster.members if member != leader)
+    )
+    description = "leader" if pause_leader else "follower"
+    load.fault(f"paused {seconds:g} s as {description}", node)
     cluster.pause(node)
     await trio.sleep(seconds)
-    load.fault(f"resumed as {what}", node)
+    load.fault(f"resumed as {description}", node)
     cluster.resume(node)
     await load.more_sends()
-    return f"{node} ({what}) for {seconds:g} s; the leader is {await cluster.wait_leader()}"
+    return f"{node} ({description}) for {seconds:g} s; the leader is {await cluster.wait_leader()}"

@@ -31,8 +31,8 @@ from attrs import define, field
 
 CHUNK_BYTES: Final = 64 * 1024
 # The buffer limit per connection and direction. It adds 4 MiB to the socket buffers.
-HELD_CHUNKS_MAX: Final = 64
-RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER enabled with a zero timeout.
+BUFFERED_CHUNKS_MAX: Final = 64
+LINGER_RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER enabled with a zero timeout.
 
 
 @define(eq=False)
@@ -72,9 +72,9 @@ class Network:
     """All links and the connections that use them."""
 
     _nursery: trio.Nursery
-    _ways: dict[tuple[str, str], Link] = field(factory=dict)
+    _links: dict[tuple[str, str], Link] = field(factory=dict)
     _listeners: dict[tuple[str, str, str], trio.SocketListener] = field(factory=dict)
-    _carried: dict[trio.CancelScope, frozenset[str]] = field(factory=dict)
+    _connections: dict[trio.CancelScope, frozenset[str]] = field(factory=dict)
 
     def dialled(self, dialler: str, owner: str, address: str) -> str:
         """Return the proxy address that `dialler` must use to reach member `owner` at `address`."""
@@ -87,7 +87,7 @@ class Network:
 
     def link(self, sender: str, receiver: str) -> Link:
         """Return the link from `sender` to `receiver`."""
-        return self._ways.setdefault((sender, receiver), Link())
+        return self._links.setdefault((sender, receiver), Link())
 
     def cut_off(
         self, node: str, others: Iterable[str], *, outwards: bool = True, inwards: bool = True
@@ -101,14 +101,14 @@ class Network:
 
     def heal(self) -> None:
         """Open every link, and remove its delay and bandwidth limit."""
-        for link in self._ways.values():
+        for link in self._links.values():
             link.delay_s = 0.0
             link.bytes_per_s = math.inf
             link.open()
 
     def break_connections(self, node: str) -> None:
         """Reset a member's connections to other members. The member can reconnect immediately."""
-        for scope, ends in self._carried.items():
+        for scope, ends in self._connections.items():
             if node in ends:
                 scope.cancel()
 
@@ -127,7 +127,7 @@ class Network:
     ) -> None:
         host, _, port = address.rpartition(":")
         with trio.CancelScope() as scope:
-            self._carried[scope] = frozenset((dialler, owner))
+            self._connections[scope] = frozenset((dialler, owner))
             try:
                 async with client:
                     await self.link(dialler, owner).wait_arrival(trio.current_time(), 0)
@@ -136,7 +136,7 @@ class Network:
             except OSError:
                 pass  # No process listens on that port, so the dialler sees its connection close.
             finally:
-                del self._carried[scope]
+                del self._connections[scope]
 
     async def _forward_both_directions(
         self,
@@ -153,7 +153,7 @@ class Network:
         finally:
             if scope.cancel_called:
                 for stream in (client, server):
-                    stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+                    stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_RESET)
 
 
 @asynccontextmanager
@@ -165,10 +165,13 @@ async def open_network() -> AsyncIterator[Network]:
 
 
 async def _pump(
-    source: trio.SocketStream, sink: trio.SocketStream, link: Link, broken: trio.CancelScope
+    source: trio.SocketStream,
+    sink: trio.SocketStream,
+    link: Link,
+    connection_scope: trio.CancelScope,
 ) -> None:
     """Forward data in one direction until end of file. A reset of either socket resets both."""
-    send, receive = trio.open_memory_channel[tuple[float, bytes]](HELD_CHUNKS_MAX)
+    send, receive = trio.open_memory_channel[tuple[float, bytes]](BUFFERED_CHUNKS_MAX)
 
     async def read() -> None:
         async with send:
@@ -192,7 +195,7 @@ async def _pump(
             nursery.start_soon(read)
             nursery.start_soon(deliver)
     except* trio.BrokenResourceError:
-        broken.cancel()
+        connection_scope.cancel()
 
 
 def _listener(host: str) -> trio.SocketListener:

@@ -10,7 +10,7 @@ from itertools import product
 from chaos.sim.campaign import Totals, results
 from chaos.sim.profiles import PROFILES
 
-REPORT_RUNS = 500
+RUNS_PER_REPORT = 500
 """The number of runs between progress reports."""
 
 
@@ -40,7 +40,7 @@ def main() -> int:
                 f"{options.seconds:g} s): {result.violation}"
             )
             return 1
-        if totals.runs % REPORT_RUNS == 0:
+        if totals.runs % RUNS_PER_REPORT == 0:
             print(totals.describe(), flush=True)
     print(totals.describe())
     return 0

@@ -15,7 +15,7 @@ Setting = tuple[str, int]
 class Totals:
     """The accumulated statistics of many runs."""
 
-    began: float = field(factory=time.monotonic)
+    start_s: float = field(factory=time.monotonic)
     runs: int = 0
     simulated_s: float = 0.0
     events: int = 0
@@ -50,12 +50,12 @@ class Totals:
         """Return a summary, including the last run's checksum for verifying that it is
         reproducible.
         """
-        took = time.monotonic() - self.began
+        elapsed_s = time.monotonic() - self.start_s
         faults = ", ".join(f"{times} {kind}" for kind, times in sorted(self.faults.items()))
         return (
             f"{self.runs} runs passed: {self.simulated_s / 3600:.2f} simulated hours in "
-            f"{took:.1f} s ({self.simulated_s / took:.0f} times real time, "
-            f"{self.simulated_s / took / 60:.2f} hours per minute)\n  {self.events} events, "
+            f"{elapsed_s:.1f} s ({self.simulated_s / elapsed_s:.0f} times real time, "
+            f"{self.simulated_s / elapsed_s / 60:.2f} hours per minute)\n  {self.events} events, "
             f"{self.elections} elections, {self.committed} entries, {self.reads} reads, "
             f"{self.transfers} transfers, {self.changes} changes, {self.drops} trims, "
             f"{self.installs} copies\n  faults: {faults or 'none'}\n  last trace {self.trace:08x}"

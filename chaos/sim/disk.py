@@ -29,28 +29,28 @@ class State:
 
 
 @frozen(kw_only=True)
-class Copy:
+class LogCopy:
     """The data that is transferred to a member that has fallen behind.
 
     It contains the part of the log that is known to be committed, and the matching state.
     """
 
-    past: tuple[Term, ...]
+    trimmed_terms: tuple[Term, ...]
     entries: tuple[Entry, ...]
     configuration: tuple[Index, Configuration]
     state: State
 
     @property
     def first_index(self) -> Index:
-        return len(self.past) + 1
+        return len(self.trimmed_terms) + 1
 
     @property
     def previous_term(self) -> Term:
-        return self.past[-1] if self.past else 0
+        return self.trimmed_terms[-1] if self.trimmed_terms else 0
 
     @property
     def last_index(self) -> Index:
-        return len(self.past) + len(self.entries)
+        return len(self.trimmed_terms) + len(self.entries)
 
     @property
     def last_term(self) -> Term:
@@ -60,13 +60,13 @@ class Copy:
 class SimDisk:
     """One member's disk, which survives the member's restarts."""
 
-    def __init__(self, founders: tuple[NodeId, ...]) -> None:
+    def __init__(self, initial_members: tuple[NodeId, ...]) -> None:
         self.term: Term = 0
         self.vote: NodeId | None = None
         self.commit: Index = 0
         self.log: list[Entry] = []
-        self.past: list[Term] = []
-        self.configuration: tuple[Index, Configuration] = (0, Configuration(voters=founders))
+        self.trimmed_terms: list[Term] = []
+        self.configuration: tuple[Index, Configuration] = (0, Configuration(voters=initial_members))
         """The last configuration before the start of the log, with its index."""
         self.state = State(index=0, state=0)
         self.queue: deque[Persist] = deque()
@@ -74,11 +74,11 @@ class SimDisk:
 
     @property
     def first_index(self) -> Index:
-        return len(self.past) + 1
+        return len(self.trimmed_terms) + 1
 
     @property
     def last_index(self) -> Index:
-        return len(self.past) + len(self.log)
+        return len(self.trimmed_terms) + len(self.log)
 
     @property
     def committed(self) -> Index:
@@ -118,7 +118,7 @@ class SimDisk:
     def log_view(self) -> LogView:
         """Return the log as a core would see it after recovery."""
         runs: list[tuple[Index, Term]] = []
-        configurations = [self.configuration] if self.past else []
+        configurations = [self.configuration] if self.trimmed_terms else []
         for entry in self.log:
             if not runs or runs[-1][1] != entry.term:
                 runs.append((entry.index, entry.term))
@@ -128,7 +128,7 @@ class SimDisk:
             first_index=self.first_index,
             last_index=self.last_index,
             terms=runs,
-            previous_term=self.past[-1] if self.past else 0,
+            previous_term=self.trimmed_terms[-1] if self.trimmed_terms else 0,
             configurations=configurations,
         )
 
@@ -149,10 +149,10 @@ class SimDisk:
 
     def has(self, index: Index, term: Term) -> bool:
         """Check whether the entry at `index` has this term and is durable or already trimmed."""
-        past = self.past
-        if index <= len(past):
-            return index == 0 or past[index - 1] == term
-        return index <= self.last_index and self.log[index - len(past) - 1].term == term
+        trimmed_terms = self.trimmed_terms
+        if index <= len(trimmed_terms):
+            return index == 0 or trimmed_terms[index - 1] == term
+        return index <= self.last_index and self.log[index - len(trimmed_terms) - 1].term == term
 
     def trim_before(self, first_index: Index, state: State) -> None:
         """Store `state` durably, and trim the entries before `first_index`."""
@@ -160,25 +160,25 @@ class SimDisk:
         for entry in self.log[:count]:
             if entry.kind == Kind.CONFIG:
                 self.configuration = (entry.index, decode(entry.payload))
-            self.past.append(entry.term)
+            self.trimmed_terms.append(entry.term)
         del self.log[:count]
         self.state = state
 
-    def copy(self, state: State) -> Copy:
+    def copy(self, state: State) -> LogCopy:
         """Return a copy of the log up to `state`, which must be committed."""
-        return Copy(
-            past=tuple(self.past),
-            entries=tuple(self.log[: state.index - len(self.past)]),
+        return LogCopy(
+            trimmed_terms=tuple(self.trimmed_terms),
+            entries=tuple(self.log[: state.index - len(self.trimmed_terms)]),
             configuration=self.configuration,
             state=state,
         )
 
-    def install(self, copy: Copy) -> None:
+    def install(self, copy: LogCopy) -> None:
         """Replace the log with the copy, preserving the term and the vote."""
         hard = HardState(term=self.term, vote=self.vote)
         hard = hard_state_with(hard, copy.state.index, copy.last_term)
         self.term, self.vote, self.commit = hard.term, hard.vote, hard.commit
-        self.past = list(copy.past)
+        self.trimmed_terms = list(copy.trimmed_terms)
         self.log = list(copy.entries)
         self.configuration = copy.configuration
         self.state = copy.state

@@ -31,7 +31,7 @@ match indexes.
 from collections.abc import Mapping
 from zlib import crc32
 
-from chaos.sim.disk import Copy
+from chaos.sim.disk import LogCopy
 from chaos.sim.node import Node
 from dledger_py.raft.membership import Configuration, decode
 from dledger_py.raft.roles import Leader
@@ -76,7 +76,7 @@ missing entries. In a message storm, by contrast, each message causes further me
 """
 
 
-NOTICES_MAX = 200
+TOO_FAR_BEHIND_MAX = 200
 """The maximum number of `TooFarBehind` messages from a leader to a follower per simulated second.
 
 The limit allows one message per heartbeat (40 if clocks run fast) and a few more for reads. It is
@@ -124,16 +124,16 @@ class Checker:
         self._require(covered, "I16", node, f"has a gap between {state} and the start of its log")
         self._require(state.state == self.states[state.index], "I14", node, f"starts with {state}")
 
-    def check_drop(self, node: Node, first_index: Index) -> None:
+    def check_trim(self, node: Node, first_index: Index) -> None:
         """Check a member that trims the entries before `first_index`."""
         committed = first_index - 1 <= min(node.commit, node.disk.last_index)
         self._require(committed, "I16", node, f"trims the entries before {first_index}")
         self._require(first_index - 1 <= node.applied, "I16", node, "trims unapplied entries")
 
-    def check_install(self, node: Node, copy: Copy) -> None:
+    def check_install(self, node: Node, copy: LogCopy) -> None:
         """Check a member whose log is being replaced with a copy of another member's log."""
         up_to = copy.state.index
-        terms = [*copy.past, *(entry.term for entry in copy.entries)]
+        terms = [*copy.trimmed_terms, *(entry.term for entry in copy.entries)]
         known = [entry.term for entry in self.committed[:up_to]]
         self._require(
             terms[:up_to] == known, "I16", node, f"receives an incorrect copy up to {up_to}"
@@ -195,12 +195,14 @@ class Checker:
             # Within one step, a leader may send a message and then learn that it has been removed.
             led = self._leaders.get(term) == (node.name, node.incarnation)
             leaving = led and node.name not in node.configurations[-1][1].voters
-            leads = type(node.core.role) is Leader
-            self._require(leads or leaving, "I1", node, "{}", message)
+            is_leader = type(node.core.role) is Leader
+            self._require(is_leader or leaving, "I1", node, "{}", message)
             if type(message) is TooFarBehind:
                 notices = self._notices.get((node.name, send.to), 0) + 1
                 self._notices[node.name, send.to] = notices
-                self._require(notices <= NOTICES_MAX, "I17", node, "sends {} too often", message)
+                self._require(
+                    notices <= TOO_FAR_BEHIND_MAX, "I17", node, "sends {} too often", message
+                )
 
     def check_sends(self, now_us: int, sends: int) -> None:
         """Count the messages that were just sent, and check the message rate."""
@@ -291,7 +293,7 @@ class Checker:
             self._require(term == core.term, "I12", node, f"{commit} is of term {term}")
             nodes = self._nodes.values()
             holders = [member.name for member in nodes if member.disk.has(commit, term)]
-            has_quorum = can_decide(node.configurations[-1][1], holders)
+            has_quorum = is_quorum(node.configurations[-1][1], holders)
             self._require(has_quorum, "I11", node, f"{commit} is durable only on {holders}")
 
     def _check_leader(self, node: Node) -> None:
@@ -306,13 +308,13 @@ class Checker:
             for name in self._nodes
             if name == node.name or self._votes.get((name, core.term)) == node.name
         ]
-        has_quorum = can_decide(node.configurations[-1][1], votes)
+        has_quorum = is_quorum(node.configurations[-1][1], votes)
         self._require(has_quorum, "I15", node, f"was elected with the votes of only {votes}")
         log = node.log
         for index, entry in enumerate(self.committed, 1):
             if self.committed_in[index - 1] < core.term:
-                has = index <= len(log) and log[index - 1].term == entry.term
-                self._require(has, "I8", node, "is missing the committed entry {}", entry)
+                has_entry = index <= len(log) and log[index - 1].term == entry.term
+                self._require(has_entry, "I8", node, "is missing the committed entry {}", entry)
 
     def _check_configuration(self, node: Node, entry: Entry) -> None:
         """Check a configuration entry that a leader appends, before the entry is recorded."""
@@ -349,22 +351,24 @@ class Checker:
                         correct, "I13", node, f"has a wrong match index {match} for {name}"
                     )
 
-    def _require(self, holds: bool, invariant: str, node: Node, what: str, *about: object) -> None:
-        """Raise Violation unless `holds` is true.
+    def _require(
+        self, condition: bool, invariant: str, node: Node, detail: str, *format_args: object
+    ) -> None:
+        """Raise Violation unless `condition` is true.
 
-        The message `what` is formatted with `about` only on failure, because almost all checks
+        `detail` is formatted with `format_args` only on failure, because almost all checks
         pass.
         """
-        if not holds:
-            what = what.format(*about) if about else what
+        if not condition:
+            detail = detail.format(*format_args) if format_args else detail
             core = node.core
             raise Violation(
                 f"{invariant}: {node.name} ({core.role.name}, term {core.term},"
-                f" commit {core.commit}, log {core.log.last_index}): {what}"
+                f" commit {core.commit}, log {core.log.last_index}): {detail}"
             )
 
 
-def can_decide(configuration: Configuration, names: list[NodeId]) -> bool:
+def is_quorum(configuration: Configuration, names: list[NodeId]) -> bool:
     """Check whether `names` form a majority, in both voter sets if the configuration is joint.
 
     This function is independent of the core, so it also verifies the core's quorum calculation.

@@ -32,17 +32,17 @@ class Nemesis:
         self._retention = retention
         self._random = Random(f"{world.seed}/nemesis")
         world.on_elected = self._crash_new_leader
-        self._plan(world.knobs.crash_rate, self._crash_any)
-        self._plan(world.knobs.partition_rate, self._partition)
-        self._plan(world.knobs.unelectable_rate, self._disable_disk)
-        self._plan(world.knobs.unreachable / 10, self._false_alarm)
-        self._plan(world.knobs.transfer_rate, self._hand_over)
-        self._plan(world.knobs.change_rate, self._change_members)
-        self._plan(world.knobs.retention_rate, self._retain)
-        self._plan(world.knobs.stall_rate, self._stall)
-        self._plan(world.knobs.ambush_rate, self._ambush)
+        self._schedule(world.knobs.crash_rate, self._crash_any)
+        self._schedule(world.knobs.partition_rate, self._partition)
+        self._schedule(world.knobs.unelectable_rate, self._disable_disk)
+        self._schedule(world.knobs.unreachable / 10, self._report_false_failure)
+        self._schedule(world.knobs.transfer_rate, self._hand_over)
+        self._schedule(world.knobs.change_rate, self._change_members)
+        self._schedule(world.knobs.retention_rate, self._trigger_retention)
+        self._schedule(world.knobs.stall_rate, self._stall)
+        self._schedule(world.knobs.election_isolation_rate, self._isolate_during_election)
 
-    def _plan(self, rate: float, inject: Callable[[], None]) -> None:
+    def _schedule(self, rate: float, inject: Callable[[], None]) -> None:
         if rate:
             delay = int(self._random.expovariate(rate) * 1_000_000)
             self._world.at(delay, self._inject, rate, inject)
@@ -50,7 +50,7 @@ class Nemesis:
     def _inject(self, rate: float, inject: Callable[[], None]) -> None:
         if self._world.now < self._world.knobs.faulty_us:
             inject()
-            self._plan(rate, inject)
+            self._schedule(rate, inject)
 
     def _crash_any(self) -> None:
         self._crash(self._random.choice(list(self._world.nodes.values())))
@@ -70,8 +70,8 @@ class Nemesis:
         """With some probability, crash a new leader after a few round trips."""
         world = self._world
         if self._random.random() < world.knobs.leader_kill_chance:
-            trip = 2 * world.knobs.delay_us + world.knobs.sync_us
-            delay = int(trip * self._random.uniform(0.2, 4))
+            round_trip_us = 2 * world.knobs.delay_us + world.knobs.sync_us
+            delay = int(round_trip_us * self._random.uniform(0.2, 4))
             world.at(delay, self._crash_incarnation, node, node.incarnation)
 
     def _crash_incarnation(self, node: Node, incarnation: int) -> None:
@@ -92,8 +92,8 @@ class Nemesis:
         shape = self._random.randrange(4)
         # Isolate a leader, so that the others elect a new one without its knowledge.
         if shape == 3:
-            leading = [name for name in names if type(world.nodes[name].core.role) is Leader]
-            names = [*leading[:1], *(name for name in names if name not in leading[:1])]
+            leader_names = [name for name in names if type(world.nodes[name].core.role) is Leader]
+            names = [*leader_names[:1], *(name for name in names if name not in leader_names[:1])]
         cut = 1 if shape in (0, 3) else self._random.randrange(1, len(names))
         links = [(a, b) for a in names[:cut] for b in names[cut:]]
         if shape == 2:  # Cut random links, which may form a ring or a bridge.
@@ -150,21 +150,21 @@ class Nemesis:
         pick = self._random.choice
         chance = self._random.random()
         names = list(self._world.names)
-        known = node.core.configuration
-        others = [name for name in names if name not in known.members]
-        voter = pick(known.voters)
+        configuration = node.core.configuration
+        others = [name for name in names if name not in configuration.members]
+        voter = pick(configuration.voters)
         change: Change = Remove(node=pick(names))
-        if known.learners and chance < 0.3:
-            change = Replace(old=voter, new=pick(known.learners))
-        elif known.learners and chance < 0.6:
-            change = Promote(node=pick(known.learners))
-        elif others and (chance < 0.7 or len(known.voters) < 3):
+        if configuration.learners and chance < 0.3:
+            change = Replace(old=voter, new=pick(configuration.learners))
+        elif configuration.learners and chance < 0.6:
+            change = Promote(node=pick(configuration.learners))
+        elif others and (chance < 0.7 or len(configuration.voters) < 3):
             change = AddLearner(node=pick(others))
         elif chance < 0.95:
             change = Remove(node=voter)
         self._world.change_members(node, change)
 
-    def _retain(self) -> None:
+    def _trigger_retention(self) -> None:
         """Make a leader decide to trim its log."""
         node = self._leader_or_any()
         if node.up:
@@ -174,10 +174,10 @@ class Nemesis:
         """Stall a member and its clock, as if its process were stopped or busy."""
         world = self._world
         node = self._leader_or_any()
-        if world.listens(node):
+        if world.is_responsive(node):
             world.count("stalls")
             length = int(self._random.uniform(0.05, 2.5) * 1_000_000)
-            node.still_until = world.now + length
+            node.stalled_until = world.now + length
             world.at(length, self._resume, node, node.incarnation)
 
     def _resume(self, node: Node, incarnation: int) -> None:
@@ -186,19 +186,19 @@ class Nemesis:
             self._world.post(node, ClockStalled())
             self._world.read(node)
 
-    def _ambush(self) -> None:
+    def _isolate_during_election(self) -> None:
         """Start a transfer or restart all followers, and isolate the leader at the same time."""
         world = self._world
         leader = self._leader_or_any()
         others = [name for name in world.names if name != leader.name]
-        if not world.listens(leader) or not others:
+        if not world.is_responsive(leader) or not others:
             return
         world.count("ambushes")
         links = [link for other in others for link in ((leader.name, other), (other, leader.name))]
         if self._random.random() < 0.5:
             world.transfer(leader, self._random.choice(others))
-            trip = 2 * world.knobs.delay_us + world.knobs.sync_us
-            world.at(int(trip * self._random.random()), self._cut, links)
+            round_trip_us = 2 * world.knobs.delay_us + world.knobs.sync_us
+            world.at(int(round_trip_us * self._random.random()), self._cut, links)
             return
         self._cut(links)
         for other in others:
@@ -212,7 +212,7 @@ class Nemesis:
         leaders = [node for node in nodes if node.up and type(node.core.role) is Leader]
         return self._random.choice(leaders if leaders and self._random.random() < 0.9 else nodes)
 
-    def _false_alarm(self) -> None:
+    def _report_false_failure(self) -> None:
         names = list(self._world.names)
         if len(names) > 1:
             a, b = self._random.sample(names, 2)

@@ -14,16 +14,18 @@ from dledger_py.raft.types import Change, Entry, HardState, Index, Kind, NodeId,
 class Node:
     """One member across all its restarts. It has no core until `start` is called."""
 
-    def __init__(self, seed: int, name: NodeId, founders: tuple[NodeId, ...], tick_us: int) -> None:
+    def __init__(
+        self, seed: int, name: NodeId, initial_members: tuple[NodeId, ...], tick_us: int
+    ) -> None:
         self._seed = seed
-        self._founders = founders
+        self._initial_members = initial_members
         self.name = name
-        self.disk = SimDisk(founders)
+        self.disk = SimDisk(initial_members)
         self.up = False
         self.incarnation = 0
         self.electable = True
         self.tick_us = tick_us
-        self.still_until = 0
+        self.stalled_until = 0
         """The process is stalled until this time, and its events are postponed."""
         self.core: Raft
 
@@ -34,12 +36,12 @@ class Node:
         """
         disk = self.disk
         self.up = True
-        self.still_until = 0
+        self.stalled_until = 0
         self.incarnation += 1
         # This copy of the log is complete, because the trimmed entries are filled in from
         # `committed`.
         self.log: list[Entry] = [*committed[: disk.first_index - 1], *disk.log]
-        self.configurations = [(0, Configuration(voters=self._founders))]
+        self.configurations = [(0, Configuration(voters=self._initial_members))]
         self.record_configurations(self.log)
         self.core = Raft(
             config=config,

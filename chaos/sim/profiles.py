@@ -22,7 +22,7 @@ from attrs import evolve, frozen
 from dledger_py.raft.config import SLACK_TICKS
 
 ELECTION_TIMEOUT_US = 500_000
-HEARTBEATS = 5
+HEARTBEATS_PER_TIMEOUT = 5
 """The number of heartbeats per election timeout."""
 
 PROFILES = ("swarm", "hell", "cut", "change", "retain", "lease")
@@ -96,7 +96,7 @@ class Knobs:
     stall_rate: float = 0.0
     """How often a member stalls for a while and handles no messages or ticks."""
 
-    ambush_rate: float = 0.0
+    election_isolation_rate: float = 0.0
     """How often a leader is isolated just as the other members start an election."""
 
     @property
@@ -106,12 +106,12 @@ class Knobs:
 
     @property
     def heartbeat_ticks(self) -> int:
-        return self.election_timeout_ticks // HEARTBEATS
+        return self.election_timeout_ticks // HEARTBEATS_PER_TIMEOUT
 
 
 def draw(profile: str, random: Random, seconds: float) -> Knobs:
     """Choose the knobs for one run of `profile`."""
-    return _DRAWN[profile](random, round(seconds * 1_000_000))
+    return _KNOB_GENERATORS[profile](random, round(seconds * 1_000_000))
 
 
 def _swarm(random: Random, faulty_us: int) -> Knobs:
@@ -247,14 +247,14 @@ def _lease(random: Random, faulty_us: int) -> Knobs:
         # With these values, the rates of any two clocks differ by a factor of less than two.
         skew=random.choice((1.0, 1.2, 1.4)),
         stall_rate=random.choice((0.0, 0.3, 1.0)),
-        ambush_rate=random.choice((0.0, 0.3, 1.0)),
+        election_isolation_rate=random.choice((0.0, 0.3, 1.0)),
         transfer_rate=random.choice((0.0, 0.3)),
         read_rate=random.choice((20.0, 50.0)),
         propose_rate=max(base.propose_rate, 10.0),
     )
 
 
-_DRAWN: dict[str, Callable[[Random, int], Knobs]] = {
+_KNOB_GENERATORS: dict[str, Callable[[Random, int], Knobs]] = {
     "swarm": _swarm,
     "hell": _hell,
     "cut": _cut,
@@ -272,7 +272,7 @@ def healed(knobs: Knobs) -> Knobs:
         change_rate=0.0,
         retention_rate=0.0,
         stall_rate=0.0,
-        ambush_rate=0.0,
+        election_isolation_rate=0.0,
         loss=0.0,
         repeat=0.0,
         delay_us=500,

@@ -10,13 +10,13 @@ See also: nemesis.py (when retention runs), disk.py (the contents of a copy).
 
 from random import Random
 
-from chaos.sim.disk import Copy, State
+from chaos.sim.disk import LogCopy, State
 from chaos.sim.node import Node
 from chaos.sim.world import World
 from dledger_py.raft.far_behind import may_replace
 from dledger_py.raft.types import FellBehind, Index, NodeId, Trimmed
 
-COPY_US = 400_000
+COPY_DURATION_MAX_US = 400_000
 """The longest time that a copy takes. The leader may change in the meantime."""
 
 
@@ -40,18 +40,18 @@ class Retention:
             self.first_index = first
             for node in self._world.nodes.values():
                 delay = self._random.randrange(1, 500_000)
-                self._world.at(delay, self._drop, node)
+                self._world.at(delay, self._trim, node)
 
-    def _drop(self, node: Node) -> None:
-        first = min(self.first_index, self._reach(node))
+    def _trim(self, node: Node) -> None:
+        first = min(self.first_index, self._trim_limit(node))
         if not node.up or first <= node.disk.first_index:
             return
         self.drops += 1
-        self._world.checker.check_drop(node, first)
+        self._world.checker.check_trim(node, first)
         node.disk.trim_before(first, State(index=node.applied, state=node.state))
         self._world.post(node, Trimmed(first_index=first))
 
-    def _reach(self, node: Node) -> Index:
+    def _trim_limit(self, node: Node) -> Index:
         return node.applied + 1
 
     def fell_behind(self, node: Node, incarnation: int, effect: FellBehind) -> None:
@@ -65,38 +65,38 @@ class Retention:
             return
         if self._random.random() < 0.5:
             world.crash(node)
-        delay = self._random.randrange(1, COPY_US)
-        world.at(delay, self._arrived, node, incarnation, effect.leader)
+        delay = self._random.randrange(1, COPY_DURATION_MAX_US)
+        world.at(delay, self._finish_copy, node, incarnation, effect.leader)
 
-    def _arrived(self, node: Node, incarnation: int, leader: NodeId) -> None:
+    def _finish_copy(self, node: Node, incarnation: int, leader: NodeId) -> None:
         if node.incarnation != incarnation:
             return  # The member has restarted. If it is still behind, it will report that again.
         if node.up:
             self._world.crash(node)
         copy = self._copy(node, leader)
-        if copy is not None and self.fits(node, copy):
+        if copy is not None and self.may_install(node, copy):
             self.installs += 1
             self.install(node, copy)
         self._world.restart(node)
 
-    def _copy(self, node: Node, leader: NodeId) -> Copy | None:
+    def _copy(self, node: Node, leader: NodeId) -> LogCopy | None:
         nodes = self._world.nodes
         if not nodes[leader].up or self._random.random() < 0.3:
             others = [peer for peer in nodes.values() if peer.up and peer is not node]
             return self.copy_of(self._random.choice(others)) if others else None
         return self.copy_of(nodes[leader])
 
-    def copy_of(self, source: Node) -> Copy:
+    def copy_of(self, source: Node) -> LogCopy:
         """Return a copy of the part of `source`'s log that it knows to be committed."""
         return source.disk.copy(State(index=source.applied, state=source.state))
 
-    def fits(self, node: Node, copy: Copy) -> bool:
+    def may_install(self, node: Node, copy: LogCopy) -> bool:
         """Check whether the copy may replace the log that is currently on the member's disk."""
         return may_replace(
             node.disk.log_view(), copy.first_index, copy.previous_term, copy.last_index
         )
 
-    def install(self, node: Node, copy: Copy) -> None:
+    def install(self, node: Node, copy: LogCopy) -> None:
         """Install the copy on the disk of a member that is down."""
         self._world.checker.check_install(node, copy)
         node.disk.install(copy)

@@ -47,8 +47,8 @@ def run(seed: int, profile: str, members: int, seconds: float) -> Result:
     violation = event_log = ""
     try:
         world.run()
-    except Violation as broken:
-        violation = str(broken)
+    except Violation as failure:
+        violation = str(failure)
         event_log = world.describe()
     return Result(
         seed=seed,

@@ -68,10 +68,10 @@ from dledger_py.raft.types import (
     Transferring,
 )
 
-LAST_EVENTS = 60
+PRINTED_EVENTS_MAX = 60
 """The number of recent events to print when a run fails."""
 
-REST_TIMEOUTS = 24
+SETTLE_TIMEOUTS = 24
 """The number of election timeouts within which a healed cluster must settle. A leader must be
 elected within the first 20, which allows ten elections even if randomisation doubles each timeout.
 """
@@ -81,7 +81,7 @@ TRANSFER_TIMEOUTS = 2
 meantime.
 """
 
-CALM_TERMS_MAX = 4
+SETTLE_TERMS_MAX = 4
 """The maximum number of new terms that a healed cluster may start before it settles."""
 
 
@@ -92,7 +92,7 @@ class World:
         self.seed = seed
         self.knobs: Knobs = draw(profile, Random(f"{seed}/{profile}/knobs"), seconds)
         self.names = tuple(NodeId(f"n{number}") for number in range(members + self.knobs.spares))
-        self.founders = self.names[:members]
+        self.initial_members = self.names[:members]
         self.random = Random(f"{seed}/network")
         self.clients = Random(f"{seed}/clients")
         self.now = 0
@@ -108,7 +108,9 @@ class World:
         self.transfers_done = 0
         self.changes_done = 0
         self.faults: dict[str, int] = {}
-        self.event_log: deque[tuple[int, NodeId, Event, list[Any]]] = deque(maxlen=LAST_EVENTS)
+        self.event_log: deque[tuple[int, NodeId, Event, list[Any]]] = deque(
+            maxlen=PRINTED_EVENTS_MAX
+        )
         self.on_elected: Callable[[Node], None] | None = None
         self.on_fell_behind: Callable[[Node, int, FellBehind], None]
         self._sequence = 0
@@ -117,7 +119,7 @@ class World:
         # Any: the arguments of the scheduled call.
         self._queue: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self.nodes = {
-            name: Node(seed, name, self.founders, self.knobs.tick_us) for name in self.names
+            name: Node(seed, name, self.initial_members, self.knobs.tick_us) for name in self.names
         }
         self.checker = Checker(self.nodes)
         self.transfer_ticks_max = TRANSFER_TIMEOUTS * self.knobs.election_timeout_ticks + 1
@@ -134,8 +136,8 @@ class World:
         knobs = self.knobs
         return RaftConfig(
             node=name,
-            members=self.founders,
-            joining=name not in self.founders,
+            members=self.initial_members,
+            joining=name not in self.initial_members,
             election_timeout_ticks=knobs.election_timeout_ticks,
             heartbeat_ticks=knobs.heartbeat_ticks,
             append_entries_max=knobs.append_entries_max,
@@ -175,7 +177,7 @@ class World:
         term = max(node.core.term for node in self.nodes.values())
         self.run_until(self.now + 2 * 10 * ELECTION_TIMEOUT_US)
         self._check_has_leader()
-        self.run_until(self.now + (REST_TIMEOUTS - 20) * ELECTION_TIMEOUT_US)
+        self.run_until(self.now + (SETTLE_TIMEOUTS - 20) * ELECTION_TIMEOUT_US)
         self._check_settled(term)
 
     def count(self, fault: str) -> None:
@@ -188,9 +190,9 @@ class World:
         self.events += 1
         try:
             effects = core.step(event)
-        except AssertionError as broken:
-            self.event_log.append((self.now, node.name, event, [broken]))
-            raise Violation(f"the core of {node.name} stopped: {broken}") from broken
+        except AssertionError as failure:
+            self.event_log.append((self.now, node.name, event, [failure]))
+            raise Violation(f"the core of {node.name} stopped: {failure}") from failure
         self.event_log.append((self.now, node.name, event, effects))
         sends = up_to = 0
         for effect in effects:
@@ -210,8 +212,10 @@ class World:
         self.checker.check_step(node, sends)
         if up_to > node.applied:
             self._apply(node, up_to)
-        seen = f"{self.now} {node.name} {kind_of(event)} {core.term} {core.commit} {len(node.log)}"
-        self.trace = crc32(seen.encode(), self.trace)
+        trace_line = (
+            f"{self.now} {node.name} {kind_of(event)} {core.term} {core.commit} {len(node.log)}"
+        )
+        self.trace = crc32(trace_line.encode(), self.trace)
 
     # -------------------------------------------------------------------------------------- effects
 
@@ -258,8 +262,8 @@ class World:
             self.at(int(delay), self._deliver, self.nodes[send.to], sender, send.message)
 
     def _deliver(self, node: Node, sender: NodeId, message: Message) -> None:
-        if self.now < node.still_until:
-            self.at(node.still_until - self.now, self._deliver, node, sender, message)
+        if self.now < node.stalled_until:
+            self.at(node.stalled_until - self.now, self._deliver, node, sender, message)
         elif node.up:
             self.post(node, Received(sender=sender, message=message))
 
@@ -283,20 +287,20 @@ class World:
             self.at(int(delay), self._flushed, node, node.incarnation)
 
     def _flushed(self, node: Node, incarnation: int) -> None:
-        if self.now < node.still_until:
-            self.at(node.still_until - self.now, self._flushed, node, incarnation)
+        if self.now < node.stalled_until:
+            self.at(node.stalled_until - self.now, self._flushed, node, incarnation)
         elif node.up and node.incarnation == incarnation:
             write = node.disk.finish_flush()
             self._flush(node)
             self.post(node, Persisted(write=write))
 
-    def _read(self, node: Node, incarnation: int, wanted: ReadEntries) -> None:
+    def _read(self, node: Node, incarnation: int, request: ReadEntries) -> None:
         if node.up and node.incarnation == incarnation:
-            entries = node.disk.read(wanted.first, wanted.max_bytes)
+            entries = node.disk.read(request.first, request.max_bytes)
             if self.now < self.knobs.faulty_us and self.random.random() < 0.1:
                 self.count("reads failed")
                 entries = ()
-            read = EntriesRead(peer=wanted.peer, first=wanted.first, entries=entries)
+            read = EntriesRead(peer=request.peer, first=request.first, entries=entries)
             self.post(node, read)
 
     def _apply(self, node: Node, up_to: Index) -> None:
@@ -339,11 +343,11 @@ class World:
             self.failed[self._values[ticket]] = None
 
     def _complete_transfer(self, node: Node, complete: Complete) -> None:
-        asked_at = node.transfers.pop(complete.ticket)
+        start_tick = node.transfers.pop(complete.ticket)
         outcome = complete.outcome
-        if node.core.now - asked_at > self.transfer_ticks_max:
+        if node.core.now - start_tick > self.transfer_ticks_max:
             raise Violation(
-                f"I23: {node.name} completed a transfer after {node.core.now - asked_at} ticks"
+                f"I23: {node.name} completed a transfer after {node.core.now - start_tick} ticks"
             )
         if type(outcome) is Transferred and outcome.leader != node.name:
             self.transfers_done += 1
@@ -366,7 +370,7 @@ class World:
         knobs = self.knobs
         batch_size = 1 + self.clients.randrange(knobs.proposal_batch_max)
         node = self._leader_or_any()
-        for _ in range(batch_size if self.listens(node) else 0):
+        for _ in range(batch_size if self.is_responsive(node) else 0):
             self._tickets += 1
             value = self._tickets.to_bytes(4, "big")
             value += bytes(self.clients.randrange(knobs.payload_bytes_max))
@@ -378,7 +382,7 @@ class World:
 
     def _read_some(self) -> None:
         node = self._leader_or_any()
-        for _ in range(self.clients.choice((1, 1, 3)) if self.listens(node) else 0):
+        for _ in range(self.clients.choice((1, 1, 3)) if self.is_responsive(node) else 0):
             self.read(node)
         self._schedule_again(self.clients.expovariate(self.knobs.read_rate), self._read_some)
 
@@ -434,9 +438,9 @@ class World:
         except ValueError as error:
             raise Violation(f"{node.name} cannot start from its disk: {error}") from error
 
-    def listens(self, node: Node) -> bool:
+    def is_responsive(self, node: Node) -> bool:
         """Check whether a member is responding to clients."""
-        return node.up and self.now >= node.still_until
+        return node.up and self.now >= node.stalled_until
 
     def _start_ticking(self, node: Node) -> None:
         skew = self.knobs.skew
@@ -444,8 +448,8 @@ class World:
         self.at(self.random.randrange(node.tick_us), self._tick, node, node.incarnation)
 
     def _tick(self, node: Node, incarnation: int) -> None:
-        if self.now < node.still_until:
-            self.at(node.still_until - self.now, self._tick, node, incarnation)
+        if self.now < node.stalled_until:
+            self.at(node.stalled_until - self.now, self._tick, node, incarnation)
         elif node.up and node.incarnation == incarnation:
             self.post(node, Tick())
             if any(node.core.now - at > self.transfer_ticks_max for at in node.transfers.values()):
@@ -477,9 +481,14 @@ class World:
             if node.applied != len(committed) and node.name in final.members:
                 raise Violation(f"I20: {node.name} applied {node.applied} of {len(committed)}")
             if node.waiting or node.reads or node.transfers or node.changes:
-                owed = [*node.waiting.values(), *node.reads, *node.transfers, *node.changes]
-                raise Violation(f"{node.name} has not completed the requests {owed}")
-            if node.core.term > term + CALM_TERMS_MAX:
+                pending_requests = [
+                    *node.waiting.values(),
+                    *node.reads,
+                    *node.transfers,
+                    *node.changes,
+                ]
+                raise Violation(f"{node.name} has not completed the requests {pending_requests}")
+            if node.core.term > term + SETTLE_TERMS_MAX:
                 raise Violation(f"I22: {node.name} went from term {term} to {node.core.term}")
         for value, index in self.acked.items():
             if committed[index - 1].payload != value:
@@ -494,7 +503,7 @@ class World:
 
     def _final_configuration(self) -> Configuration:
         """Return the final configuration, and check that it is not joint and the leader uses it."""
-        final = Configuration(voters=self.founders)
+        final = Configuration(voters=self.initial_members)
         for entry in self.checker.committed:
             if entry.kind == Kind.CONFIG:
                 final = decode(entry.payload)
@@ -531,7 +540,7 @@ def brief(item: object) -> str:
         return f"-> {item.to} {brief(item.message)}"
     if isinstance(item, AppendEntries | Persist):
         labels = [f"{entry.index}@{entry.term}" for entry in item.entries]
-        shown = labels if len(labels) < 4 else [labels[0], "...", labels[-1]]
+        short_labels = labels if len(labels) < 4 else [labels[0], "...", labels[-1]]
         rest = [
             f"{name}={getattr(item, name)}"
             for name in (
@@ -546,5 +555,5 @@ def brief(item: object) -> str:
             )
             if hasattr(item, name)
         ]
-        return f"{type(item).__name__}({', '.join(rest)}) [{' '.join(shown)}]"
+        return f"{type(item).__name__}({', '.join(rest)}) [{' '.join(short_labels)}]"
     return str(item)

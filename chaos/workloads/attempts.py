@@ -52,8 +52,8 @@ class AttemptResult:
 
 
 @define(eq=False, kw_only=True)
-class Attempts:
-    """A client that never retries. Use `open_attempts` to create one."""
+class SingleAttemptClient:
+    """A client that never retries. Use `open_single_attempt_client` to create one."""
 
     recorder: Recorder
     brokers: Sequence[str]
@@ -130,14 +130,14 @@ class Attempts:
         self.recorder.add(Tried(at_ms=now_ms(), topic=topic, value=value, outcome=attempt.outcome))
         return attempt
 
-    async def beat(self, topic: str, data: HeartbeatData) -> None:
+    async def send_heartbeats(self, topic: str, data: HeartbeatData) -> None:
         """Send heartbeats to every member of the topic's broker groups."""
         body = encode_heartbeat(data)
         while True:
             with trio.move_on_after(HEARTBEAT_INTERVAL_S):
                 async with trio.open_nursery() as nursery:
                     for address in await self._addresses(topic):
-                        nursery.start_soon(self._beat, address, body)
+                        nursery.start_soon(self._send_heartbeat, address, body)
             await trio.sleep(HEARTBEAT_INTERVAL_S)
 
     async def _addresses(self, topic: str) -> Sequence[str]:
@@ -146,7 +146,7 @@ class Attempts:
         except ClientError:
             return ()
 
-    async def _beat(self, address: str, body: bytes) -> None:
+    async def _send_heartbeat(self, address: str, body: bytes) -> None:
         try:
             connection = await self.pool.get(address)
             await connection.call(Heartbeat(), body, timeout_s=HEARTBEAT_INTERVAL_S)
@@ -160,17 +160,17 @@ class Attempts:
 
 
 @asynccontextmanager
-async def open_attempts(
+async def open_single_attempt_client(
     name_server: str,
     brokers: Sequence[str],
     recorder: Recorder,
     *,
     on_request: OnRequest | None = None,
-) -> AsyncIterator[Attempts]:
+) -> AsyncIterator[SingleAttemptClient]:
     """Open a separate client for the duration of the block."""
     async with trio.open_nursery() as tasks:
         pool = Pool(tasks, on_request)
-        yield Attempts(
+        yield SingleAttemptClient(
             recorder=recorder,
             brokers=brokers,
             pool=pool,

@@ -109,17 +109,17 @@ class Workload:
     async def commit_offsets_repeatedly(self, stopped: trio.Event) -> None:
         """Commit increasing offsets for a separate consumer group, and read each one back."""
         offset = 0
-        known: set[str] = set()
+        registered_brokers: set[str] = set()
         while not stopped.is_set():
             offset += 1
             broker, queue_id = self._all_queues()[offset % len(self._all_queues())]
             try:
                 # Register the consumer group with a pull, as a consumer would.
-                if broker not in known:
+                if broker not in registered_brokers:
                     await self.client.pull(
                         self.topic, queue_id, 0, broker=broker, group=COMMITTER_GROUP
                     )
-                    known.add(broker)
+                    registered_brokers.add(broker)
                 await self.client.commit_offset(
                     COMMITTER_GROUP, self.topic, queue_id, offset, broker=broker
                 )
@@ -133,7 +133,7 @@ class Workload:
                     )
                 )
                 began_ns = now_ns()
-                read = await self.client.committed_offset(
+                read_offset = await self.client.committed_offset(
                     COMMITTER_GROUP, self.topic, queue_id, broker=broker
                 )
                 self.recorder.add(
@@ -143,11 +143,11 @@ class Workload:
                         group=COMMITTER_GROUP,
                         broker=broker,
                         queue_id=queue_id,
-                        offset=read,
+                        offset=read_offset,
                     )
                 )
             except ClientError as error:
-                known.discard(broker)
+                registered_brokers.discard(broker)
                 log.info("chaos.offset_unknown", reason=str(error))
             await trio.sleep(OFFSET_PAUSE_S)
 

@@ -2,7 +2,7 @@
 
 A consumer reads a queue for a short time, commits its offset, and unlocks the queue for the other
 consumers. The frequent changes of owner help to expose bugs in queue locking. A consumer stops
-reading a queue `OWNED_S` after a broker last confirmed its lock.
+reading a queue `LOCK_VALID_S` after a broker last confirmed its lock.
 """
 
 from itertools import count
@@ -19,7 +19,7 @@ from chaos.checkers.history import (
 )
 from chaos.checkers.order import GROUP, TOPIC, value_of
 from chaos.recorder import now_ns
-from chaos.workloads.attempts import Attempts
+from chaos.workloads.attempts import SingleAttemptClient
 from dledger_py.client import Client, ClientError
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.locks import (
@@ -32,23 +32,23 @@ from dledger_py.remoting.commands.statistics import MessageQueue
 
 QUEUES = 3
 KEYS = 6
-PAUSE_S = 0.1  # The pause between two messages of a key.
-TWICE_EVERY = 5
-RETRY_S = 0.02
-FREE_S = 0.05  # The pause before retrying a queue that another consumer has locked.
+SEND_INTERVAL_S = 0.1  # The pause between two messages of a key.
+MESSAGES_PER_RESEND = 5
+RETRY_DELAY_S = 0.02
+LOCK_RETRY_DELAY_S = 0.05  # The pause before retrying a queue that another consumer has locked.
 PULL_BATCH_SIZE = 8
-STINT_S = 0.5  # How long a consumer keeps a queue.
-LONG_STINT_S = 18.0  # Long enough for the leader to change in the meantime.
-OWNED_S = 25.0  # After 30 s, the consumer would have to renew its lock.
+LOCK_HOLD_S = 0.5  # How long a consumer keeps a queue.
+LONG_LOCK_HOLD_S = 18.0  # Long enough for the leader to change in the meantime.
+LOCK_VALID_S = 25.0  # After 30 s, the consumer would have to renew its lock.
 
 Queue = tuple[str, int]  # broker, queue id
 
 
 @define(eq=False, kw_only=True)
-class Order:
+class OrderWorkload:
     """The state that the producers and consumers share."""
 
-    attempts: Attempts
+    attempts: SingleAttemptClient
     client: Client
 
     async def produce(self, key: str, queue: Queue, stopped: trio.Event) -> None:
@@ -59,7 +59,7 @@ class Order:
         broker, queue_id = queue
         for number in count():
             unique_id, acks = self.attempts.ids.make(), 0
-            while acks < (2 if number % TWICE_EVERY == 0 else 1):
+            while acks < (2 if number % MESSAGES_PER_RESEND == 0 else 1):
                 if stopped.is_set():
                     return
                 attempt = await self.attempts.send(
@@ -67,27 +67,27 @@ class Order:
                 )
                 acks += attempt.done
                 if not attempt.done:
-                    await trio.sleep(RETRY_S)
-            await trio.sleep(PAUSE_S)
+                    await trio.sleep(RETRY_DELAY_S)
+            await trio.sleep(SEND_INTERVAL_S)
 
     def queues(self) -> list[Queue]:
         """Return the queues of all broker groups."""
         return [(broker, number) for broker in self.attempts.brokers for number in range(QUEUES)]
 
-    def places(self) -> list[tuple[str, Queue]]:
+    def key_assignments(self) -> list[tuple[str, Queue]]:
         """Return each key with its queue. The assignment never changes."""
         queues = self.queues()
         return [(f"key{number}", queues[number % len(queues)]) for number in range(KEYS)]
 
-    async def consume(self, owner: str, first: int, stint_s: float = STINT_S) -> None:
+    async def consume(self, owner: str, first: int, hold_s: float = LOCK_HOLD_S) -> None:
         """Consume each queue in turn until cancelled, starting with the queue at index `first`."""
         queues = self.queues()
         for number in count(first):
             queue = queues[number % len(queues)]
             if await self._lock(owner, queue):
-                await self._work(owner, queue, stint_s)
+                await self._work(owner, queue, hold_s)
                 await self._unlock(owner, queue)
-            await trio.sleep(FREE_S)
+            await trio.sleep(LOCK_RETRY_DELAY_S)
 
     async def _lock(self, owner: str, queue: Queue) -> bool:
         broker, queue_id = queue
@@ -108,12 +108,12 @@ class Order:
         )
         await self.attempts.call(TOPIC, broker, UnlockQueues(), _lock_body(owner, queue))
 
-    async def _work(self, owner: str, queue: Queue, stint_s: float) -> None:
+    async def _work(self, owner: str, queue: Queue, hold_s: float) -> None:
         """Handle and commit messages. The next owner repeats anything that was not committed."""
-        until = trio.current_time() + stint_s
+        deadline = trio.current_time() + hold_s
         offset: int | None = None
-        with trio.move_on_after(OWNED_S):
-            while trio.current_time() < until:
+        with trio.move_on_after(LOCK_VALID_S):
+            while trio.current_time() < deadline:
                 try:
                     if offset is None:
                         offset = await self._committed(queue)
@@ -121,7 +121,7 @@ class Order:
                     await self._commit(queue, offset)
                 except ClientError:
                     # There is no leader at the moment, but the lock is still valid.
-                    await trio.sleep(RETRY_S)
+                    await trio.sleep(RETRY_DELAY_S)
 
     async def _committed(self, queue: Queue) -> int:
         broker, queue_id = queue
@@ -152,7 +152,7 @@ class Order:
         """Handle the next messages, waiting briefly if there are none. Return the next offset."""
         broker, queue_id = queue
         result = await self.client.pull(
-            TOPIC, queue_id, offset, PULL_BATCH_SIZE, broker=broker, group=GROUP, wait_s=STINT_S
+            TOPIC, queue_id, offset, PULL_BATCH_SIZE, broker=broker, group=GROUP, wait_s=LOCK_HOLD_S
         )
         for message in result.messages:
             key, _, number = message.body.decode().rpartition("-")
@@ -171,5 +171,7 @@ class Order:
 
 def _lock_body(owner: str, queue: Queue) -> bytes:
     broker, queue_id = queue
-    wanted = MessageQueue(topic=TOPIC, broker_name=broker, queue_id=queue_id)
-    return encode_body(QueuesOfClient(client_id=owner, consumer_group=GROUP, mq_set=(wanted,)))
+    message_queue = MessageQueue(topic=TOPIC, broker_name=broker, queue_id=queue_id)
+    return encode_body(
+        QueuesOfClient(client_id=owner, consumer_group=GROUP, mq_set=(message_queue,))
+    )

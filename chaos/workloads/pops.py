@@ -7,7 +7,7 @@ from attrs import define
 
 from chaos.checkers.history import Outcome, PopAcknowledged, Popped
 from chaos.checkers.pops import GROUP, TOPIC
-from chaos.workloads.attempts import Attempts, now_ms
+from chaos.workloads.attempts import SingleAttemptClient, now_ms
 from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
     AckMessage,
@@ -24,27 +24,27 @@ from dledger_py.remoting.wire.message import Record, decode_records
 
 QUEUES = 2
 CONSUMERS = 3
-PAUSE_S = 0.05
-RETRY_S = 0.05
+SEND_INTERVAL_S = 0.05
+RETRY_DELAY_S = 0.05
 INVISIBLE_MS = 4_000
 """The invisible time is longer than an election, so that an acknowledgement that has to wait for a
 new leader is still in time.
 """
 
-POLL_MS = 500
-BATCH = 4
+POLL_TIMEOUT_MS = 500
+POP_BATCH_SIZE = 4
 
-FATES = ("taken", "taken", "silent", "taken")
+MESSAGE_KINDS = ("taken", "taken", "silent", "taken")
 """The ways in which messages are handled, in rotation. A `silent` message is not acknowledged on
 its first delivery.
 """
 
 
 @define(eq=False, kw_only=True)
-class Pops:
+class PopWorkload:
     """The producer and the consumers of the pop workload."""
 
-    attempts: Attempts
+    attempts: SingleAttemptClient
 
     async def produce(self, stopped: trio.Event) -> None:
         """Send messages until `stopped` is set. Each value specifies how to handle the message."""
@@ -53,9 +53,9 @@ class Pops:
             if stopped.is_set():
                 return
             broker = brokers[number % len(brokers)]
-            value = f"{FATES[number % len(FATES)]}-{number:06d}"
+            value = f"{MESSAGE_KINDS[number % len(MESSAGE_KINDS)]}-{number:06d}"
             await self.attempts.send(TOPIC, broker, number % QUEUES, value)
-            await trio.sleep(PAUSE_S)
+            await trio.sleep(SEND_INTERVAL_S)
 
     async def consume(self) -> None:
         """Run several consumers for each broker group until cancelled."""
@@ -71,16 +71,16 @@ class Pops:
                 consumer_group=GROUP,
                 topic=TOPIC,
                 queue_id=ANY_QUEUE,
-                max_msg_nums=BATCH,
+                max_msg_nums=POP_BATCH_SIZE,
                 invisible_time=INVISIBLE_MS,
-                poll_time=POLL_MS,
+                poll_time=POLL_TIMEOUT_MS,
                 born_time=began_ms,
             )
             attempt = await self.attempts.call(
                 TOPIC, broker, request, accept=(0, ResponseCode.POLLING_TIMEOUT)
             )
             if attempt.reply is None or attempt.reply.code != ResponseCode.SUCCESS:
-                await trio.sleep(0 if attempt.done else RETRY_S)
+                await trio.sleep(0 if attempt.done else RETRY_DELAY_S)
                 continue
             for record in decode_records(attempt.reply.body):
                 handle = _handle_of(record, attempt.reply.header, broker)
@@ -120,7 +120,7 @@ class Pops:
             )
             if attempt.outcome is Outcome.DONE:
                 return
-            await trio.sleep(RETRY_S)
+            await trio.sleep(RETRY_DELAY_S)
 
 
 def _handle_of(record: Record, reply: PopReply, broker: str) -> Handle:

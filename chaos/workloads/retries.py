@@ -7,33 +7,33 @@ from attrs import define
 
 from chaos.checkers.history import Outcome, SentBack
 from chaos.checkers.retries import GROUP, RETRY_TOPIC, TOPIC
-from chaos.workloads.attempts import Attempts, now_ms
+from chaos.workloads.attempts import SingleAttemptClient, now_ms
 from chaos.workloads.topic_reader import found
 from dledger_py.client import Client, ClientError, Message
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.message import parse_offset_message_id
 
 QUEUES = 2
-PAUSE_S = 0.1
-RETRY_S = 0.05
-TRIES_MAX = 1_000  # Enough to outlast any election.
-WAIT_S = 0.5
-LEVEL = 1
-LEVEL_MS = 1_000
-TIMES_MAX = 2
+SEND_INTERVAL_S = 0.1
+RETRY_DELAY_S = 0.05
+ATTEMPTS_MAX = 1_000  # Enough to outlast any election.
+PULL_WAIT_S = 0.5
+DELAY_LEVEL = 1
+DELAY_LEVEL_MS = 1_000
+REDELIVERIES_MAX = 2
 """The number of redeliveries after which a failing message becomes a dead letter."""
 
-FATES = ("handled", "once", "twice", "dropped", "hopeless", "handled")
+MESSAGE_KINDS = ("handled", "once", "twice", "dropped", "hopeless", "handled")
 """The ways in which messages are handled, in rotation. A `dropped` message is rejected immediately,
 and a `hopeless` message fails until it exceeds the retry limit.
 """
 
 
 @define(eq=False, kw_only=True)
-class Retries:
+class RetryWorkload:
     """The producer and the consumer of the retry workload."""
 
-    attempts: Attempts
+    attempts: SingleAttemptClient
     client: Client
 
     async def produce(self, stopped: trio.Event) -> None:
@@ -43,9 +43,9 @@ class Retries:
             if stopped.is_set():
                 return
             broker = brokers[number % len(brokers)]
-            value = f"{FATES[number % len(FATES)]}-{number:06d}"
+            value = f"{MESSAGE_KINDS[number % len(MESSAGE_KINDS)]}-{number:06d}"
             await self.attempts.send(TOPIC, broker, number % QUEUES, value)
-            await trio.sleep(PAUSE_S)
+            await trio.sleep(SEND_INTERVAL_S)
 
     async def consume(self) -> None:
         """Consume the topic and the consumer group's retry topic until cancelled."""
@@ -60,10 +60,10 @@ class Retries:
         while True:
             try:
                 result = await self.client.pull(
-                    topic, queue_id, offset, broker=broker, group=GROUP, wait_s=WAIT_S
+                    topic, queue_id, offset, broker=broker, group=GROUP, wait_s=PULL_WAIT_S
                 )
             except ClientError:  # There is no leader, or the retry topic does not exist yet.
-                await trio.sleep(RETRY_S)
+                await trio.sleep(RETRY_DELAY_S)
                 continue
             for message in result.messages:
                 self.attempts.recorder.add(found(message))
@@ -73,28 +73,30 @@ class Retries:
 
     async def _handle(self, message: Message) -> None:
         """Send the message back if it is meant to fail, retrying until the broker confirms."""
-        fate = message.body.decode().partition("-")[0]
-        failures = {"once": 1, "twice": 2, "dropped": 1, "hopeless": TIMES_MAX + 1}.get(fate, 0)
+        kind = message.body.decode().partition("-")[0]
+        failures = {"once": 1, "twice": 2, "dropped": 1, "hopeless": REDELIVERIES_MAX + 1}.get(
+            kind, 0
+        )
         if message.reconsume_times >= failures:
             return
-        for _ in range(TRIES_MAX):
-            if await self._send_back(message, give_up=fate == "dropped") is Outcome.DONE:
+        for _ in range(ATTEMPTS_MAX):
+            if await self._send_back(message, give_up=kind == "dropped") is Outcome.DONE:
                 return
-            await trio.sleep(RETRY_S)
+            await trio.sleep(RETRY_DELAY_S)
 
     async def _send_back(self, message: Message, *, give_up: bool) -> Outcome:
         _host, _port, position = parse_offset_message_id(message.offset_message_id)
-        dead = give_up or message.reconsume_times >= TIMES_MAX
+        dead = give_up or message.reconsume_times >= REDELIVERIES_MAX
         request = SendBack(
             offset=position,
             group=GROUP,
-            delay_level=-1 if give_up else LEVEL,
+            delay_level=-1 if give_up else DELAY_LEVEL,
             origin_msg_id=message.message_id,
             origin_topic=TOPIC,
-            max_reconsume_times=TIMES_MAX,
+            max_reconsume_times=REDELIVERIES_MAX,
             broker_name=message.queue.broker,
         )
-        earliest_ms = now_ms() + (0 if dead else LEVEL_MS)
+        earliest_ms = now_ms() + (0 if dead else DELAY_LEVEL_MS)
         attempt = await self.attempts.call(TOPIC, message.queue.broker, request)
         self.attempts.recorder.add(
             SentBack(

@@ -8,48 +8,48 @@ from attrs import define, field
 
 from chaos.checkers.history import Outcome, Recalled, Timed
 from chaos.checkers.timers import TOPIC
-from chaos.workloads.attempts import Attempts, now_ms
+from chaos.workloads.attempts import SingleAttemptClient, now_ms
 from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.wire import properties as props
 
 QUEUES = 2
-PAUSE_S = 0.02
+SEND_INTERVAL_S = 0.02
 LEVELS_MS = {1: 1_000, 2: 5_000}
-SOON_MS = (200, 4_000)
-FAR_MS = (21_000, 26_000)
+SHORT_DELAY_RANGE_MS = (200, 4_000)
+LONG_DELAY_RANGE_MS = (21_000, 26_000)
 """A message that is due in more than 20 s waits in an outer ring of the timer wheel, and is moved
 inwards once.
 """
-TRIES_MAX = 100  # Enough to outlast any election.
-RECALLED = 0.25  # The fraction of recallable messages that is recalled.
-LAST_MOMENT_MS = 40
+ATTEMPTS_MAX = 100  # Enough to outlast any election.
+RECALL_FRACTION = 0.25  # The fraction of recallable messages that is recalled.
+LATE_RECALL_WINDOW_MS = 40
 
 
 @define(eq=False, kw_only=True)
-class Timers:
+class TimerWorkload:
     """The producer of delayed messages, which sends one message at a time."""
 
-    attempts: Attempts
+    attempts: SingleAttemptClient
     far: bool
     """Whether some delays are long enough to use an outer ring of the timer wheel."""
     random: Random = field(factory=lambda: Random(7))
 
     async def run(self, stopped: trio.Event) -> None:
         """Send messages until `stopped` is set, and return after the last recall has completed."""
-        async with trio.open_nursery() as recalling:
+        async with trio.open_nursery() as recall_nursery:
             for number in count():
                 if stopped.is_set():
                     return
-                await self._send(number, recalling)
-                await trio.sleep(PAUSE_S)
+                await self._send(number, recall_nursery)
+                await trio.sleep(SEND_INTERVAL_S)
 
-    async def _send(self, number: int, recalling: trio.Nursery) -> None:
+    async def _send(self, number: int, recall_nursery: trio.Nursery) -> None:
         brokers = self.attempts.brokers
         broker = brokers[number % len(brokers)]
         timed, properties = self._timed(f"timed-{number:06d}", broker, number)
         self.attempts.recorder.add(timed)
         unique_id = self.attempts.ids.make()
-        for _ in range(TRIES_MAX):
+        for _ in range(ATTEMPTS_MAX):
             attempt = await self.attempts.send(
                 TOPIC,
                 broker,
@@ -60,12 +60,12 @@ class Timers:
             )
             if attempt.outcome is not Outcome.UNKNOWN:
                 break
-            await trio.sleep(PAUSE_S)
+            await trio.sleep(SEND_INTERVAL_S)
         if attempt.reply is None:
             return
         handle = attempt.reply.header.recall_handle
-        if handle is not None and self.random.random() < RECALLED:
-            recalling.start_soon(self._recall, timed, broker, handle)
+        if handle is not None and self.random.random() < RECALL_FRACTION:
+            recall_nursery.start_soon(self._recall, timed, broker, handle)
 
     def _timed(self, value: str, broker: str, number: int) -> tuple[Timed, dict[str, str]]:
         """Choose a delay, and return its event and the message properties that request it."""
@@ -74,21 +74,23 @@ class Timers:
         match number % 6:
             case 0 | 1 as kind:
                 level = kind + 1
-                after_ms, properties = LEVELS_MS[level], {props.DELAY: str(level)}
+                delay_ms, properties = LEVELS_MS[level], {props.DELAY: str(level)}
             case 2:
-                after_ms = 1_000 * self.random.randint(1, 4)
-                properties = {props.TIMER_DELAY_SEC: str(after_ms // 1_000)}
+                delay_ms = 1_000 * self.random.randint(1, 4)
+                properties = {props.TIMER_DELAY_SEC: str(delay_ms // 1_000)}
             case 3:
-                after_ms = self.random.randint(*SOON_MS)
-                properties = {props.TIMER_DELAY_MS: str(after_ms)}
+                delay_ms = self.random.randint(*SHORT_DELAY_RANGE_MS)
+                properties = {props.TIMER_DELAY_MS: str(delay_ms)}
             case kind:
-                after_ms = self.random.randint(*(FAR_MS if self.far and kind == 4 else SOON_MS))
-                properties, exact = {props.TIMER_DELIVER_MS: str(now + after_ms)}, True
+                delay_ms = self.random.randint(
+                    *(LONG_DELAY_RANGE_MS if self.far and kind == 4 else SHORT_DELAY_RANGE_MS)
+                )
+                properties, exact = {props.TIMER_DELIVER_MS: str(now + delay_ms)}, True
         timed = Timed(
             value=value,
             broker=broker,
             queue_id=self.random.randrange(QUEUES),
-            earliest_ms=now + after_ms,
+            earliest_ms=now + delay_ms,
             level=level,
             exact=exact,
         )
@@ -96,9 +98,9 @@ class Timers:
 
     async def _recall(self, timed: Timed, broker: str, handle: str) -> None:
         """Recall the message before it is due, often at the last moment and sometimes too late."""
-        left_ms = timed.earliest_ms - now_ms()
-        before_ms = self.random.choice((LAST_MOMENT_MS, left_ms)) * self.random.random()
-        await trio.sleep(max(0, left_ms - before_ms) / 1000)
+        remaining_ms = timed.earliest_ms - now_ms()
+        before_ms = self.random.choice((LATE_RECALL_WINDOW_MS, remaining_ms)) * self.random.random()
+        await trio.sleep(max(0, remaining_ms - before_ms) / 1000)
         request = RecallMessage(topic=TOPIC, recall_handle=handle, broker_name=broker)
         attempt = await self.attempts.call(TOPIC, broker, request)
         self.attempts.recorder.add(Recalled(value=timed.value, outcome=attempt.outcome))

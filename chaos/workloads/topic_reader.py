@@ -10,31 +10,33 @@ from chaos.recorder import Recorder
 from dledger_py.client import Client, ClientError, Message, NoRoute
 
 FOLLOW_PAUSE_S = 0.3
-LAGGING_S = 0.05
-EMPTY_MAX = 200  # A member that has just resumed lags briefly, but not for ten seconds.
+LAG_RETRY_DELAY_S = 0.05
+EMPTY_PULLS_MAX = 200  # A member that has just resumed lags briefly, but not for ten seconds.
 
-Place = tuple[str, str, int]  # topic, broker, queue id
+Location = tuple[str, str, int]  # topic, broker, queue id
 
 
 async def read_to_end(
     client: Client, topic: str, broker: str, queue_id: int, offset: int | None = None
 ) -> AsyncIterator[Message]:
     """Yield a queue's messages from `offset` (by default the first) to its current end."""
-    place = (topic, queue_id)
+    location = (topic, queue_id)
     if offset is None:
-        offset = await client.min_offset(*place, broker=broker)
-    end = await client.max_offset(*place, broker=broker)
-    empty = 0
+        offset = await client.min_offset(*location, broker=broker)
+    end = await client.max_offset(*location, broker=broker)
+    empty_pulls = 0
     while offset < end:
-        result = await client.pull(*place, offset, broker=broker)
+        result = await client.pull(*location, offset, broker=broker)
         for message in result.messages:
             yield message
         if result.next_offset > offset:
-            offset, empty = result.next_offset, 0
+            offset, empty_pulls = result.next_offset, 0
             continue
-        empty += 1
-        assert empty < EMPTY_MAX, f"queue {queue_id} of {topic} is stuck at offset {offset}"
-        await trio.sleep(LAGGING_S)
+        empty_pulls += 1
+        assert empty_pulls < EMPTY_PULLS_MAX, (
+            f"queue {queue_id} of {topic} is stuck at offset {offset}"
+        )
+        await trio.sleep(LAG_RETRY_DELAY_S)
 
 
 def found(message: Message, *, at_end: bool = False) -> Found:
@@ -53,13 +55,13 @@ def found(message: Message, *, at_end: bool = False) -> Found:
 
 
 @define(eq=False, kw_only=True)
-class Follower:
+class TopicReader:
     """Reads topics while they grow, so that each position is observed more than once."""
 
     client: Client
     recorder: Recorder
     topics: Sequence[str]
-    _next: dict[Place, int] = field(factory=dict)
+    _next: dict[Location, int] = field(factory=dict)
 
     async def follow(self) -> None:
         """Read new messages until cancelled."""
@@ -69,14 +71,14 @@ class Follower:
 
     async def catch_up(self) -> None:
         """Read the messages that have arrived since the last call, skipping unavailable queues."""
-        for place in await self._all_queues():
-            topic, broker, queue_id = place
+        for location in await self._all_queues():
+            topic, broker, queue_id = location
             try:
                 async for message in read_to_end(
-                    self.client, topic, broker, queue_id, self._next.get(place)
+                    self.client, topic, broker, queue_id, self._next.get(location)
                 ):
                     self.recorder.add(found(message))
-                    self._next[place] = message.queue_offset + 1
+                    self._next[location] = message.queue_offset + 1
             except ClientError:
                 pass  # There is no leader at the moment. The next call will catch up.
 
@@ -86,7 +88,7 @@ class Follower:
             async for message in read_to_end(self.client, topic, broker, queue_id):
                 self.recorder.add(found(message, at_end=True))
 
-    async def _all_queues(self) -> Iterable[Place]:
+    async def _all_queues(self) -> Iterable[Location]:
         found_queues = []
         for topic in self.topics:
             try:

@@ -11,7 +11,7 @@ from attrs import define, field
 
 from chaos.checkers.history import Checked, Ended, Outcome
 from chaos.checkers.transactions import TOPIC
-from chaos.workloads.attempts import Attempts, now_ms
+from chaos.workloads.attempts import SingleAttemptClient, now_ms
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.transactions import (
     COMMIT,
@@ -29,10 +29,10 @@ from dledger_py.remoting.wire.message import (
 from dledger_py.remoting.wire.schema import decode_request
 
 QUEUES = 2
-PAUSE_S = 0.05
+SEND_INTERVAL_S = 0.05
 GROUP = "chaos-transactions"
 
-FATES = (
+MESSAGE_KINDS = (
     *("commit", "commit", "commit-later", "commit-twice"),
     *("rollback", "rollback-twice"),
     *("checked-commit", "checked-rollback", "checked-late", "mute"),
@@ -48,21 +48,21 @@ FATES = (
 
 
 @define(eq=False, kw_only=True)
-class Transactions:
+class TransactionWorkload:
     """The producer, which also responds to transaction checks."""
 
-    attempts: Attempts
+    attempts: SingleAttemptClient
     checks: trio.MemoryReceiveChannel[Frame]
     """The check requests from brokers, which `enqueue_check` queues."""
-    _asked: dict[str, int] = field(factory=dict)
+    _check_counts: dict[str, int] = field(factory=dict)
 
     async def produce(self, stopped: trio.Event) -> None:
-        """Send half messages and resolve them as `FATES` specifies, until `stopped` is set."""
+        """Send half messages and resolve each according to its kind, until `stopped` is set."""
         for number in count():
             if stopped.is_set():
                 return
             await self._run_transaction(number)
-            await trio.sleep(PAUSE_S)
+            await trio.sleep(SEND_INTERVAL_S)
 
     async def respond_to_checks(self) -> None:
         """Respond to transaction checks until cancelled."""
@@ -71,12 +71,12 @@ class Transactions:
                 nursery.start_soon(self._respond_to_check, frame)
 
     async def _run_transaction(self, number: int) -> None:
-        fate = FATES[number % len(FATES)]
+        kind = MESSAGE_KINDS[number % len(MESSAGE_KINDS)]
         brokers = self.attempts.brokers
         broker = brokers[number % len(brokers)]
-        value = f"{fate}-{number:06d}"
+        value = f"{kind}-{number:06d}"
         properties = {props.TRANSACTION_PREPARED: "true", props.PRODUCER_GROUP: GROUP}
-        if fate == "commit-later":
+        if kind == "commit-later":
             properties[props.DELAY] = "1"
         attempt = await self.attempts.send(
             TOPIC,
@@ -87,11 +87,11 @@ class Transactions:
             producer_group=GROUP,
             properties=properties,
         )
-        if attempt.reply is None or fate.startswith(("checked", "mute")):
+        if attempt.reply is None or kind.startswith(("checked", "mute")):
             return
         half = attempt.reply.header
-        commit = fate.startswith("commit")
-        decisions = (commit, commit, not commit) if fate.endswith("twice") else (commit,)
+        commit = kind.startswith("commit")
+        decisions = (commit, commit, not commit) if kind.endswith("twice") else (commit,)
         for decision in decisions:
             outcome = await self._end(
                 value,
@@ -114,8 +114,8 @@ class Transactions:
         number = int(half.property(props.TRANSACTION_CHECK_TIMES) or 0)
         age_ms = now_ms() - half.store_timestamp_ms
         self.attempts.recorder.add(Checked(value=value, number=number, age_ms=age_ms))
-        self._asked[value] = asked = self._asked.get(value, 0) + 1
-        if value.startswith("mute") or (value.startswith("checked-late") and asked == 1):
+        self._check_counts[value] = check_count = self._check_counts.get(value, 0) + 1
+        if value.startswith("mute") or (value.startswith("checked-late") and check_count == 1):
             return
         assert check.broker_name is not None
         await self._end(

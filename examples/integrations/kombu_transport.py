@@ -16,7 +16,7 @@ from kombu.utils import json
 from dledger_py.client import ClientError
 from dledger_py.client.shared import SharedClient
 
-RECEIVE_S = 0.05  # Kombu polls a worker's queues in turn.
+RECEIVE_TIMEOUT_S = 0.05  # Kombu polls a worker's queues in turn.
 
 
 class Channel(virtual.Channel):
@@ -30,8 +30,8 @@ class Channel(virtual.Channel):
         self._mq = SharedClient(self.name_servers)
         self._stack = ExitStack()
         self._stack.callback(self._mq.close)
-        self._popping = {}
-        self._unsettled = {}
+        self._consumers = {}
+        self._unacknowledged = {}
 
     def _put(self, queue, message, **options):
         eta = message["headers"].get("eta")
@@ -39,7 +39,7 @@ class Channel(virtual.Channel):
         self._mq.send(topic_of(queue), json.dumps(message).encode(), delay=due)
 
     def _get(self, queue, timeout=None):
-        if queue not in self._popping:
+        if queue not in self._consumers:
             topic = topic_of(queue)
             consumer = self._mq.pop_consumer(
                 f"{topic}-workers",
@@ -47,8 +47,8 @@ class Channel(virtual.Channel):
                 invisible_s=self.invisible_s,
                 concurrency=self.qos.prefetch_count or 16,
             )
-            self._popping[queue] = self._stack.enter_context(consumer)
-        if (message := self._popping[queue].receive(RECEIVE_S)) is None:
+            self._consumers[queue] = self._stack.enter_context(consumer)
+        if (message := self._consumers[queue].receive(RECEIVE_TIMEOUT_S)) is None:
             raise Empty
         tag = self._next_delivery_tag()  # Use a new tag, because a message may be redelivered.
         try:
@@ -57,15 +57,15 @@ class Channel(virtual.Channel):
         except (ValueError, KeyError, TypeError):  # Kombu did not send this message.
             message.reject()
             raise Empty from None
-        self._unsettled[tag] = message
+        self._unacknowledged[tag] = message
         return payload
 
     def basic_ack(self, delivery_tag, multiple=False):
-        self._unsettled.pop(delivery_tag).ack()
+        self._unacknowledged.pop(delivery_tag).ack()
         self.qos.ack(delivery_tag)
 
     def basic_reject(self, delivery_tag, requeue=False):
-        message = self._unsettled.pop(delivery_tag)
+        message = self._unacknowledged.pop(delivery_tag)
         if requeue:
             message.nack(retry_after=1)
         else:

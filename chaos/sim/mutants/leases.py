@@ -41,8 +41,8 @@ def start_lease_at_response(self: Lease, member: NodeId, round: int) -> None:
 original_send_timeout_now = transfer.send_timeout_now
 
 
-def send_timeout_now_and_keep_the_lease(raft: Raft, leader: Leader, wanted: Any) -> None:
-    original_send_timeout_now(raft, leader, wanted)
+def send_timeout_now_and_keep_the_lease(raft: Raft, leader: Leader, request: Any) -> None:
+    original_send_timeout_now(raft, leader, request)
     if leader.lease is not None:
         leader.lease.revoked = False
 

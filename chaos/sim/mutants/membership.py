@@ -13,7 +13,7 @@ from dledger_py.raft.types import (
 )
 
 
-def never_give_up(raft: Raft, wanted: transfer.Transfer) -> None:
+def never_give_up(raft: Raft, request: transfer.Transfer) -> None:
     """Wait forever for a transfer target that may be down."""
 
 

@@ -5,7 +5,7 @@ from random import Random
 from attrs import evolve
 
 from chaos.sim import disk as disks
-from chaos.sim.disk import Copy, SimDisk, State
+from chaos.sim.disk import LogCopy, SimDisk, State
 from chaos.sim.mutants.mutant import Mutant
 from chaos.sim.node import Node
 from chaos.sim.retention import Retention
@@ -44,25 +44,25 @@ def trim_and_forget_configurations(self: SimDisk, first_index: int, state: State
 original_copy_of = Retention.copy_of
 
 
-def copy_whole_log(self: Retention, source: Node) -> Copy:
+def copy_whole_log(self: Retention, source: Node) -> LogCopy:
     return evolve(original_copy_of(self, source), entries=tuple(source.disk.log))
 
 
 original_install = SimDisk.install
 
 
-def install_as_committed(self: SimDisk, copy: Copy) -> None:
+def install_as_committed(self: SimDisk, copy: LogCopy) -> None:
     original_install(self, copy)
     self.commit = copy.last_index
 
 
-def install_without_configuration(self: SimDisk, copy: Copy) -> None:
+def install_without_configuration(self: SimDisk, copy: LogCopy) -> None:
     configuration = self.configuration
     original_install(self, copy)
     self.configuration = configuration
 
 
-def always_fits(self: Retention, node: Node, copy: Copy) -> bool:
+def always_fits(self: Retention, node: Node, copy: LogCopy) -> bool:
     return True
 
 
@@ -142,7 +142,7 @@ RETENTION: tuple[Mutant, ...] = (
         name="trimmed beyond what is committed",
         profile="retain",
         seeds=10,
-        patches=((Retention, "_reach", allow_trimming_whole_log),),
+        patches=((Retention, "_trim_limit", allow_trimming_whole_log),),
     ),
     Mutant(
         name="trimmed before the state that covers it was durable",
@@ -184,7 +184,7 @@ RETENTION: tuple[Mutant, ...] = (
         name="copy replaces the log of a member that has caught up",
         profile="retain",
         seeds=40,
-        patches=((Retention, "fits", always_fits),),
+        patches=((Retention, "may_install", always_fits),),
     ),
     Mutant(
         name="vote forgotten with the old log",

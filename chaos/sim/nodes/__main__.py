@@ -15,7 +15,7 @@ from attrs import define, field
 from chaos.sim.nodes.plan import Fault, shrink
 from chaos.sim.nodes.run import Result, plan_of, run
 
-REPORT_RUNS = 100
+RUNS_PER_REPORT = 100
 """The number of runs between progress reports."""
 
 SHRINK_RUNS = 60
@@ -26,7 +26,7 @@ SHRINK_RUNS = 60
 class Totals:
     """The accumulated statistics of many runs."""
 
-    began: float = field(factory=time.monotonic)
+    start_s: float = field(factory=time.monotonic)
     runs: int = 0
     simulated_s: float = 0.0
     sums: dict[str, int] = field(factory=dict)
@@ -54,13 +54,13 @@ class Totals:
         """Return a summary, including the last run's checksum for verifying that it is
         reproducible.
         """
-        took = time.monotonic() - self.began
+        elapsed_s = time.monotonic() - self.start_s
         faults = ", ".join(f"{times} {kind}" for kind, times in sorted(self.faults.items()))
         sums = ", ".join(f"{number} {name.replace('_', ' ')}" for name, number in self.sums.items())
         return (
             f"{self.runs} runs passed: {self.simulated_s / 3600:.2f} simulated hours"
-            f" in {took:.1f} s ({self.simulated_s / took:.1f} times real time,"
-            f" {self.simulated_s / took / 60:.2f} hours per minute)\n"
+            f" in {elapsed_s:.1f} s ({self.simulated_s / elapsed_s:.1f} times real time,"
+            f" {self.simulated_s / elapsed_s / 60:.2f} hours per minute)\n"
             f"  {sums}\n"
             f"  faults: {faults or 'none'}\n"
             f"  last trace {self.trace:08x}"
@@ -91,7 +91,7 @@ def main() -> int:
             _print_failure(result, options.seconds, shorten=not options.no_shrink)
             return 1
         totals.add(result)
-        if totals.runs % REPORT_RUNS == 0:
+        if totals.runs % RUNS_PER_REPORT == 0:
             print(totals.describe(), flush=True)
     print(totals.describe())
     return 0

@@ -50,7 +50,7 @@ from dledger_py.raft.types import (
 
 
 @define(eq=False)
-class _Wire:
+class _PeerStream:
     """The state for decoding the traffic on one outgoing peer connection."""
 
     reader: FrameReader = field(factory=FrameReader)
@@ -74,14 +74,14 @@ class Checks:
     _terms: dict[str, tuple[int, int]] = field(factory=dict)
     """For each member, its newest incarnation and the highest term that earlier incarnations sent.
     """
-    _heard: dict[str, int] = field(factory=dict)
-    _wires: dict[int, _Wire] = field(factory=dict)
-    _checked: dict[Member, int] = field(factory=dict)
+    _highest_sent_terms: dict[str, int] = field(factory=dict)
+    _streams: dict[int, _PeerStream] = field(factory=dict)
+    _checked_positions: dict[Member, int] = field(factory=dict)
     _emptied: dict[str, None] = field(factory=dict)
     _durable: dict[str, tuple[int, int]] = field(factory=dict)
     """For each member, the index and term of the last entry that it acknowledged since startup."""
     _states: dict[int, tuple[str, int]] = field(factory=dict)
-    _corrupt: list[tuple[str, int, int, int]] = field(factory=list)
+    _corruptions: list[tuple[str, int, int, int]] = field(factory=list)
     """For each corrupted byte: the member, the log position, the original value and the new value.
     """
 
@@ -94,28 +94,28 @@ class Checks:
         """
         if sock.peer_address[1] != PEER_PORT:
             return
-        wire = self._wires.setdefault(sock.number, _Wire())
-        if wire.hello is not None and wire.hello.channel != CHANNEL_RAFT:
+        stream = self._streams.setdefault(sock.number, _PeerStream())
+        if stream.hello is not None and stream.hello.channel != CHANNEL_RAFT:
             return
-        for header, body in wire.reader.feed(memoryview(content)):
-            if wire.hello is None:
-                wire.hello = decode_hello(header, body)
+        for header, body in stream.reader.feed(memoryview(content)):
+            if stream.hello is None:
+                stream.hello = decode_hello(header, body)
             else:
                 self.frames += 1
-                self._check_message(wire, wire.hello, decode_message(header, body))
+                self._check_message(stream, stream.hello, decode_message(header, body))
 
-    def _check_message(self, wire: _Wire, hello: Hello, message: Message) -> None:
+    def _check_message(self, stream: _PeerStream, hello: Hello, message: Message) -> None:
         name, term = hello.sender, message.term
         incarnation, before = self._terms.get(name, (hello.incarnation, 0))
         if incarnation != hello.incarnation:
-            before = self._heard[name]
+            before = self._highest_sent_terms[name]
             self._terms[name] = hello.incarnation, before
         else:
             self._terms.setdefault(name, (incarnation, before))
-        if term < max(before, wire.term):
-            raise Violation(f"W3: {name} sent term {term} after term {max(before, wire.term)}")
-        wire.term = term
-        self._heard[name] = max(self._heard.get(name, 0), term)
+        if term < max(before, stream.term):
+            raise Violation(f"W3: {name} sent term {term} after term {max(before, stream.term)}")
+        stream.term = term
+        self._highest_sent_terms[name] = max(self._highest_sent_terms.get(name, 0), term)
         if isinstance(message, VoteGranted):
             self._check_vote(name, term, hello.receiver)
         elif isinstance(message, RequestVote | RequestVoteNow):
@@ -151,13 +151,13 @@ class Checks:
 
     def corrupted(self, name: str, position: int, good: int, bad: int) -> None:
         """Record a corrupted byte in a member's log, which the member has not detected yet."""
-        self._corrupt.append((name, position, good, bad))
+        self._corruptions.append((name, position, good, bad))
 
-    def _written(self, member: Member, first: int, size: int) -> bytearray:
+    def _original_bytes(self, member: Member, first: int, size: int) -> bytearray:
         """Return part of a member's log as it was written, undoing any later corruption."""
         assert member.broker is not None
         found = member.broker.context.ledger.log.read_bytes(first, size)
-        for name, position, good, bad in reversed(self._corrupt):
+        for name, position, good, bad in reversed(self._corruptions):
             at = position - first
             if name == member.name and 0 <= at < size and found[at] == bad:
                 found[at] = good
@@ -182,8 +182,8 @@ class Checks:
                 f"W5: {member.name} is the leader in term {view.term} with a log of "
                 f"{log.end_position} bytes, but {end} are committed"
             )
-        first = max(self._checked.get(member, 0), log.first_position)
-        if self._written(member, first, end - first) != self.committed[first:]:
+        first = max(self._checked_positions.get(member, 0), log.first_position)
+        if self._original_bytes(member, first, end - first) != self.committed[first:]:
             raise Violation(
                 f"W5: {member.name} is the leader in term {view.term} but is missing committed "
                 "entries"
@@ -191,13 +191,13 @@ class Checks:
 
     def started(self, member: Member) -> None:
         """Record that a member has started, so that its whole log is checked again."""
-        self._checked[member] = 0
+        self._checked_positions[member] = 0
         self._durable.pop(member.name, None)
 
     def emptied(self, name: str) -> None:
         """Record that a member was wiped. Forget the terms that it sent, but not its votes."""
         self._terms.pop(name, None)
-        self._heard.pop(name, None)
+        self._highest_sent_terms.pop(name, None)
         self._emptied[name] = None
 
     def check_applied(self, member: Member) -> None:
@@ -207,11 +207,11 @@ class Checks:
         """
         broker = member.broker
         assert broker is not None
-        checked = max(self._checked[member], broker.context.ledger.first_position)
+        checked = max(self._checked_positions[member], broker.context.ledger.first_position)
         position = broker.context.ledger.committed_position
         if position <= checked:
             return
-        found = self._written(member, checked, position - checked)
+        found = self._original_bytes(member, checked, position - checked)
         committed = self.committed
         known = committed[checked : checked + len(found)]
         if known != found[: len(known)]:
@@ -223,7 +223,7 @@ class Checks:
             self._check_majority(broker.context.ledger)
             self._check_time(member)
         committed += found[len(known) :]
-        self._checked[member] = position
+        self._checked_positions[member] = position
 
     def _check_majority(self, ledger: Ledger) -> None:
         """Check that an entry is durable on a majority when it is first applied by any member."""

@@ -40,7 +40,7 @@ GROUP = "sim-consumers"
 COMMITTER_GROUP = "sim-keeper"
 QUEUES = 3
 COMMITTER_PAUSE_S = 0.5
-RETRY_S = 0.5
+RETRY_DELAY_S = 0.5
 
 ResultT = TypeVar("ResultT")
 
@@ -78,7 +78,7 @@ class Clients:
                             nursery.start_soon(self._consume, client)
                             nursery.start_soon(self._commit_offsets, client)
                     except ClientError:
-                        await trio.sleep(RETRY_S)
+                        await trio.sleep(RETRY_DELAY_S)
         except BaseException as error:
             if process.alive or only_cancelled(error):
                 raise
@@ -143,40 +143,40 @@ class Clients:
                             )
             except ClientError as error:
                 self.event_log.add(name, f"consumer ended: {error}")
-                await trio.sleep(RETRY_S)
+                await trio.sleep(RETRY_DELAY_S)
 
     async def _commit_offsets(self, client: Client) -> None:
         """Commit increasing offsets for this machine's consumer group, and read each one back."""
         group = f"{COMMITTER_GROUP}-{self.machine.name}"
-        known = False
+        registered = False
         while not self.stopped:
             self._offset += 1
             queue_id = self._offset % QUEUES
-            place = (TOPIC, queue_id)
+            location = (TOPIC, queue_id)
             try:
                 # The broker rejects offsets from a consumer group that has never pulled.
-                if not known:
-                    await client.pull(*place, 0, group=group)
-                    known = True
-                await client.commit_offset(group, *place, self._offset)
+                if not registered:
+                    await client.pull(*location, 0, group=group)
+                    registered = True
+                await client.commit_offset(group, *location, self._offset)
                 self._add(
                     OffsetCommitted(
                         at_ns=self._now(), group=group, queue_id=queue_id, offset=self._offset
                     )
                 )
                 began_ns = self._now()
-                read = await client.committed_offset(group, *place)
+                read_offset = await client.committed_offset(group, *location)
                 self._add(
                     OffsetRead(
                         began_ns=began_ns,
                         at_ns=self._now(),
                         group=group,
                         queue_id=queue_id,
-                        offset=read,
+                        offset=read_offset,
                     )
                 )
             except ClientError as error:
-                known = False
+                registered = False
                 self.event_log.add(self.machine.name, f"offset unknown: {error}")
             await trio.sleep(self.random.expovariate(1 / COMMITTER_PAUSE_S))
 
@@ -208,7 +208,7 @@ class Clients:
                 return await call(*args)
             except ClientError as error:
                 self.event_log.add(self.machine.name, f"not read: {error}")
-                await trio.sleep(RETRY_S)
+                await trio.sleep(RETRY_DELAY_S)
 
     async def transfer(self, leader: str, to: str) -> None:
         """Ask the leader to transfer leadership."""
@@ -219,7 +219,7 @@ class Clients:
         request = ChangeMembers(change=change, node=node, address=address)
         await self._request(leader, request, f"{change} {node}")
 
-    async def _request(self, leader: str, request: Request[None], what: str) -> None:
+    async def _request(self, leader: str, request: Request[None], description: str) -> None:
         """Send a request and log the outcome, which is not checked."""
         environment = client_environment(self._process)
         outcome = "done"
@@ -230,7 +230,7 @@ class Clients:
                 await connection.call(request)
         except ClientError as error:
             outcome = str(error)
-        self.event_log.add(self.machine.name, f"{leader} was to {what}: {outcome}")
+        self.event_log.add(self.machine.name, f"{leader} was to {description}: {outcome}")
 
     def _add(self, event: Event) -> None:
         self.recorder.add(event)

@@ -19,7 +19,7 @@ from attrs import define, field
 
 from chaos.sim.nodes.scheduling import TASKS
 
-EVENTS = 80
+PRINTED_EVENTS_MAX = 80
 """The number of recent events to print when a run fails."""
 
 
@@ -34,18 +34,18 @@ class EventLog:
     trace: int = 0
     folder: str = ""
     events: int = 0
-    _last: deque[tuple[float, str, str]] = field(factory=lambda: deque(maxlen=EVENTS))
+    _last: deque[tuple[float, str, str]] = field(factory=lambda: deque(maxlen=PRINTED_EVENTS_MAX))
 
-    def add(self, who: str, what: str) -> None:
+    def add(self, source: str, text: str) -> None:
         now = trio.current_time()
         if self.folder:
-            what = what.replace(self.folder, "")
+            text = text.replace(self.folder, "")
         self.events += 1
-        self.trace = crc32(f"{now:.6f} {who} {what}".encode(), self.trace)
-        self._last.append((now, who, what))
+        self.trace = crc32(f"{now:.6f} {source} {text}".encode(), self.trace)
+        self._last.append((now, source, text))
 
     def describe(self) -> str:
-        return "\n".join(f"{now:10.4f} {who:4} {what}" for now, who, what in self._last)
+        return "\n".join(f"{now:10.4f} {source:4} {text}" for now, source, text in self._last)
 
     @contextmanager
     def listening(self) -> Iterator[None]:
@@ -69,14 +69,14 @@ class EventLog:
 
     def _capture(self, _logger: Any, level: str, event: MutableMapping[str, Any]) -> str:
         tasks = TASKS.get(None)
-        facts = []
+        fields = []
         for key, value in event.items():
             if isinstance(value, BaseException):
                 value = repr(value)
             if key not in ("event", "level"):
-                facts.append(f"{key}={value}")
+                fields.append(f"{key}={value}")
         name = event.get("event", "")
-        self.add(tasks.name if tasks is not None else "-", f"{name} {' '.join(facts)}")
+        self.add(tasks.name if tasks is not None else "-", f"{name} {' '.join(fields)}")
         raise structlog.DropEvent
 
 

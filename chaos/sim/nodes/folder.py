@@ -21,7 +21,7 @@ from attrs import define, field
 from dledger_py.broker.store import checkpoints
 from dledger_py.storage.formats import SECTOR_BYTES
 
-NAMES_LOST = 0.1
+ENTRY_LOSS_PROBABILITY = 0.1
 """The probability that an unsynced directory entry is lost. It is low so that most partly written
 files survive a crash and test the recovery code.
 """
@@ -32,8 +32,8 @@ class DataDirectories:
     """The data directories of all members, under a common root."""
 
     root: Path
-    _files: dict[Path, bytes] = field(factory=dict)
-    _names: dict[Path, None] = field(factory=dict)
+    _durable_contents: dict[Path, bytes] = field(factory=dict)
+    _durable_entries: dict[Path, None] = field(factory=dict)
     """The files and directories whose directory entries are durable."""
 
     @contextmanager
@@ -55,18 +55,18 @@ class DataDirectories:
 
     def _record_sync(self, path: Path) -> None:
         if path.is_dir():
-            for known in [known for known in self._names if known.parent == path]:
-                del self._names[known]
-            self._names |= dict.fromkeys(sorted(path.iterdir()))
+            for known in [known for known in self._durable_entries if known.parent == path]:
+                del self._durable_entries[known]
+            self._durable_entries |= dict.fromkeys(sorted(path.iterdir()))
         else:
-            self._files[path] = path.read_bytes()
+            self._durable_contents[path] = path.read_bytes()
 
     def crash(self, folder: Path, random: Random) -> None:
         """Simulate a power cut on the machine that has this directory."""
         for path in sorted(folder.rglob("*")):
             if not path.exists():
                 continue  # Its parent directory has already been lost.
-            if path not in self._names and random.random() < NAMES_LOST:
+            if path not in self._durable_entries and random.random() < ENTRY_LOSS_PROBABILITY:
                 self._lose(path)
             elif path.is_file():
                 path.write_bytes(self._surviving_content(path, random))
@@ -74,10 +74,10 @@ class DataDirectories:
     def empty(self, folder: Path) -> None:
         """Delete everything in the directory."""
         shutil.rmtree(folder, ignore_errors=True)
-        for path in [path for path in self._files if folder in path.parents]:
-            del self._files[path]
-        for path in [path for path in self._names if folder in path.parents]:
-            del self._names[path]
+        for path in [path for path in self._durable_contents if folder in path.parents]:
+            del self._durable_contents[path]
+        for path in [path for path in self._durable_entries if folder in path.parents]:
+            del self._durable_entries[path]
 
     def _lose(self, path: Path) -> None:
         if path.is_dir():
@@ -86,14 +86,14 @@ class DataDirectories:
             path.unlink()
 
     def _surviving_content(self, path: Path, random: Random) -> bytes:
-        seen, disk = path.read_bytes(), self._files.get(path, b"")
-        keep = random.choice((0.0, 0.5, 0.5, 0.9, 1.0))
+        cached, disk = path.read_bytes(), self._durable_contents.get(path, b"")
+        keep_probability = random.choice((0.0, 0.5, 0.5, 0.9, 1.0))
         # Journalling file systems are known to persist a file's size without its contents.
-        size = len(seen) if random.random() < 0.8 else len(disk)
-        left = bytearray(disk[:size].ljust(size, b"\0"))
+        size = len(cached) if random.random() < 0.8 else len(disk)
+        result = bytearray(disk[:size].ljust(size, b"\0"))
         for start in range(0, size, SECTOR_BYTES):
-            if random.random() < keep:
+            if random.random() < keep_probability:
                 stop = min(size, start + SECTOR_BYTES)
-                left[start:stop] = seen[start:stop]
-        self._files[path] = bytes(left)
-        return bytes(left)
+                result[start:stop] = cached[start:stop]
+        self._durable_contents[path] = bytes(result)
+        return bytes(result)

@@ -20,8 +20,8 @@ from attrs import define, field
 
 from chaos.sim.nodes.disk import ProcessFiles
 from chaos.sim.nodes.network import Address, Network, SimPoller, SimSocket
-from chaos.sim.nodes.parking import WaitingTasks, WaitQueue
 from chaos.sim.nodes.scheduling import TASKS, Agenda, Tasks, random_source
+from chaos.sim.nodes.wait_queue import WaitingTasks, WaitQueue
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.runtime.host import Socket, Work
 from dledger_py.storage.fault_injection import FaultyFiles, PowerCut
@@ -49,11 +49,11 @@ class Machine:
     disk: FaultyFiles = field(init=False)
     disk_delay_s: float = FAST_DISK_S
     """The longest delay before and after each job in a worker thread."""
-    clock_off_s: float = 0.0
+    clock_offset_s: float = 0.0
     """The error of the wall clock."""
     booted_s: float = 0.0
     """The time of the last power failure, which resets the uptime."""
-    lives: int = 0
+    boot_count: int = 0
     process: Process | None = None
 
     def __attrs_post_init__(self) -> None:
@@ -66,9 +66,9 @@ class Machine:
     def boot(self) -> Process:
         """Start a new process. The previous one must be dead."""
         assert self.process is None or not self.process.alive
-        self.lives += 1
+        self.boot_count += 1
         self.network.switch_on(self.address)
-        self.process = Process(self, random_source(self.seed, f"{self.name}/{self.lives}"))
+        self.process = Process(self, random_source(self.seed, f"{self.name}/{self.boot_count}"))
         return self.process
 
 
@@ -80,7 +80,7 @@ class Process:
         self.random = random
         self.alive = True
         self.tasks = Tasks(machine.name)
-        self.parked = WaitingTasks()
+        self.waiting_tasks = WaitingTasks()
         self.scope = trio.CancelScope()
         self.context = copy_context()
         """The context for calls that are made outside any task."""
@@ -112,7 +112,7 @@ class Process:
     def _end(self) -> None:
         self.alive = False
         self.tasks.resume()
-        self.parked.end_all()
+        self.waiting_tasks.end_all()
 
     @property
     def files(self) -> ProcessFiles:
@@ -122,7 +122,7 @@ class Process:
     # ---- Host
 
     def now_ns(self) -> int:
-        now_s = self.machine.agenda.now + self.machine.clock_off_s
+        now_s = self.machine.agenda.now + self.machine.clock_offset_s
         return EPOCH_NS + int(now_s * 1e6) * 1000
 
     def monotonic_s(self) -> float:
@@ -156,9 +156,9 @@ class Process:
     async def pause(self, pause_s: float, *, cancellable: bool = True) -> None:
         """Wait for `pause_s`, as if for an external event. Raise PowerCut if the process dies."""
         self.check_alive()
-        parking = WaitQueue()
-        self.machine.agenda.at(self.machine.agenda.now + pause_s, parking.wake)
-        await parking.wait(self.parked, cancellable=cancellable)
+        wait_queue = WaitQueue()
+        self.machine.agenda.at(self.machine.agenda.now + pause_s, wait_queue.wake)
+        await wait_queue.wait(self.waiting_tasks, cancellable=cancellable)
 
     def disk_is_fast(self) -> bool:
         """Return True or False at random, so that both write paths are exercised.
@@ -232,7 +232,7 @@ class Process:
         if found.events() & mask:
             await trio.lowlevel.checkpoint()
         else:
-            await found.parking.wait(self.parked, mask)
+            await found.wait_queue.wait(self.waiting_tasks, mask)
         if isinstance(found, SimSocket) and found.closed:
             raise trio.ClosedResourceError
 
@@ -250,7 +250,7 @@ class SimWorker:
         self._calls: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self._work: Work[Any] | None = None
         self._busy = True
-        self._idles = 0
+        self._idle_generation = 0
 
     def put(self, item: Any) -> None:
         self._queue.append(item)
@@ -280,14 +280,14 @@ class SimWorker:
 
     def _wait(self, wait_s: float | None) -> None:
         self._busy = False
-        self._idles += 1
+        self._idle_generation += 1
         if self._queue:
             self._begin()
         elif wait_s is not None:
-            self._agenda.at(self._agenda.now + wait_s, self._time_out, self._idles)
+            self._agenda.at(self._agenda.now + wait_s, self._time_out, self._idle_generation)
 
     def _time_out(self, idle: int) -> None:
-        if not self._busy and idle == self._idles:
+        if not self._busy and idle == self._idle_generation:
             self._busy = True
             self._step()
 
@@ -299,7 +299,7 @@ class SimWorker:
         """Run one job."""
         process = self._process
         if process.tasks.paused:
-            process.tasks.keep_call(self._step)
+            process.tasks.defer_call(self._step)
             return
         if not process.alive:
             return
@@ -326,7 +326,7 @@ class SimWorker:
     def _report(self, wait_s: float | None, finished: bool) -> None:
         process = self._process
         if process.tasks.paused:
-            process.tasks.keep_call(lambda: self._report(wait_s, finished))
+            process.tasks.defer_call(lambda: self._report(wait_s, finished))
             return
         if not process.alive:
             return
@@ -394,6 +394,6 @@ def client_environment(process: Process) -> ClientEnvironment:
     return ClientEnvironment(
         dial=dial,
         now_s=lambda: process.now_ns() / 1e9,
-        pid=lambda: process.machine.lives,
+        pid=lambda: process.machine.boot_count,
         randbits=process.random.getrandbits,
     )

@@ -56,7 +56,7 @@ class Member:
     def leads(self) -> bool:
         return self.alive and self.broker is not None and self.broker.context.leadership.leads
 
-    async def live(self) -> None:
+    async def run_process(self) -> None:
         """Run one process until it exits for any reason."""
         self.process = process = self.machine.boot()
         process.on_power_cut = Process.lose_power

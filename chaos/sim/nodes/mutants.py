@@ -51,13 +51,13 @@ def hunt(mutant: Mutant) -> Result | None:
     return None
 
 
-write, proposed = Log.write, Driver._proposed
-init = LogWriter.__init__
+original_write, original_proposed = Log.write, Driver._proposed
+original_init = LogWriter.__init__
 
 
 def write_without_sync(self: Log, *args: Any, sync: bool) -> None:
     """Report `Persisted` as soon as the bytes are in the page cache."""
-    write(self, *args, sync=False)
+    original_write(self, *args, sync=False)
 
 
 def forget_to_save(self: HardStateFile, term: int, vote: str | None, commit: int) -> None:
@@ -67,7 +67,7 @@ def forget_to_save(self: HardStateFile, term: int, vote: str | None, commit: int
 
 def apply_what_is_proposed(self: Driver, effect: Any) -> None:
     """Apply the leader's entries and respond to clients before the entries are committed."""
-    proposed(self, effect)
+    original_proposed(self, effect)
     self._applier.advance(effect.index)
 
 
@@ -75,19 +75,19 @@ def init_with_commit_hint_at_log_end(self: LogWriter, *args: Any, **kwargs: Any)
     """Store the end of the log as the commit index."""
     log = args[0]
     kwargs["commit_hint"] = lambda: log.last_index
-    init(self, *args, **kwargs)
+    original_init(self, *args, **kwargs)
 
 
 def perform_with_hint(self: LogWriter, writes: list[Write]) -> float:
     """Store the end of the log as the commit index whenever the hard state is saved."""
     last = self._log.last_index
-    return perform(
+    return original_perform(
         self,
         [replace(pending, hard=pending.hard and (*pending.hard[:2], last)) for pending in writes],
     )
 
 
-perform = LogWriter._perform
+original_perform = LogWriter._perform
 
 
 def snapshot_index_off_by_one(**place: int) -> StatePlace:
@@ -103,12 +103,12 @@ def skip_file_sync(path: Path) -> bool:
 def use_and_forget_nothing(self: Members, configuration: Any, index: int) -> tuple[str, ...]:
     """Keep a removed member's metadata, and reuse it when the member is added again."""
     heard = dict(self._heard)
-    use(self, configuration, index)
+    original_use(self, configuration, index)
     self._heard |= heard
     return ()
 
 
-use = Members.use
+original_use = Members.use
 
 
 def trust_the_wall_clock(self: GroupClock) -> int:
@@ -144,7 +144,7 @@ RESTART_AHEAD = (
 )
 """A plan in which a member restarts with a wrong clock while only one other member is running."""
 
-LOST_FOLDER = (Fault(at_s=5, kind="empty", target="n1", other="n0", for_s=4.0),)
+LOST_DIRECTORY = (Fault(at_s=5, kind="empty", target="n1", other="n0", for_s=4.0),)
 
 POWER_CUTS = tuple(
     Fault(at_s=at_s, kind="power cut", target=f"n{at_s % 3}", other="n0", for_s=0.2)
@@ -187,7 +187,7 @@ MUTANTS = (
     Mutant(
         name="messages from before a member was replaced still count",
         patches=((Members, "use", use_and_forget_nothing),),
-        faults=LOST_FOLDER,
+        faults=LOST_DIRECTORY,
     ),
     Mutant(
         name="entries are stamped by the leader's wall clock",

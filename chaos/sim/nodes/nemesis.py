@@ -22,7 +22,7 @@ class Nemesis:
     faults: tuple[Fault, ...]
     counts: dict[str, int] = field(factory=dict)
 
-    async def inflict(self, world: World) -> None:
+    async def inject_faults(self, world: World) -> None:
         """Start each fault at its time, and return once the last one has started."""
         for fault in self.faults:
             await trio.sleep_until(fault.at_s)
@@ -44,9 +44,11 @@ def _possible(world: World, fault: Fault, member: Member) -> bool:
         case (
             "corruption" | "corruption while running"
         ):  # Only a minority of the current voters may be affected.
-            whole = not operator.was_asked or operator.has_all_voters()
-            one_to_spare = len(world.members) > 3 or whole
-            return world.damaged in (None, member) and member.process is not None and one_to_spare
+            all_voters_present = not operator.has_requested_change or operator.has_all_voters()
+            has_spare_voter = len(world.members) > 3 or all_voters_present
+            return (
+                world.damaged in (None, member) and member.process is not None and has_spare_voter
+            )
         case "empty":  # Never wipe the only member that has an entry.
             return (
                 world.damaged is None and member.process is not None and operator.has_all_voters()
@@ -58,7 +60,7 @@ def _possible(world: World, fault: Fault, member: Member) -> bool:
             process = member.process
             return process is not None and process.alive and not process.tasks.paused
         case "clock jump":  # Only a minority of the current voters may be affected.
-            wrong = [other for other in world.members.values() if other.machine.clock_off_s]
+            wrong = [other for other in world.members.values() if other.machine.clock_offset_s]
             return not wrong or (
                 len(wrong) == 1 and len(world.members) > 3 and operator.has_all_voters()
             )
@@ -125,11 +127,11 @@ async def _cut_off(world: World, fault: Fault, member: Member, other: Member) ->
 
 
 def _links_of(world: World, member: Member) -> list[tuple[str, str]]:
-    here = member.machine.address
+    address = member.machine.address
     links = []
     for peer in world.members.values():
         if peer is not member:
-            links += [(here, peer.machine.address), (peer.machine.address, here)]
+            links += [(address, peer.machine.address), (peer.machine.address, address)]
     return links
 
 
@@ -193,9 +195,9 @@ async def _pause(world: World, fault: Fault, member: Member, other: Member) -> N
 
 
 async def _clock_jump(world: World, fault: Fault, member: Member, other: Member) -> None:
-    member.machine.clock_off_s = fault.size
+    member.machine.clock_offset_s = fault.size
     await trio.sleep(fault.for_s)
-    member.machine.clock_off_s = 0.0
+    member.machine.clock_offset_s = 0.0
 
 
 async def _full_disk(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -272,14 +274,14 @@ async def _transfer(world: World, fault: Fault, member: Member, other: Member) -
     await world.clients[0].transfer(member.name, other.name)
 
 
-async def _send_away(world: World, fault: Fault, member: Member, other: Member) -> None:
+async def _remove_and_add_back(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Have the operator remove the member from the broker group and add it back later."""
-    away = world.operator.sent_away
-    away[member.name] = None
+    excluded = world.operator.excluded
+    excluded[member.name] = None
     try:
         await trio.sleep(fault.for_s)
     finally:
-        del away[member.name]
+        del excluded[member.name]
 
 
 async def _empty(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -322,7 +324,7 @@ _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]]
     "corruption while running": _corrupt_while_running,
     "slow disk": _slow_disk,
     "transfer": _transfer,
-    "send away": _send_away,
+    "send away": _remove_and_add_back,
     "empty": _empty,
     "name server kill": _name_server_kill,
 }

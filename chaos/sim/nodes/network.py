@@ -28,10 +28,10 @@ from zlib import crc32
 
 from attrs import define, field, frozen
 
-from chaos.sim.nodes.parking import WaitQueue
 from chaos.sim.nodes.scheduling import Agenda
+from chaos.sim.nodes.wait_queue import WaitQueue
 
-GRAIN_S = 0.0005
+TIME_RESOLUTION_S = 0.0005
 """Arrival times are rounded up to a multiple of this, so that nearly simultaneous events need only
 one iteration of the event loop.
 """
@@ -74,7 +74,7 @@ class Network:
         self._listeners: dict[Address, SimSocket] = {}
         self._connected: dict[SimSocket, None] = {}
         self._held: dict[SimSocket, None] = {}
-        self._unreported: dict[SimSocket, tuple[SimSocket, Link]] = {}
+        self._awaiting_reset: dict[SimSocket, tuple[SimSocket, Link]] = {}
         # The sockets that are waiting for a reset from a closed peer, which cannot arrive because
         # the link is blocked. Each socket maps to that peer and that link.
         self._ports: dict[str, int] = {}
@@ -155,11 +155,11 @@ class Network:
         after a long wait if the machine does not respond.
         """
         link, back = (machine, to[0]), (to[0], machine)
-        for again_s in SYN_RETRY_S:
+        for retry_delay_s in SYN_RETRY_S:
             await pause(self._delay_s(link) + self._delay_s(back))
             if link not in self._cut and back not in self._cut and to[0] not in self._off:
                 break
-            await pause(again_s)
+            await pause(retry_delay_s)
         else:
             raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
         listener = self._listeners.get(to)
@@ -173,11 +173,11 @@ class Network:
         listener.changed()
         return local
 
-    def carry(self, sock: SimSocket, content: bytes | None) -> None:
+    def transmit(self, sock: SimSocket, content: bytes | None) -> None:
         """Deliver bytes to the other side of a connection, or the end of the stream if None."""
         link = (sock.machine, sock.peer_address[0])
         at = max(sock.last_arrival, self.agenda.now + self._delay_s(link))
-        sock.last_arrival = at = -(-at // GRAIN_S) * GRAIN_S
+        sock.last_arrival = at = -(-at // TIME_RESOLUTION_S) * TIME_RESOLUTION_S
         self.agenda.at(at, self._arrive, sock, link, content)
 
     def reset(self, sock: SimSocket) -> None:
@@ -194,20 +194,20 @@ class Network:
     def leave(self, sock: SimSocket) -> None:
         self._connected.pop(sock, None)
         self._held.pop(sock, None)
-        self._unreported.pop(sock, None)
+        self._awaiting_reset.pop(sock, None)
 
     # ---- internals
 
     def _delay_s(self, link: Link) -> float:
         return self._random.uniform(*self._slow.get(link, self.conditions.delay_s))
 
-    def _stuck(self, link: Link) -> bool:
+    def _is_blocked(self, link: Link) -> bool:
         return link in self._cut or link[1] in self._off or link[0] in self._off
 
     def _arrive(self, sock: SimSocket, link: Link, content: bytes | None) -> None:
         if sock.lost:
             return
-        if sock.held or self._stuck(link):
+        if sock.held or self._is_blocked(link):
             if sock.aborts and sock.gone:
                 return
             if not sock.held:
@@ -237,9 +237,9 @@ class Network:
         peer = sock.peer
         assert peer is not None
         # If the reset is blocked, the peer retransmits its unacknowledged data until it times out.
-        if self._stuck(link):
-            if peer not in self._unreported and not peer.error and not peer.gone:
-                self._unreported[peer] = sock, link
+        if self._is_blocked(link):
+            if peer not in self._awaiting_reset and not peer.error and not peer.gone:
+                self._awaiting_reset[peer] = sock, link
                 self.agenda.at(self.agenda.now + peer.user_timeout_s, self._time_out, peer)
             return
         self.trace = crc32(f"{self.agenda.now:.6f} {link} reset".encode(), self.trace)
@@ -257,25 +257,25 @@ class Network:
             sock.fail(errno.ETIMEDOUT)
 
     def _time_out(self, sock: SimSocket) -> None:
-        if self._unreported.pop(sock, None) is not None:
+        if self._awaiting_reset.pop(sock, None) is not None:
             sock.fail(errno.ETIMEDOUT)
 
     def _release_held(self) -> None:
         now = self.agenda.now
-        for sock, (gone, link) in list(self._unreported.items()):
-            if not self._stuck(link):
-                del self._unreported[sock]
+        for sock, (gone, link) in list(self._awaiting_reset.items()):
+            if not self._is_blocked(link):
+                del self._awaiting_reset[sock]
                 self.agenda.at(
                     now + BACK_OFF_MAX_S * self._random.random(), self._resend_reset, gone
                 )
         for sock in list(self._held):
-            if not self._stuck((sock.machine, sock.peer_address[0])):
+            if not self._is_blocked((sock.machine, sock.peer_address[0])):
                 waited_s = min(now - sock.held_since, BACK_OFF_MAX_S)
                 self.agenda.at(now + waited_s * self._random.random(), self._retransmit, sock)
 
     def _retransmit(self, sock: SimSocket) -> None:
         link = (sock.machine, sock.peer_address[0])
-        if sock not in self._held or self._stuck(link):
+        if sock not in self._held or self._is_blocked(link):
             return
         del self._held[sock]
         held, sock.held = sock.held, []
@@ -321,7 +321,7 @@ class SimSocket:
     last_arrival: float = 0.0
     held: list[bytes | None] = field(factory=list)
     held_since: float = 0.0
-    parking: WaitQueue = field(factory=WaitQueue)
+    wait_queue: WaitQueue = field(factory=WaitQueue)
     pollers: dict[SimPoller, None] = field(factory=dict)
 
     # ---- Socket
@@ -386,12 +386,12 @@ class SimSocket:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         if network.chance() < network.conditions.short_send:
             free_bytes = min(free_bytes, 1 + int(network.chance() * len(content)))
-        taken = bytes(content[:free_bytes])
-        self.unread += len(taken)
+        chunk = bytes(content[:free_bytes])
+        self.unread += len(chunk)
         if self.dialled and network.tap is not None:
-            network.tap(self, taken)
-        network.carry(self, taken)
-        return len(taken)
+            network.tap(self, chunk)
+        network.transmit(self, chunk)
+        return len(chunk)
 
     def sendmsg(self, parts: Sequence[bytes | memoryview], /) -> int:
         return self.send(b"".join(parts))
@@ -402,7 +402,7 @@ class SimSocket:
         self.closed = True
         if self.owner is not None:
             self.owner.disown(self)
-        self.vanish()
+        self.mark_closed()
         if self.listening:
             self.network.unbind(self)
             for sock in self.backlog:
@@ -411,8 +411,8 @@ class SimSocket:
             if self.inbox or self.aborts:
                 self.network.reset(self)
             else:
-                self.network.carry(self, None)
-        self.parking.wake()
+                self.network.transmit(self, None)
+        self.wait_queue.wake()
 
     # ---- operations used by the network
 
@@ -436,7 +436,7 @@ class SimSocket:
             self.network.leave(self)
             self.changed()
 
-    def vanish(self) -> None:
+    def mark_closed(self) -> None:
         """Mark this end as closed. Data that it has already sent stays in flight."""
         self.gone = True
         if self.aborts:
@@ -459,9 +459,9 @@ class SimSocket:
         return readable | (_OUT if self.unread < self.network.conditions.buffer_bytes else 0)
 
     def changed(self) -> None:
-        if self.parking or self.pollers:
+        if self.wait_queue or self.pollers:
             events = self.events()
-            self.parking.wake(events)
+            self.wait_queue.wake(events)
             for poller in self.pollers:
                 poller.changed(self, events)
 
@@ -478,7 +478,7 @@ class SimPoller:
 
     network: Network
     number: int
-    parking: WaitQueue = field(factory=WaitQueue)
+    wait_queue: WaitQueue = field(factory=WaitQueue)
     _sockets: dict[int, tuple[SimSocket, int]] = field(factory=dict)
     find: Callable[[int], SimSocket] = field(kw_only=True)
 
@@ -518,5 +518,5 @@ class SimPoller:
         return _IN if self.poll(0, 1) else 0
 
     def changed(self, sock: SimSocket, events: int) -> None:
-        if self.parking and events & (self._sockets[sock.number][1] | _BROKEN):
-            self.parking.wake(_IN)
+        if self.wait_queue and events & (self._sockets[sock.number][1] | _BROKEN):
+            self.wait_queue.wake(_IN)

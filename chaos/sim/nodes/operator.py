@@ -13,7 +13,7 @@ from attrs import define, field, frozen
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.members import Member, newest_leader, peer_address_of
 
-POLL_S = 0.3
+POLL_INTERVAL_S = 0.3
 
 
 @frozen
@@ -29,7 +29,7 @@ class Operator:
 
     members: dict[str, Member]
     clients: list[Clients]
-    sent_away: dict[str, None] = field(factory=dict)
+    excluded: dict[str, None] = field(factory=dict)
     """The members that should currently be out of the broker group."""
     lost: dict[str, int] = field(factory=dict)
     """The members whose directories were emptied, with the old directory ids."""
@@ -37,22 +37,22 @@ class Operator:
     """The members in `lost` that have since been removed. Each is removed only once, to verify that
     one removal is sufficient.
     """
-    _asking: bool = False
-    was_asked: bool = False
+    _request_in_flight: bool = False
+    has_requested_change: bool = False
     """Whether the operator has ever requested a membership change."""
     _term: int = 0
 
     async def run(self) -> None:
         """Reconcile the membership until cancelled."""
         while True:
-            await trio.sleep(POLL_S)
+            await trio.sleep(POLL_INTERVAL_S)
             leader = self._leader()
             step = self._next(leader) if leader is not None else None
             if leader is not None and step is not None:
                 address = peer_address_of(step.node) if step.change == "add" else ""
-                self._asking = self.was_asked = True
+                self._request_in_flight = self.has_requested_change = True
                 await self.clients[0].change(leader.name, step.change, step.node, address)
-                self._asking = False
+                self._request_in_flight = False
 
     def _leader(self) -> Member | None:
         """Return the newest leader, or None if there is none or it has already been superseded."""
@@ -72,16 +72,16 @@ class Operator:
             if name not in members.names:
                 if name in self.lost:
                     self._removed[name] = None
-                if name not in self.sent_away:
+                if name not in self.excluded:
                     return _Step("add", name)
-            elif name in self.sent_away or (name in self.lost and name not in self._removed):
+            elif name in self.excluded or (name in self.lost and name not in self._removed):
                 return _Step("remove", name)
         return None
 
     def has_all_voters(self) -> bool:
         """Check whether every member is known to be a voter with its current data directory."""
         leader = self._leader()
-        if leader is None or leader.broker is None or self.sent_away or self._asking:
+        if leader is None or leader.broker is None or self.excluded or self._request_in_flight:
             return False
         members = leader.broker.context.ledger.members
         return (

@@ -38,7 +38,9 @@ class Fault:
 Draw = Callable[[Random, float, str, str], Fault]
 
 
-def _lasting(kind: str, for_s: tuple[float, float], size: tuple[float, float] = (0, 0)) -> Draw:
+def _uniform_fault(
+    kind: str, for_s: tuple[float, float], size: tuple[float, float] = (0, 0)
+) -> Draw:
     def draw(random: Random, at_s: float, target: str, other: str) -> Fault:
         return Fault(
             at_s=at_s,
@@ -72,29 +74,29 @@ def _clock_jump(random: Random, at_s: float, target: str, other: str) -> Fault:
 
 KINDS: dict[str, tuple[float, Draw]] = {
     # Each kind has a weight and a function that draws its parameters.
-    "kill": (2.0, _lasting("kill", (0.05, 4.0))),
-    "power cut": (2.0, _lasting("power cut", (0.05, 4.0))),
-    "torn write": (2.0, _lasting("torn write", (0.05, 4.0), (0, 12))),
-    "stop": (1.0, _lasting("stop", (0.05, 2.0))),
-    "power cut of all": (0.5, _lasting("power cut of all", (0.05, 2.0))),
-    "cut off": (2.0, _lasting("cut off", (0.2, 8.0))),
-    "restart while cut off": (1.5, _lasting("restart while cut off", (2.0, 8.0), (0, 2))),
-    "cut": (1.5, _lasting("cut", (0.2, 8.0))),
-    "cut one way": (2.0, _lasting("cut one way", (0.2, 8.0))),
-    "reset": (2.0, _lasting("reset", (0, 0))),
-    "slow link": (1.5, _lasting("slow link", (0.5, 10.0), (0.02, 0.6))),
-    "pause": (2.0, _lasting("pause", (0.05, 4.0))),
+    "kill": (2.0, _uniform_fault("kill", (0.05, 4.0))),
+    "power cut": (2.0, _uniform_fault("power cut", (0.05, 4.0))),
+    "torn write": (2.0, _uniform_fault("torn write", (0.05, 4.0), (0, 12))),
+    "stop": (1.0, _uniform_fault("stop", (0.05, 2.0))),
+    "power cut of all": (0.5, _uniform_fault("power cut of all", (0.05, 2.0))),
+    "cut off": (2.0, _uniform_fault("cut off", (0.2, 8.0))),
+    "restart while cut off": (1.5, _uniform_fault("restart while cut off", (2.0, 8.0), (0, 2))),
+    "cut": (1.5, _uniform_fault("cut", (0.2, 8.0))),
+    "cut one way": (2.0, _uniform_fault("cut one way", (0.2, 8.0))),
+    "reset": (2.0, _uniform_fault("reset", (0, 0))),
+    "slow link": (1.5, _uniform_fault("slow link", (0.5, 10.0), (0.02, 0.6))),
+    "pause": (2.0, _uniform_fault("pause", (0.05, 4.0))),
     "clock jump": (2.0, _clock_jump),
-    "full disk": (0.7, _lasting("full disk", (0.5, 6.0), (0, 4096))),
-    "write error": (0.7, _lasting("write error", (0.05, 2.0), (0, 20))),
-    "sync error": (0.7, _lasting("sync error", (0.05, 2.0), (0, 20))),
-    "corruption": (0.5, _lasting("corruption", (0.05, 1.0), (0, 1))),
-    "corruption while running": (0.5, _lasting("corruption while running", (0.5, 4.0))),
-    "slow disk": (1.5, _lasting("slow disk", (0.5, 8.0), (0.01, 0.5))),
-    "transfer": (1.5, _lasting("transfer", (0, 0))),
-    "send away": (1.0, _lasting("send away", (0.5, 8.0))),
-    "empty": (1.0, _lasting("empty", (0.05, 4.0))),
-    "name server kill": (0.5, _lasting("name server kill", (0.1, 5.0))),
+    "full disk": (0.7, _uniform_fault("full disk", (0.5, 6.0), (0, 4096))),
+    "write error": (0.7, _uniform_fault("write error", (0.05, 2.0), (0, 20))),
+    "sync error": (0.7, _uniform_fault("sync error", (0.05, 2.0), (0, 20))),
+    "corruption": (0.5, _uniform_fault("corruption", (0.05, 1.0), (0, 1))),
+    "corruption while running": (0.5, _uniform_fault("corruption while running", (0.5, 4.0))),
+    "slow disk": (1.5, _uniform_fault("slow disk", (0.5, 8.0), (0.01, 0.5))),
+    "transfer": (1.5, _uniform_fault("transfer", (0, 0))),
+    "send away": (1.0, _uniform_fault("send away", (0.5, 8.0))),
+    "empty": (1.0, _uniform_fault("empty", (0.05, 4.0))),
+    "name server kill": (0.5, _uniform_fault("name server kill", (0.1, 5.0))),
 }
 
 
@@ -126,10 +128,10 @@ def shrink(
 
     This function uses delta debugging, which omits progressively smaller parts of the plan.
     """
-    piece = max(1, len(faults) // 2)
+    chunk_size = max(1, len(faults) // 2)
     while faults and runs_max > 0:
-        for start in range(0, len(faults), piece):
-            shorter = faults[:start] + faults[start + piece :]
+        for start in range(0, len(faults), chunk_size):
+            shorter = faults[:start] + faults[start + chunk_size :]
             runs_max -= 1
             if fails(shorter):
                 faults = shorter
@@ -137,8 +139,8 @@ def shrink(
             if runs_max <= 0:
                 break
         else:
-            if piece == 1:
+            if chunk_size == 1:
                 break
-            piece = max(1, piece // 2)
-        piece = min(piece, max(1, len(faults)))
+            chunk_size = max(1, chunk_size // 2)
+        chunk_size = min(chunk_size, max(1, len(faults)))
     return faults

@@ -14,7 +14,7 @@ from random import Random
 import trio
 from attrs import define, evolve, field
 
-from chaos.sim.nodes.clients import RETRY_S, TOPIC, Clients
+from chaos.sim.nodes.clients import RETRY_DELAY_S, TOPIC, Clients
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.host import client_environment
 from chaos.sim.nodes.members import CLIENT_PORT, address_of
@@ -36,8 +36,10 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import Record, decode_records
 
 INVISIBLE_MS = 3_000
-RETURNED_MS = 1_000  # This delay is long enough for snapshots and restarts to occur during it.
-ACCEPTED = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT)
+REDELIVERY_DELAY_MS = (
+    1_000  # This delay is long enough for snapshots and restarts to occur during it.
+)
+ACCEPTED_CODES = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT)
 
 
 @define(eq=False)
@@ -72,7 +74,7 @@ class PopClient:
                         await self._pop(connection)
             except ClientError as error:
                 self.clients.event_log.add(self.group, f"cannot pop: {error}")
-            await trio.sleep(RETRY_S)
+            await trio.sleep(RETRY_DELAY_S)
 
     async def _pop(self, connection: Connection) -> None:
         """Pop once, check each message's attempt count, and acknowledge, fail or suspend it."""
@@ -86,22 +88,25 @@ class PopClient:
             order=self.ordered,
         )
         self._lost_pops += 1
-        reply = await connection.call(request, accept=ACCEPTED)
+        reply = await connection.call(request, accept=ACCEPTED_CODES)
         self._lost_pops -= 1
         header = reply.header
-        places = [
+        locations = [
             (queue, offset, count)
             for queue in parse_popped(header).values()
             for offset, count in zip(queue.offsets, queue.counts, strict=True)
         ]
         deliveries: list[tuple[str, Handle]] = []
-        for record, (queue, offset, count) in zip(decode_records(reply.body), places, strict=True):
+        for record, (queue, offset, count) in zip(
+            decode_records(reply.body), locations, strict=True
+        ):
             name, attempts = _name_of(record), count + record.reconsume_times
-            caused = self._failures[name] + self._lost_pops
-            if attempts > caused:
+            attempts_max = self._failures[name] + self._lost_pops
+            if attempts > attempts_max:
                 self.fail(
                     Violation(
-                        f"W13: {name} has failed {attempts} times in {self.group}, not {caused}"
+                        f"W13: {name} has failed {attempts} times in {self.group}, not "
+                        f"{attempts_max}"
                     )
                 )
             self._failures[name] += 1
@@ -118,7 +123,7 @@ class PopClient:
             deliveries.append((name, handle))
         await self._complete(connection, deliveries)
         if not deliveries:
-            await trio.sleep(RETRY_S)
+            await trio.sleep(RETRY_DELAY_S)
 
     async def _complete(self, connection: Connection, deliveries: list[tuple[str, Handle]]) -> None:
         stopped_queues: set[int] = set()
@@ -136,7 +141,7 @@ class PopClient:
                 queue_id=ack.queue_id,
                 extra_info=ack.extra_info,
                 offset=ack.offset,
-                invisible_time=RETURNED_MS,
+                invisible_time=REDELIVERY_DELAY_MS,
             )
             if self.ordered and handle.queue_id in stopped_queues:
                 self._failures[name] -= 1  # A message after a failed one is not attempted.

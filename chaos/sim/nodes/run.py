@@ -77,10 +77,10 @@ async def _run(
         async with trio.open_nursery() as nursery:
             world = World(agenda, f"{seed}/{len(names)}", names, folders, nursery, event_log)
             world.has_pops = seed % 4 == 3  # Only some seeds use pops, which slow a run down.
-            await world.run(nemesis.inflict, seconds)
+            await world.run(nemesis.inject_faults, seconds)
             await world.close()
-    except* Violation as broken:
-        violation = str(broken.exceptions[0])
+    except* Violation as failure:
+        violation = str(failure.exceptions[0])
     assert world is not None
     if world.failure is not None:
         violation = str(world.failure)

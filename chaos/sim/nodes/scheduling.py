@@ -27,11 +27,11 @@ from trio.testing import MockClock
 
 T = TypeVar("T")
 
-RELEASES = ("0.35.",)
+TESTED_TRIO_RELEASES = ("0.35.",)
 """The Trio releases whose private names have been checked."""
 
-assert trio.__version__.startswith(RELEASES), (
-    f"trio {trio.__version__} is untested; check its scheduler and add it to RELEASES"
+assert trio.__version__.startswith(TESTED_TRIO_RELEASES), (
+    f"trio {trio.__version__} is untested; check it and add it to TESTED_TRIO_RELEASES"
 )
 
 
@@ -41,7 +41,7 @@ class Tasks:
     def __init__(self, name: str) -> None:
         self.name = name
         self.paused = False
-        self._kept: list[trio.lowlevel.Task] = []
+        self._deferred_tasks: list[trio.lowlevel.Task] = []
         self._calls: list[Callable[[], None]] = []
 
     def pause(self) -> None:
@@ -49,16 +49,16 @@ class Tasks:
 
     def resume(self) -> None:
         self.paused = False
-        kept, self._kept = self._kept, []
-        scheduler.GLOBAL_RUN_CONTEXT.runner.runq.extend(kept)
+        deferred_tasks, self._deferred_tasks = self._deferred_tasks, []
+        scheduler.GLOBAL_RUN_CONTEXT.runner.runq.extend(deferred_tasks)
         calls, self._calls = self._calls, []
         for call in calls:
             call()
 
-    def keep(self, task: trio.lowlevel.Task) -> None:
-        self._kept.append(task)
+    def defer(self, task: trio.lowlevel.Task) -> None:
+        self._deferred_tasks.append(task)
 
-    def keep_call(self, call: Callable[[], None]) -> None:
+    def defer_call(self, call: Callable[[], None]) -> None:
         """Defer this call until the pause ends."""
         self._calls.append(call)
 
@@ -141,9 +141,9 @@ def _pausable() -> Iterator[None]:
         reschedule(runner, task, *args)
         tasks = task.context.get(TASKS)
         if tasks is not None and tasks.paused:
-            taken = runner.runq.pop()
-            assert taken is task
-            tasks.keep(task)
+            last_task = runner.runq.pop()
+            assert last_task is task
+            tasks.defer(task)
 
     scheduler.Runner.reschedule = reschedule_or_defer  # type: ignore[method-assign, assignment]
     try:

@@ -5,8 +5,8 @@ A run injects faults, heals the cluster, and waits for it to settle.
 Invariants:
 - A run is fully determined by its seed and its plan, in any process. `trace` is a checksum of all
   network traffic, log lines and responses, with their times.
-- After `seconds`, all faults are healed. A send must succeed within `RECOVERY_S`, and all members
-  must converge on the same log, state and consume queues.
+- After `seconds`, all faults are healed. A send must succeed within `RECOVERY_TIMEOUT_S`, and all
+  members must converge on the same log, state and consume queues.
 
 See also: plan.py (which faults occur and when), nemesis.py (how they are injected), checks.py (the
 invariants).
@@ -44,26 +44,26 @@ from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.ledger.fetch_client import RESPONSE_TIMEOUT_S
 from dledger_py.ledger.machine import RoleView
 
-RECOVERY_S = 10.0
+RECOVERY_TIMEOUT_S = 10.0
 """A healed cluster must respond to a send within this time."""
 
-REJOIN_S = 20.0 + RESPONSE_TIMEOUT_S
+REJOIN_TIMEOUT_S = 20.0 + RESPONSE_TIMEOUT_S
 """A member that was removed or lost its data directory must be a voter again within this time."""
 
-CONVERGE_S = 10.0 + RESPONSE_TIMEOUT_S
+CONVERGENCE_TIMEOUT_S = 10.0 + RESPONSE_TIMEOUT_S
 """Once clients stop writing, all members must catch up with the leader within this time. A member
 that is repairing its log may first have to time out on a peer that has lost power.
 """
 
-DELIVER_S = 90.0
+DELIVERY_TIMEOUT_S = 90.0
 """Every acknowledged message must be delivered within this time. Clients refresh their routes every
 30 s.
 """
 
-SERVICE_RESTART_S = 0.5
+RESTART_DELAY_S = 0.5
 """The delay before a member is restarted if it exits after the cluster has been healed."""
 
-COMPARE_S = 1.0
+COMPARE_INTERVAL_S = 1.0
 """The interval at which the members' states are compared."""
 
 
@@ -94,7 +94,7 @@ class World:
     damaged: Member | None = None
     """The member whose disk may be corrupt or was wiped."""
     operator: Operator = field(init=False)
-    _names_wanted: trio.Event = field(factory=trio.Event)
+    _namesrv_enabled: trio.Event = field(factory=trio.Event)
     failure: Violation | None = None
 
     def __attrs_post_init__(self) -> None:
@@ -140,10 +140,10 @@ class World:
 
     # ---- the run
 
-    async def run(self, inflict: Callable[[World], Awaitable[None]], seconds: float) -> None:
+    async def run(self, inject_faults: Callable[[World], Awaitable[None]], seconds: float) -> None:
         """Run the simulation, and raise Violation if an invariant is violated."""
         self.start_namesrv()
-        self.nursery.start_soon(self._keep_name_server)
+        self.nursery.start_soon(self._keep_name_server_running)
         for member in self.members.values():
             self.start(member)
         for clients in self.clients:
@@ -158,7 +158,7 @@ class World:
         self.nursery.start_soon(self.operator.run)
         with trio.move_on_at(seconds):
             async with trio.open_nursery() as self.faults:
-                await inflict(self)
+                await inject_faults(self)
                 await trio.sleep_forever()
         await self._settle()
         self._check_history()
@@ -166,23 +166,25 @@ class World:
     async def _settle(self) -> None:
         self.event_log.add("-", "healed")
         await self.heal()
-        await self._within(RECOVERY_S, "acknowledged send", self._any_send())
+        await self._within(RECOVERY_TIMEOUT_S, "acknowledged send", self._new_send_condition())
         for clients in self.clients:
             clients.stopped = True
-        await self._within(RECOVERY_S, "response to all sends", self._all_sends_completed)
-        await self._within(REJOIN_S, "complete broker group", self.operator.has_all_voters)
-        await self._within(CONVERGE_S, "agreement", self._agreed)
+        await self._within(RECOVERY_TIMEOUT_S, "response to all sends", self._all_sends_completed)
+        await self._within(REJOIN_TIMEOUT_S, "complete broker group", self.operator.has_all_voters)
+        await self._within(CONVERGENCE_TIMEOUT_S, "agreement", self._has_converged)
         for member in self.members.values():
             self.checks.compare_state(member)
         self.checks.compare_queues(list(self.members.values()))
         recorder = self.recorder
         await self._within(
-            DELIVER_S, "delivery", lambda: recorder.acknowledged <= recorder.received
+            DELIVERY_TIMEOUT_S, "delivery", lambda: recorder.acknowledged <= recorder.received
         )
-        with trio.move_on_after(DELIVER_S) as timeout:
+        with trio.move_on_after(DELIVERY_TIMEOUT_S) as timeout:
             await self.clients[0].inspect()
         if timeout.cancelled_caught:
-            raise Violation(f"W9: the queues could not be read within {DELIVER_S:g} s of healing")
+            raise Violation(
+                f"W9: the queues could not be read within {DELIVERY_TIMEOUT_S:g} s of healing"
+            )
         self._raise_failure()
 
     def _check_history(self) -> None:
@@ -215,17 +217,20 @@ class World:
             clients.die()
         self.nursery.cancel_scope.cancel()
 
-    async def _within(self, limit_s: float, what: str, condition: Callable[[], bool]) -> None:
-        began = trio.current_time()
+    async def _within(
+        self, limit_s: float, description: str, condition: Callable[[], bool]
+    ) -> None:
+        start_s = trio.current_time()
         while not condition():
             self._raise_failure()
-            if trio.current_time() - began > limit_s:
+            if trio.current_time() - start_s > limit_s:
                 raise Violation(
-                    f"W9: no {what} within {limit_s:g} s of healing: {self._describe_members()}"
+                    f"W9: no {description} within {limit_s:g} s of healing: "
+                    f"{self._describe_members()}"
                 )
             await trio.sleep(0.05)
 
-    def _any_send(self) -> Callable[[], bool]:
+    def _new_send_condition(self) -> Callable[[], bool]:
         before = [clients.acknowledged for clients in self.clients]
         return lambda: all(
             clients.acknowledged > count
@@ -235,7 +240,7 @@ class World:
     def _all_sends_completed(self) -> bool:
         return not any(clients.sending for clients in self.clients)
 
-    def _agreed(self) -> bool:
+    def _has_converged(self) -> bool:
         ledgers = [
             member.broker.context.ledger for member in self.members.values() if member.broker
         ]
@@ -249,15 +254,15 @@ class World:
         parts = []
         for member in self.members.values():
             broker = member.broker
-            found = (
+            member_status = (
                 broker.context.ledger.statistics() if broker is not None and member.alive else None
             )
-            if found is None:
+            if member_status is None:
                 parts.append(f"{member.name} is down")
             else:
                 parts.append(
-                    f"{member.name} {found.view.role}@{found.view.term}"
-                    f" applied {found.applied_index} of {found.raft.last_index}"
+                    f"{member.name} {member_status.view.role}@{member_status.view.term}"
+                    f" applied {member_status.applied_index} of {member_status.raft.last_index}"
                 )
         return ", ".join(parts)
 
@@ -277,18 +282,18 @@ class World:
         while True:
             await self.restart(member)
             await member.ended.wait()
-            await trio.sleep(SERVICE_RESTART_S)
+            await trio.sleep(RESTART_DELAY_S)
 
     def start(self, member: Member) -> None:
         """Start a member unless it is running."""
         if member.ended.is_set():
             member.ended = trio.Event()
             self.starts += 1
-            self.nursery.start_soon(self._live, member)
+            self.nursery.start_soon(self._run_member, member)
 
-    async def _live(self, member: Member) -> None:
+    async def _run_member(self, member: Member) -> None:
         try:
-            await member.live()
+            await member.run_process()
         except Violation as violation:
             self._fail(violation)
 
@@ -322,24 +327,24 @@ class World:
         broker.context.ledger.after_turn(check_applied)
         broker.context.ledger.on_role_change(role_changed)
 
-    async def _keep_name_server(self) -> None:
+    async def _keep_name_server_running(self) -> None:
         while True:
-            await self._names_wanted.wait()
-            await self._live_as_name_server()
+            await self._namesrv_enabled.wait()
+            await self._run_name_server()
 
-    async def _live_as_name_server(self) -> None:
+    async def _run_name_server(self) -> None:
         try:
             await run_name_server(self.namesrv_machine, self.event_log, self.folders.root)
         except Violation as violation:
             self._fail(violation)
 
     def start_namesrv(self) -> None:
-        self._names_wanted.set()
+        self._namesrv_enabled.set()
 
     def kill_namesrv(self) -> None:
         # If the event is not set, the name server is already down and a task is waiting on it.
-        if self._names_wanted.is_set():
-            self._names_wanted = trio.Event()
+        if self._namesrv_enabled.is_set():
+            self._namesrv_enabled = trio.Event()
         if self.namesrv_machine.process is not None:
             self.namesrv_machine.process.die()
 
@@ -347,7 +352,7 @@ class World:
 
     async def _compare_states_periodically(self) -> None:
         while True:
-            await trio.sleep(COMPARE_S)
+            await trio.sleep(COMPARE_INTERVAL_S)
             for member in self.members.values():
                 self._guarded(self.checks.compare_state)(member)
 

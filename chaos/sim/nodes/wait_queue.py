@@ -42,27 +42,27 @@ class WaitQueue:
         return bool(self._tasks)
 
     async def wait(
-        self, parked: WaitingTasks, mask: int = ANYTHING, *, cancellable: bool = True
+        self, waiting_tasks: WaitingTasks, mask: int = ANYTHING, *, cancellable: bool = True
     ) -> None:
         """Wait for one of the events in `mask`. Raise PowerCut if the process dies."""
         task = trio.lowlevel.current_task()
-        self._tasks[task] = (mask, parked)
-        parked.add(task, self)
+        self._tasks[task] = (mask, waiting_tasks)
+        waiting_tasks.add(task, self)
 
         def abort(_raise: object) -> trio.lowlevel.Abort:
             if not cancellable:
                 return trio.lowlevel.Abort.FAILED
             self.forget(task)
-            parked.remove(task)
+            waiting_tasks.remove(task)
             return trio.lowlevel.Abort.SUCCEEDED
 
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     def wake(self, events: int = ANYTHING) -> None:
-        for task, (mask, parked) in list(self._tasks.items()):
+        for task, (mask, waiting_tasks) in list(self._tasks.items()):
             if mask & events:
                 self.forget(task)
-                parked.remove(task)
+                waiting_tasks.remove(task)
                 trio.lowlevel.reschedule(task)
 
     def forget(self, task: trio.lowlevel.Task) -> None:
