@@ -10,11 +10,13 @@ The benchmarks use a local three-node cluster, asynchronous flush (unless `--flu
 1 KiB messages, and the load generator of `bench.peers` on the same machine. A cost is the CPU time
 of all three nodes per message.
 
-The machine's speed drifts, so each load alternates with a reference load. The reference is a second
-cluster that receives 64 sends in flight on one connection and one queue. The idle cluster is
-paused, so that its background work is counted in its own turns. Each line shows the cost relative
-to the reference turns before and after it: the median of the rounds, their range, and their mean,
-which includes rare work such as snapshots.
+The machine's speed drifts, so each load alternates with a reference load on a second cluster. The
+reference load keeps 64 sends in flight on one connection and one queue. Whichever cluster is idle
+is paused, so that its background work is counted in its own rounds.
+
+The cost of each round is divided by the mean cost of the reference rounds before and after it. Each
+output line shows the median, the range and the mean of these ratios. The mean includes rare work
+such as snapshots.
 """
 
 import argparse
@@ -48,13 +50,13 @@ TOPICS_PER_REQUEST: Final = 500
 CONNECTIONS: Final = (64, 500, 2_000)
 ONE_QUEUE: Final = ("--in-flight", 64, "--queues", 1)
 
-SENDS: Final = 25_000
-"""The number of sends per turn. This takes about a second of CPU time, which is counted in ticks of
-10 ms. Nine turns write as much log as lies between two snapshots.
+ROUND_SENDS: Final = 25_000
+"""The number of sends in one round. They take about a second of CPU time, which the kernel counts
+in ticks of 10 ms. Nine rounds write enough data to trigger one snapshot.
 """
 
 REFERENCE_SENDS: Final = 12_000
-SAMPLE_S: Final = 0.02
+SAMPLE_INTERVAL_S: Final = 0.02
 SNAPSHOT_ROUNDS_MAX: Final = 30
 
 FILL_STEP_BYTES: Final = 1 << 30
@@ -78,8 +80,8 @@ class Bench:
         leader = await self.cluster.wait_leader(timeout_s=START_TIMEOUT_S)
         command = [str(self.generator), kind, "--dialect", "remoting", "--topic", topic]
         command += ["--address", self.cluster.members[leader].address, *map(str, args)]
-        done = await trio.run_process(command, capture_stdout=True, capture_stderr=True)
-        row: Row = json.loads(done.stdout) if done.stdout.strip() else {}
+        completed = await trio.run_process(command, capture_stdout=True, capture_stderr=True)
+        row: Row = json.loads(completed.stdout) if completed.stdout.strip() else {}
         return row
 
     async def cost(self, topic: str, *args: object, count: int) -> Row:
@@ -92,7 +94,7 @@ class Bench:
         async def sample() -> None:
             while True:
                 samples.append(sample_usage(self.pids))
-                await trio.sleep(SAMPLE_S)
+                await trio.sleep(SAMPLE_INTERVAL_S)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(sample)
@@ -100,11 +102,11 @@ class Bench:
             row = await self.load("send", topic, *args)
             nursery.cancel_scope.cancel()
         samples.append(sample_usage(self.pids))
-        used = usage_between(start_sample(samples, seconds=row["seconds"]), samples[-1], load_s=0)
-        return row | {"cost_us": used.server_cpu_s / used.seconds * 1e6 / row["per_s"]}
+        usage = usage_between(start_sample(samples, seconds=row["seconds"]), samples[-1], load_s=0)
+        return row | {"cost_us": usage.server_cpu_s / usage.seconds * 1e6 / row["per_s"]}
 
     async def create_topics(self, prefix: str, count: int) -> None:
-        """Create topics in batches, because each request makes brokers re-register all topics."""
+        """Create topics in batches, because brokers re-register all topics after each request."""
         await self.cluster.wait_leader()
         queue_count = QUEUES_PER_TOPIC
         configs = tuple(
@@ -122,7 +124,7 @@ class Bench:
             await self.cluster.admin().tell_masters(CreateTopics(), None, None, body)
 
     async def discard(self, node: str) -> None:
-        """Kill a node, so that it writes no snapshot, and remove its files."""
+        """Kill a node and remove its files. Killing it avoids the snapshot at shutdown."""
         await self.cluster.kill(node)
         await trio.to_thread.run_sync(shutil.rmtree, self.cluster.directory / node)
 
@@ -150,14 +152,17 @@ class Bench:
 
 @define
 class Comparison:
-    """Two clusters that are loaded alternately. The reference is paused between rounds."""
+    """A cluster under test and a reference cluster, which are loaded alternately.
+
+    The reference cluster is paused while it is idle.
+    """
 
     bench: Bench
     reference: Bench
     _rows: list[Row] = field(factory=list, init=False)
     _reference_us: float = field(default=0.0, init=False)
 
-    async def run(self, topic: str, *args: object, rounds: int, count: int = SENDS) -> None:
+    async def run(self, topic: str, *args: object, rounds: int, count: int = ROUND_SENDS) -> None:
         for _ in range(rounds):
             before_us = self._reference_us if self._rows else await self._run_reference()
             row = await self.bench.cost(topic, *args, count=count)
@@ -170,7 +175,7 @@ class Comparison:
         rows, self._rows = self._rows, []
         columns = {key: [row[key] for row in rows] for key in rows[0]}
         ratios = columns["ratio"]
-        _say(
+        _print_line(
             f"{title}: {median(ratios):.2f} times the reference ({min(ratios):.2f} to "
             f"{max(ratios):.2f}, mean {mean(ratios):.2f}, {len(rows)} rounds)  "
             f"{median(columns['cost_us']):.0f} µs per message  {median(columns['per_s']):,.0f}/s "
@@ -188,7 +193,7 @@ class Comparison:
 
 
 @asynccontextmanager
-async def _compared(bench: Bench) -> AsyncIterator[Comparison]:
+async def _open_comparison(bench: Bench) -> AsyncIterator[Comparison]:
     cluster = LocalCluster(bench.cluster.directory / "reference", flush=bench.cluster.flush)
     async with cluster.running():
         reference = Bench(cluster=cluster, generator=bench.generator)
@@ -203,26 +208,30 @@ async def _compared(bench: Bench) -> AsyncIterator[Comparison]:
 
 
 async def queues(bench: Bench, _options: argparse.Namespace) -> None:
-    """Spread the same load over more and more of 10,000 queues whose files already exist."""
+    """Spread the same load over an increasing number of queues whose files already exist."""
     await _prepare_queues(bench)
-    # A shutdown creates the queue files without pausing between them.
+    # Restart the nodes, because a shutdown creates all queue files at full speed.
     await _for_all_nodes(bench, bench.cluster.stop)
     await _for_all_nodes(bench, bench.cluster.start)
     await bench.load("send", "Many", *_spread_args(QUEUES), "--prepared", "--count", QUEUES)
-    async with _compared(bench) as comparison:
-        # The first two loads fill the log up to a snapshot, so that the last one runs during it.
-        for count, rounds, sends in ((100, 5, 18_000), (1_000, 5, 18_000), (QUEUES, 9, SENDS)):
+    async with _open_comparison(bench) as comparison:
+        # The first two loads almost trigger a snapshot, so the third load overlaps with it.
+        for count, rounds, sends in (
+            (100, 5, 18_000),
+            (1_000, 5, 18_000),
+            (QUEUES, 9, ROUND_SENDS),
+        ):
             await comparison.run("Many", *_spread_args(count), rounds=rounds, count=sends)
             comparison.report(f"{count:,} queues")
 
 
 async def snapshot(bench: Bench, options: argparse.Namespace) -> None:
-    """Load one queue while the first snapshot creates the files of 10,000 others."""
+    """Send to one queue while the first snapshot creates the files of 10,000 other queues."""
     await _prepare_queues(bench)
-    async with _compared(bench) as comparison:
+    async with _open_comparison(bench) as comparison:
         await _fill(bench, LedgerSettings().snapshot_every_bytes, options.fill_bytes)
         for _ in range(SNAPSHOT_ROUNDS_MAX):
-            await comparison.run("One", *ONE_QUEUE, rounds=1, count=3 * SENDS)
+            await comparison.run("One", *ONE_QUEUE, rounds=1, count=3 * ROUND_SENDS)
             if bench.has_snapshots():
                 break
         comparison.report(f"one queue, during the first snapshot of {QUEUES:,}")
@@ -245,8 +254,8 @@ async def _for_all_nodes(bench: Bench, action: Callable[[str], Awaitable[object]
 
 
 async def connections(bench: Bench, _options: argparse.Namespace) -> None:
-    """Load more and more connections, each with one send in flight."""
-    async with _compared(bench) as comparison:
+    """Measure an increasing number of connections, each with one send in flight."""
+    async with _open_comparison(bench) as comparison:
         for count in CONNECTIONS:
             args = ("--connections", count, "--in-flight", 1, "--queues", 1, "--warm", 2 * count)
             await comparison.run("One", *args, rounds=7)
@@ -254,41 +263,41 @@ async def connections(bench: Bench, _options: argparse.Namespace) -> None:
 
 
 async def log(bench: Bench, options: argparse.Namespace) -> None:
-    """Fill the log, then restart all servers, once after SIGKILL and once after an orderly stop."""
+    """Fill the log, and time a restart of all servers after SIGKILL and after a clean shutdown."""
     cluster = bench.cluster
     await _fill(bench, int(options.gib * 2**30), options.fill_bytes)
-    async with _compared(bench) as comparison:
+    async with _open_comparison(bench) as comparison:
         await comparison.run("One", *ONE_QUEUE, rounds=9)
         comparison.report(f"{options.gib:g} GiB of log")
-    for how, end in (("kill -9 of all", cluster.kill), ("a clean stop", cluster.stop)):
+    for description, end in (("kill -9 of all", cluster.kill), ("a clean stop", cluster.stop)):
         await _for_all_nodes(bench, end)
-        began_s = trio.current_time()
+        start_s = trio.current_time()
         await _for_all_nodes(bench, cluster.start)
-        serving_s = trio.current_time() - began_s
+        serving_s = trio.current_time() - start_s
         await bench.load("send", "Log", "--count", 1)
-        _say(
-            f"after {how}: {serving_s:.2f} s until all nodes are ready, "
-            f"{trio.current_time() - began_s:.2f} s until a send is acknowledged, RSS "
+        _print_line(
+            f"after {description}: {serving_s:.2f} s until all nodes are ready, "
+            f"{trio.current_time() - start_s:.2f} s until a send is acknowledged, RSS "
             f"{bench.memory()}"
         )
 
 
-async def _fill(bench: Bench, wanted: int, body_bytes: int) -> None:
+async def _fill(bench: Bench, target_bytes: int, body_bytes: int) -> None:
     failures = 0
     batch = max(1, min(128, FILL_REQUEST_BYTES // body_bytes))
-    while (size := _log_size_bytes(bench.cluster)) < wanted:
-        count = min(FILL_STEP_BYTES, wanted - size) // body_bytes + 1
+    while (size := _log_size_bytes(bench.cluster)) < target_bytes:
+        count = min(FILL_STEP_BYTES, target_bytes - size) // body_bytes + 1
         args = ("--body-bytes", body_bytes, "--batch", batch, "--in-flight", 8, "--count", count)
         try:
             await bench.load("send", "Log", *args)
         except subprocess.CalledProcessError as error:
-            # The generator does not follow leader changes, and the disk load of three nodes
-            # sometimes causes one.
+            # Three nodes on one disk sometimes cause a leader change, and the generator does not
+            # follow leader changes.
             failures += 1
             if failures == FILL_FAILURES_MAX:
                 raise
-            _say(f"  aborted: {error.stderr.decode().strip()}")
-        _say(
+            _print_line(f"  aborted: {error.stderr.decode().strip()}")
+        _print_line(
             f"  {_log_size_bytes(bench.cluster) / 2**30:.1f} GiB on each node, RSS {bench.memory()}"
         )
 
@@ -296,17 +305,19 @@ async def _fill(bench: Bench, wanted: int, body_bytes: int) -> None:
 async def soak(bench: Bench, options: argparse.Namespace) -> None:
     """Send and consume messages at a constant rate for the given number of minutes."""
     args = ("--rate", options.rate, "--body-bytes", 1024, "--queues", QUEUES_PER_TOPIC)
-    _say(f"minute {0:>3}: {bench.memory()}")
+    _print_line(f"minute {0:>3}: {bench.memory()}")
     for minute in range(1, options.minutes + 1):
         # Use a new consumer and new connections every minute, as a real deployment would.
         try:
             row = await bench.load("e2e", "Soak", *args, "--seconds", 60)
         except subprocess.CalledProcessError as error:
-            # The generator does not follow leader changes, and a one-second stall of the machine
-            # causes one.
-            _say(f"minute {minute:>3}: {bench.memory()}  aborted: {error.stderr.decode().strip()}")
+            # A one-second stall of the machine causes a leader change, and the generator does not
+            # follow leader changes.
+            _print_line(
+                f"minute {minute:>3}: {bench.memory()}  aborted: {error.stderr.decode().strip()}"
+            )
             continue
-        _say(
+        _print_line(
             f"minute {minute:>3}: {bench.memory()}  p50 {row['p50_ms']:.2f} ms  "
             f"p99 {row['p99_ms']:.2f} ms  log {_log_size_bytes(bench.cluster) / 2**30:.1f} GiB"
         )
@@ -346,9 +357,9 @@ def main() -> int:
     try:
         trio.run(_run, options, generator)
     except* subprocess.CalledProcessError as errors:
-        for failed in errors.exceptions:
-            assert isinstance(failed, subprocess.CalledProcessError)
-            print(f"bench-scale: {failed.stderr.decode().strip()}", file=sys.stderr)
+        for failure in errors.exceptions:
+            assert isinstance(failure, subprocess.CalledProcessError)
+            print(f"bench-scale: {failure.stderr.decode().strip()}", file=sys.stderr)
         status = 1
     return status
 
@@ -370,7 +381,7 @@ def _log_size_bytes(cluster: LocalCluster) -> int:
     )
 
 
-def _say(line: str) -> None:
+def _print_line(line: str) -> None:
     print(line, flush=True)
 
 

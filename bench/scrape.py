@@ -1,7 +1,7 @@
-"""Measures a scrape of a leader with 100 and with 10,000 topics: `python -m bench.scrape`.
+"""`python -m bench.scrape`: measure a metrics scrape of a leader with 100 and 10,000 topics.
 
-Each topic has four queues with one message each, and a consumer group that has pulled once and lags
-on all four. Times are the CPU time of the event loop's thread.
+Each topic has four queues with one message each. It also has a consumer group that has pulled once
+and lags on all four queues. The reported times are the CPU time of the event loop's thread.
 """
 
 import argparse
@@ -32,20 +32,20 @@ SCRAPES: Final = 5
 CALLERS: Final = 50
 
 
-class Steps(trio.abc.Instrument):
-    """Records how long each step of the creating task blocks the event loop."""
+class StepTimer(trio.abc.Instrument):
+    """Records how long each step of the task that created this instrument blocks the event loop."""
 
     def __init__(self) -> None:
-        self.took_ms: list[float] = []
+        self.durations_ms: list[float] = []
         self._task = trio.lowlevel.current_task()
-        self._began_s = time.thread_time()
+        self._start_s = time.thread_time()
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self._began_s = time.thread_time()
+        self._start_s = time.thread_time()
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         if task is self._task:
-            self.took_ms.append((time.thread_time() - self._began_s) * 1000)
+            self.durations_ms.append((time.thread_time() - self._start_s) * 1000)
 
 
 async def fill(connection: Connection, numbers: range) -> None:
@@ -99,20 +99,21 @@ async def measure(count: int, folder: Path) -> None:
             for first in range(CALLERS):
                 callers.start_soon(fill, connection, range(first, count, CALLERS))
         await endpoint.respond("/metrics")  # The first scrape triggers the imports.
-        steps, totals_ms = Steps(), []
+        steps, totals_ms = StepTimer(), []
         trio.lowlevel.add_instrument(steps)
         for _ in range(SCRAPES):
             await trio.sleep(count * QUEUES * CACHE_MS_PER_QUEUE / 1000)
-            began_s = time.thread_time()
-            _status, pieces = await endpoint.respond("/metrics")
+            start_s = time.thread_time()
+            _status, chunks = await endpoint.respond("/metrics")
             await trio.lowlevel.checkpoint()
-            totals_ms.append((time.thread_time() - began_s) * 1000)
-        text = b"".join(pieces)
+            totals_ms.append((time.thread_time() - start_s) * 1000)
+        text = b"".join(chunks)
         series = sum(not line.startswith(b"#") for line in text.splitlines())
         print(
             f"{count} topics and groups: {series} series, {len(text) / 1e6:.2f} MB, "
             f"{statistics.median(totals_ms):.0f} ms; median slice "
-            f"{statistics.median(steps.took_ms):.1f} ms, longest {max(steps.took_ms):.1f} ms"
+            f"{statistics.median(steps.durations_ms):.1f} ms, longest "
+            f"{max(steps.durations_ms):.1f} ms"
         )
         nursery.cancel_scope.cancel()
 

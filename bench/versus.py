@@ -5,14 +5,14 @@
     python -m bench.versus ../before . .:deduplication_messages=0
     python -m bench.versus ../before --signed            # the cost of access control
 
-Both clusters run the whole time and are loaded alternately, for about a second each, so that other
-work on the machine affects both equally. A ratio compares two adjacent bursts, and the result is
-the median ratio. An idle cluster uses a few hundredths of a core.
+Both clusters run the whole time and receive alternating bursts of about one second, so that other
+work on the machine affects both equally. The result is the median ratio between the rates of
+adjacent bursts. An idle cluster uses a few per cent of a core.
 
-A directory may be followed by settings for its brokers. Each checkout must have its virtual
-environment in `.venv`. The loads are single sends over one connection unless their title says
-otherwise, and the first round is not counted. CPU time is per message, for the leader and as the
-mean of the two followers.
+A directory may be followed by a colon and settings for its brokers. Each checkout must have its
+virtual environment in `.venv`. The loads use unbatched sends over one connection unless their
+titles say otherwise, and the first round is discarded. The CPU time per message is shown for the
+leader and as the mean of the two followers.
 
 With `--signed`, all clusters except the first enforce access control, and a normal user sends to
 them. The generator signs its requests before the measurement starts, so the results show the cost
@@ -44,13 +44,15 @@ from dledger_py.client.credentials import Credentials
 ROUNDS: Final = 13
 TOPIC: Final = "Versus"
 
-Figures = tuple[float, float, float, float, float]
-"""The rate, p50 and p99 in ms, and the CPU µs per message of the leader and of a follower."""
+BurstResult = tuple[float, float, float, float, float]
+"""The send rate, the p50 and p99 latencies in ms, and the CPU time per message in µs of the leader
+and of a follower.
+"""
 
 
 @frozen(kw_only=True)
 class Kind:
-    """A burst of sends."""
+    """The parameters of a burst of sends."""
 
     title: str
     words: Sequence[object]
@@ -79,7 +81,7 @@ class Side:
     follower_pids: Sequence[int]
     credentials: Credentials | None = None
 
-    def burst(self, generator: Path, kind: Kind) -> Figures:
+    def burst(self, generator: Path, kind: Kind) -> BurstResult:
         """Run one burst. Raise CalledProcessError if the generator fails."""
         command = [generator, "send", "--dialect", "remoting", "--topic", TOPIC]
         command += ["--address", self.leader, "--count", kind.count]
@@ -89,10 +91,10 @@ class Side:
             command += ["--access-key", self.credentials.access_key]
             environment["DLEDGER_SECRET_KEY"] = self.credentials.secret_key
         before = self._used_s()
-        done = subprocess.run(
+        completed = subprocess.run(
             [str(word) for word in command], capture_output=True, check=True, env=environment
         )
-        row = json.loads(done.stdout)
+        row = json.loads(completed.stdout)
         leader, follower = (
             (after - earlier) * 1e6 / kind.count
             for after, earlier in zip(self._used_s(), before, strict=True)
@@ -110,9 +112,9 @@ class Side:
 
 
 @contextmanager
-def running(given: str, flush: str, directory: Path, *more_settings: str) -> Iterator[Side]:
-    """Run a cluster for `given`, which is a checkout directory with optional settings."""
-    folder, _, settings = given.partition(":")
+def run_cluster(spec: str, flush: str, directory: Path, *more_settings: str) -> Iterator[Side]:
+    """Run a cluster for `spec`, which has the form `DIRECTORY[:KEY=VALUE,…]`."""
+    folder, _, settings = spec.partition(":")
     program = [str(Path(folder).resolve() / ".venv" / "bin" / "dledger"), "cluster"]
     data = ["--data", str(directory)]
     options = [
@@ -126,22 +128,22 @@ def running(given: str, flush: str, directory: Path, *more_settings: str) -> Ite
         [*program, "up", *data, *options], cwd=folder, check=True, stdout=subprocess.DEVNULL
     )
     try:
-        done = subprocess.run(
+        completed = subprocess.run(
             [*program, "status", *data, "--json"], cwd=folder, check=True, capture_output=True
         )
-        yield side_of(given, json.loads(done.stdout))
+        yield side_of(spec, json.loads(completed.stdout))
     finally:
         subprocess.run([*program, "down", *data], cwd=folder, stdout=subprocess.DEVNULL)
 
 
 @contextmanager
-def running_signed(given: str, flush: str, directory: Path) -> Iterator[Side]:
-    """Run a cluster like `running`, but with access control enforced."""
+def run_signed_cluster(spec: str, flush: str, directory: Path) -> Iterator[Side]:
+    """Run a cluster like `run_cluster`, but with access control enforced."""
     key_file = directory.with_suffix(".key")
     keys = ClusterKeys.create(key_file)
-    with running(given, flush, directory, *enforcing_settings(key_file)) as side:
+    with run_cluster(spec, flush, directory, *enforcing_settings(key_file)) as side:
         credentials = trio.run(add_publisher, side.leader, keys, TOPIC)
-        yield evolve(side, name=f"{given} (signed)", credentials=credentials)
+        yield evolve(side, name=f"{spec} (signed)", credentials=credentials)
 
 
 def side_of(name: str, status: Mapping[str, Any]) -> Side:
@@ -161,7 +163,7 @@ class Comparison:
     """The results of one kind of burst, for each side and round. The first side is the baseline."""
 
     kind: Kind
-    by_side: Mapping[str, list[Figures]] = field(factory=dict)
+    by_side: Mapping[str, list[BurstResult]] = field(factory=dict)
 
     def lines(self) -> Iterator[str]:
         """Yield the lines of the report."""
@@ -183,13 +185,13 @@ def compared(
 ) -> Iterator[Comparison]:
     """Run each kind of burst on all sides, reversing the order of the sides in each round."""
     for kind in kinds:
-        found = Comparison(kind, {side.name: [] for side in sides})
+        kind_comparison = Comparison(kind, {side.name: [] for side in sides})
         for number in range(rounds + 1):
             for side in sides if number % 2 else reversed(sides):
-                figures = side.burst(generator, kind)
+                result = side.burst(generator, kind)
                 if number:
-                    found.by_side[side.name].append(figures)
-        yield found
+                    kind_comparison.by_side[side.name].append(result)
+        yield kind_comparison
 
 
 def main() -> int:
@@ -205,7 +207,7 @@ def main() -> int:
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dledger-versus-")))
         clusters = []
         for number, checkout in enumerate(sides):
-            start = running_signed if options.signed and number else running
+            start = run_signed_cluster if options.signed and number else run_cluster
             clusters.append(
                 stack.enter_context(start(checkout, options.flush, scratch / str(number)))
             )
@@ -227,7 +229,10 @@ def _options() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "sides", nargs="+", metavar="FOLDER[:KEY=VALUE,…]", help="the first is the baseline"
+        "sides",
+        nargs="+",
+        metavar="FOLDER[:KEY=VALUE,…]",
+        help="the checkouts; the first is the baseline",
     )
     parser.add_argument("--flush", choices=("sync", "async"), default="async")
     parser.add_argument("--rounds", type=int, default=ROUNDS)

@@ -1,12 +1,12 @@
 """A scenario in which the leader is silently partitioned from its peers.
 
 No connection breaks and no process exits; data between members simply stops arriving. Clients and
-the name server can still reach every member, including the old leader, so a client has to detect by
-itself that the leader cannot commit.
+the name server can still reach every member, including the old leader, so each client must detect
+on its own that the leader cannot commit.
 
-With `one_way`, two kinds of partition alternate. In the first, the leader's messages do not arrive,
-and the other members elect a new leader without its knowledge. In the second, the leader does not
-receive their messages, and they keep following a leader that cannot commit.
+With `one_way`, two kinds of partition alternate. In the first, the leader's messages are blocked,
+and the other members elect a new leader. In the second, the followers' messages are blocked, so
+they keep following a leader that cannot commit.
 """
 
 from pathlib import Path
@@ -20,7 +20,7 @@ from chaos.recorder import Recorder
 from chaos.verdict import Verdict, check_history
 from dledger_py.cluster.local import LocalCluster
 
-ELECTION_TIMEOUT_MS: Final = 1000  # The default. A partition is detected after one timeout.
+ELECTION_TIMEOUT_MS: Final = 1000  # This is the default. A partition is detected after one timeout.
 GAP_MAX_S: Final = 2 * ELECTION_TIMEOUT_MS / 1000
 
 
@@ -50,7 +50,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
         async with cluster.running():
             await cluster.wait_leader()
             async with under_load(cluster, recorder, say) as load:
-                await load.more_sends()
+                await load.wait_for_sends()
                 for number in range(1, plan.times + 1):
                     summary = await _cut_and_heal(cluster, network, load, plan, number)
                     say(f"cut {number} of {plan.times}: {summary}")
@@ -64,14 +64,14 @@ async def _cut_and_heal(
     others = [node for node in cluster.members if node != leader]
     outbound = not plan.one_way or number % 2 == 1
     inbound = not plan.one_way or number % 2 == 0
-    what = (
+    description = (
         "cut off" if outbound and inbound else "cut off outbound" if outbound else "cut off inbound"
     )
-    load.fault(what, leader)
+    load.fault(description, leader)
     network.cut_off(leader, others, outwards=outbound, inwards=inbound)
     successor = await cluster.wait_leader(other_than=leader)
-    await load.more_sends()
+    await load.wait_for_sends()
     load.fault("healed", leader)
     network.heal()
-    await load.more_sends()
-    return f"{leader} {what}, {successor} took over"
+    await load.wait_for_sends()
+    return f"{leader} {description}, {successor} took over"

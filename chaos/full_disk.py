@@ -65,7 +65,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
         async with cluster.running():
             await cluster.wait_leader()
             async with under_load(cluster, recorder, say) as load:
-                await load.more_sends()
+                await load.wait_for_sends()
                 by_node = {node: disks[path] for node, path in paths.items()}
                 scenario = _Scenario(cluster=cluster, disks=by_node, load=load, exits=exits)
                 for _ in range(plan.times):
@@ -108,7 +108,7 @@ class _Scenario:
         leader, victims = await self._victims(case)
         self.load.fault("low on disk", *victims)
         for node in victims:
-            self.disks[node].leave(FLOOR_BYTES * 3 // 4)
+            self.disks[node].fill_until(FLOOR_BYTES * 3 // 4)
         for node in victims:
             await self._wait_status(node, "diskRefusesSends", "true", logged="disk.ran_low")
         if leader in victims:
@@ -116,21 +116,21 @@ class _Scenario:
             await self._check_consumers_continue()
             self.load.say(f"{case}: sends are rejected and consumers continue: {reason}")
         else:
-            await self.load.more_sends()
+            await self.load.wait_for_sends()
             self.load.say(f"{case}: sends continue while {', '.join(victims)} is low on disk")
         if case == "leader":
             self.load.fault("lower on disk", leader)
-            self.disks[leader].leave(FLOOR_BYTES // 4)
+            self.disks[leader].fill_until(FLOOR_BYTES // 4)
             successor = await self.cluster.wait_leader(other_than=leader)
-            await self.load.more_sends()
+            await self.load.wait_for_sends()
             self.load.say(f"{case}: {leader} handed over to {successor}, and sends continue")
         self.load.fault("given space", *victims)
         for node in victims:
-            self.disks[node].relieve()
+            self.disks[node].free_space()
         for node in victims:
             await self._wait_status(node, "diskRefusesSends", "false", logged="disk.recovered")
         await self.cluster.wait_leader()
-        await self.load.more_sends()
+        await self.load.wait_for_sends()
 
     async def _wait_status(self, node: str, key: str, value: str, *, logged: str) -> None:
         """Wait until the broker status shows the value, and check that the event was logged."""
@@ -183,7 +183,7 @@ class _Scenario:
             with trio.fail_after(RECOVERY_TIMEOUT_S):
                 await self.exits.wait(victims[0])
             await self.cluster.wait_leader(other_than=victims[0])
-            await self.load.more_sends()
+            await self.load.wait_for_sends()
         exited = dict(self.exits.codes)
         self.findings += [
             f"{node} exited with code {code} instead of {EXIT_FAIL_STOP}"
@@ -192,9 +192,9 @@ class _Scenario:
         ]
         self.load.fault("given space", *victims)
         for node in victims:
-            self.disks[node].relieve()
+            self.disks[node].free_space()
         await self._eventually(self._restart_and_check, "not all members recovered")
-        await self.load.more_sends()
+        await self.load.wait_for_sends()
         summary = f"{', '.join(exited)} exited with code 70" if exited else "no member wrote"
         self.load.say(f"{case}: disk full, {summary}; all members recovered")
 

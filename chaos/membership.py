@@ -23,7 +23,7 @@ from dledger_py.admin import Admin
 from dledger_py.cluster.local import LocalCluster
 
 GAP_MAX_S: Final = 2.0
-POLL_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 
 
 @frozen(kw_only=True)
@@ -47,7 +47,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
         await cluster.wait_leader()
         admin = Admin(cluster.namesrv_address)
         async with under_load(cluster, recorder, say) as load:
-            await load.more_sends()
+            await load.wait_for_sends()
             for number in range(plan.times):
                 await _add(cluster, admin, load, f"n{plan.nodes + number}")
                 await _remove(cluster, admin, load)
@@ -60,7 +60,7 @@ async def _add(cluster: LocalCluster, admin: Admin, load: Load, node: str) -> No
     load.fault("added", node)
     await admin.add_member(node, member.peer_address)
     await _wait_membership(admin, node, "voter")
-    await load.more_sends()
+    await load.wait_for_sends()
     load.say(f"{node} was added and is a voter")
 
 
@@ -71,7 +71,7 @@ async def _remove(cluster: LocalCluster, admin: Admin, load: Load) -> None:
     successor = await cluster.wait_leader(other_than=node)
     await _wait_membership(admin, node, "")
     await cluster.stop(node)
-    await load.more_sends()
+    await load.wait_for_sends()
     load.say(f"{node} was removed as leader; {successor} is the new leader")
 
 
@@ -86,20 +86,20 @@ async def _replace(cluster: LocalCluster, admin: Admin, load: Load) -> None:
     load.fault("replaced", node)
     await admin.replace_member(node)
     await _wait_membership(admin, node, "voter")
-    await load.more_sends()
+    await load.wait_for_sends()
     load.say(f"{node} lost its data directory, was replaced and is a voter again")
 
 
-async def _wait_membership(admin: Admin, node: str, wanted: str) -> None:
-    """Wait until the leader reports the node's membership as `wanted` ("" for a non-member)."""
+async def _wait_membership(admin: Admin, node: str, expected: str) -> None:
+    """Wait until the leader reports the node's membership as `expected` ("" for a non-member)."""
     with trio.move_on_after(RECOVERY_TIMEOUT_S):
         while True:
             states = await admin.raft_status()
             has_leader = any(state.role == "leader" for state in states)
             memberships = {state.node: state.membership for state in states}
-            if has_leader and memberships.get(node, "") == wanted:
+            if has_leader and memberships.get(node, "") == expected:
                 return
-            await trio.sleep(POLL_S)
+            await trio.sleep(POLL_INTERVAL_S)
     raise TimeoutError(
-        f"{node} did not become a {wanted or 'non-member'} within {RECOVERY_TIMEOUT_S:g} s"
+        f"{node} did not become a {expected or 'non-member'} within {RECOVERY_TIMEOUT_S:g} s"
     )

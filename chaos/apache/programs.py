@@ -15,7 +15,7 @@ from attrs import frozen
 SOURCES: Final = Path(__file__).resolve().parents[2] / "tests" / "interop"
 BUILD: Final = SOURCES / ".build"
 BUILD_TIMEOUT_S: Final = 600
-"""A first build fetches the whole dependency tree; later ones take seconds."""
+"""The first build downloads all dependencies. Later builds take only seconds."""
 
 
 class BuildFailed(Exception):
@@ -38,7 +38,7 @@ def build(client: str) -> None:
     """
     launcher = LAUNCHERS[client]
     if missing := [tool for tool in launcher.tools if shutil.which(tool) is None]:
-        raise BuildFailed(f"{client} needs {' and '.join(missing)} in PATH")
+        raise BuildFailed(f"the {client} client needs {' and '.join(missing)} in PATH")
     launcher.build()
 
 
@@ -82,7 +82,7 @@ def _build_python() -> None:
 
 def call(command: Sequence[str], folder: Path) -> None:
     try:
-        done = subprocess.run(
+        completed = subprocess.run(
             command,
             cwd=folder,
             timeout=BUILD_TIMEOUT_S,
@@ -93,14 +93,14 @@ def call(command: Sequence[str], folder: Path) -> None:
         )
     except subprocess.TimeoutExpired as error:
         raise BuildFailed(f"{' '.join(command)}: timed out after {BUILD_TIMEOUT_S} s") from error
-    if done.returncode != 0:
-        tail = "\n".join(f"  {line}" for line in done.stdout.splitlines()[-20:])
-        raise BuildFailed(f"{' '.join(command)}: exit code {done.returncode}\n{tail}")
+    if completed.returncode != 0:
+        tail = "\n".join(f"  {line}" for line in completed.stdout.splitlines()[-20:])
+        raise BuildFailed(f"{' '.join(command)}: exit code {completed.returncode}\n{tail}")
 
 
 def _java_command(folder: Path, jars: Path = BUILD / "java" / "lib") -> Sequence[str]:
     classpath = f"{BUILD / 'java' / 'interop.jar'}:{jars}/*"
-    # The client writes files to both directories.
+    # The client writes files to its log directory and to the home directory.
     properties = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]
     return ["java", "-Xmx128m", *properties, "-cp", classpath, "interop.Interop"]
 
@@ -134,6 +134,6 @@ LAUNCHERS: Final[Mapping[str, Launcher]] = {
         ],
     ),
 }
-"""The launcher of each client. `java` is version 5.3.3, and `python` is the C++ client inside its
-Python package.
+"""The launcher of each client. `java` is version 5.3.3, and `python` is the Python binding of the
+C++ client.
 """

@@ -4,15 +4,15 @@ A queue has one owner at a time, no message is skipped, and the messages of each
 order.
 
 A producer sends the numbered messages of a key one at a time, and retries each until it is
-acknowledged. It sends some of them again after that. All attempts count as one message. A new owner
-continues from the last committed offset, so it may handle messages that the previous owner already
-handled.
+acknowledged. Some messages are deliberately sent again after their acknowledgement. All attempts
+count as one message. A new owner continues from the last committed offset, so it may handle
+messages that the previous owner has already handled.
 """
 
 from collections import defaultdict
 from typing import Final
 
-from chaos.checkers.history import Consumed, Found, History, Outcome, QueueLeft, QueueTaken
+from chaos.checkers.history import Consumed, Found, History, Outcome, QueueAcquired, QueueReleased
 from chaos.checkers.positions import copies, outcomes
 
 TOPIC: Final = "ChaosOrder"
@@ -29,64 +29,66 @@ def value_of(key: str, number: int) -> str:
 def owned_twice(history: History) -> tuple[str, ...]:
     """Check that a queue is acquired only after its previous owner has released it."""
     owners: dict[QueueKey, str] = {}
-    wrong = []
+    findings = []
     for event in history.events:
-        if isinstance(event, QueueTaken):
+        if isinstance(event, QueueAcquired):
             queue = (event.broker, event.queue_id)
             other = owners.get(queue)
             if other is not None and other != event.owner:
-                wrong.append(f"{event.owner} acquired {_name(queue)} while {other} owned it")
+                findings.append(f"{event.owner} acquired {_name(queue)} while {other} owned it")
             owners[queue] = event.owner
-        elif isinstance(event, QueueLeft) and owners.get((event.broker, event.queue_id)) == (
+        elif isinstance(event, QueueReleased) and owners.get((event.broker, event.queue_id)) == (
             event.owner
         ):
             del owners[event.broker, event.queue_id]
-    return tuple(wrong)
+    return tuple(findings)
 
 
 def left_out(history: History) -> tuple[str, ...]:
-    """Check that an owner continues at or before the next offset, so that nothing is skipped."""
+    """Check that no owner skips an offset."""
     next_offsets: dict[QueueKey, int] = defaultdict(int)
-    wrong = []
+    findings = []
     for event in history.of(Consumed):
         queue = (event.broker, event.queue_id)
         if event.offset > next_offsets[queue]:
-            wrong.append(
+            findings.append(
                 f"{event.owner} handled offset {event.offset} of {_name(queue)}, but the next "
                 f"offset was {next_offsets[queue]}"
             )
         next_offsets[queue] = max(next_offsets[queue], event.offset + 1)
-    return tuple(wrong)
+    return tuple(findings)
 
 
 def keys_reordered(history: History) -> tuple[str, ...]:
-    """Check that the messages of each key are first handled in order and without gaps."""
+    """Check that each key's messages are handled in order and without gaps, ignoring repeats."""
     last: dict[str, int] = {}
-    wrong = []
+    findings = []
     for event in history.of(Consumed):
         before = last.setdefault(event.key, -1)
         if event.number > before + 1:
-            wrong.append(f"{value_of(event.key, event.number)} was handled after number {before}")
+            findings.append(
+                f"{value_of(event.key, event.number)} was handled after number {before}"
+            )
         last[event.key] = max(before, event.number)
-    return tuple(wrong)
+    return tuple(findings)
 
 
 def stored_reordered(history: History) -> tuple[str, ...]:
-    """Check that the first copies of each key's messages appear in the log in order."""
+    """Check that each key's messages are stored in order, ignoring duplicates."""
     values = {
         (found.broker, found.queue_id, found.offset): found.value
         for found in history.of(Found)
         if found.topic == TOPIC
     }
     last: dict[str, int] = {}
-    wrong = []
+    findings = []
     for _position, value in sorted(values.items()):
         key, _, number = value.rpartition("-")
         before = last.setdefault(key, -1)
         if int(number) > before + 1:
-            wrong.append(f"{value} is stored after number {before}")
+            findings.append(f"{value} is stored after number {before}")
         last[key] = max(before, int(number))
-    return tuple(wrong)
+    return tuple(findings)
 
 
 def numbers_repeated(history: History) -> tuple[str, ...]:
@@ -103,8 +105,8 @@ def unhandled(history: History) -> tuple[str, ...]:
     handled = {value_of(event.key, event.number) for event in history.of(Consumed)}
     return tuple(
         f"{value} was acknowledged but never handled"
-        for value, tried in outcomes(history, TOPIC).items()
-        if Outcome.DONE in tried and value not in handled
+        for value, attempts in outcomes(history, TOPIC).items()
+        if Outcome.DONE in attempts and value not in handled
     )
 
 
@@ -126,7 +128,7 @@ def figures(history: History) -> str:
 def _handovers(history: History) -> int:
     last: dict[QueueKey, str] = {}
     count = 0
-    for event in history.of(QueueTaken):
+    for event in history.of(QueueAcquired):
         queue = (event.broker, event.queue_id)
         count += last.get(queue, event.owner) != event.owner
         last[queue] = event.owner

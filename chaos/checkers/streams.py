@@ -12,12 +12,14 @@ from typing import Final
 from attrs import define, field, frozen
 
 MESSAGE_GROUPS: Final = 4
-"""The programs derive an ordered message's message group from its number, modulo this value."""
+"""The number of message groups. The test programs assign ordered message n to group n modulo this
+value.
+"""
 
 
 @define(kw_only=True)
 class Stream:
-    """The messages of one topic. Times are in seconds, and keys end with the message's number."""
+    """The messages of one topic. Times are in seconds, and each key ends with a sequence number."""
 
     client: str
     ordered: bool
@@ -57,9 +59,10 @@ class Stream:
 
     @property
     def out_of_order(self) -> list[str]:
-        """The acknowledged messages first delivered after a later message of their message group.
+        """The acknowledged messages that were overtaken by a later message of their message group.
 
-        Failed sends are ignored, because the next send could not wait for their outcome.
+        Only first deliveries count. Failed sends are ignored, because the producer sent the next
+        message without knowing their outcome.
         """
         if not self.ordered:
             return []
@@ -83,11 +86,14 @@ class Effect:
     """The longest time between two acknowledgements."""
     consumer_pause_s: float
     """The longest time between two deliveries, or from a message's acknowledgement to its delivery.
-    The latter reveals a single queue that is stuck while the others are consumed."""
+    The second measure detects a single stuck queue while the other queues are being consumed.
+    """
 
 
 def effects(stream: Stream, faults_s: Sequence[float]) -> list[Effect]:
-    """Return the effect of each fault. A pause is attributed to the last fault before its end."""
+    """Return the effect of each fault. A pause is attributed to the latest fault that started
+    before the pause ended.
+    """
     waits = [
         (acknowledged_s, stream.delivered[key])
         for key, acknowledged_s in stream.acknowledged.items()
@@ -126,21 +132,21 @@ class Limit:
             ("deliveries", consumer_pause_s, self.consumer_s),
         ]
         return [
-            f"{what} paused for {pause_s:.2f} s, and the limit is {limit_s:g} s"
-            for what, pause_s, limit_s in pauses
+            f"{operation} paused for {pause_s:.2f} s, and the limit is {limit_s:g} s"
+            for operation, pause_s, limit_s in pauses
             if pause_s > limit_s
         ]
 
 
 def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[str]:
-    """Return everything that fails a run: errors, loss, reordering, pauses and failed sends."""
-    found = list(stream.errors)
+    """Return the findings that fail a run: errors, loss, reordering, pauses and failed sends."""
+    problems = list(stream.errors)
     if not stream.acknowledged:
-        found.append("no send was acknowledged")
+        problems.append("no send was acknowledged")
     if lost := stream.undelivered:
-        found.append(f"{len(lost)} acknowledged messages were not delivered, first {lost[0]}")
+        problems.append(f"{len(lost)} acknowledged messages were not delivered, first {lost[0]}")
     if late := stream.out_of_order:
-        found.append(f"{len(late)} messages were delivered out of order, first {late[0]}")
+        problems.append(f"{len(late)} messages were delivered out of order, first {late[0]}")
     for number, effect in enumerate(effects(stream, faults_s), 1):
         exceeded = limit.exceeded(
             send_pause_s=effect.send_pause_s, consumer_pause_s=effect.consumer_pause_s
@@ -149,5 +155,5 @@ def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[st
             exceeded.append(
                 f"{effect.failed_sends} sends failed, and the limit is {limit.failed_sends}"
             )
-        found += [f"fault {number}: {finding}" for finding in exceeded]
-    return [f"{stream.name}: {finding}" for finding in found]
+        problems += [f"fault {number}: {finding}" for finding in exceeded]
+    return [f"{stream.name}: {finding}" for finding in problems]

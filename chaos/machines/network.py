@@ -1,9 +1,9 @@
-"""Machines as namespaces on one bridge, and their services as processes.
+"""Simulates machines with namespaces that are connected by one bridge, and runs their services.
 
 Invariants:
-- Everything is created inside the namespaces that `isolate` enters, so the host's network and
-  files are not changed, and the kernel removes every process when this one exits.
-- This process is the client machine: the bridge has its address.
+- Everything is created inside the namespaces that `isolate` enters. The host's network and files
+  are therefore not changed, and the kernel kills all child processes when this process exits.
+- This process acts as the client machine, and uses the address of the bridge.
 """
 
 import os
@@ -23,11 +23,11 @@ from chaos.machines.guide import ADDRESSES, VIRTUAL_ADDRESS, write_configuration
 
 CLIENT_ADDRESS: Final = "10.0.0.100"
 BRIDGE: Final = "switch"
-ISOLATED: Final = "CHAOS_ISOLATED"
+ISOLATED_VARIABLE: Final = "CHAOS_ISOLATED"
 PROGRAMS: Final = ("haproxy", "keepalived", "nft", "curl", "ip", "unshare", "nsenter")
 SERVICES: Final = ("namesrv", "broker", "haproxy", "keepalived")
 
-_PREPARE: Final = """
+_PREPARE_SCRIPT: Final = """
 mount -t tmpfs tmpfs /run
 mkdir /run/haproxy
 mount --bind etc/haproxy /etc/haproxy
@@ -49,15 +49,16 @@ def check_host() -> None:
 
 
 def is_isolated() -> bool:
-    return ISOLATED in os.environ
+    return ISOLATED_VARIABLE in os.environ
 
 
 def isolate() -> NoReturn:
     """Replace this process with the same command running in new namespaces."""
     unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-    # The shell reaps orphans. keepalived does not start while its killed child is a zombie.
+    # The shell reaps orphaned processes. This is needed because keepalived does not restart while
+    # its killed child process is still a zombie.
     init = ["sh", "-c", '"$@"; exit', "init"]
-    os.execvpe("unshare", [*unshare, *init, *sys.orig_argv], os.environ | {ISOLATED: "1"})
+    os.execvpe("unshare", [*unshare, *init, *sys.orig_argv], os.environ | {ISOLATED_VARIABLE: "1"})
 
 
 @define(eq=False, kw_only=True)
@@ -100,7 +101,7 @@ class Machine:
                 raise ChildProcessError(f"{service} exited with status {status}; see {log}")
 
     async def disconnect(self) -> None:
-        """Drop all packets from and to this machine. Its link stays up, so it gets no warning."""
+        """Drop all packets to and from this machine. The link stays up, so it is not notified."""
         await _ip(f"link set {self.node} nomaster")
 
     async def connect(self) -> None:
@@ -111,7 +112,7 @@ class Machine:
         return f" {VIRTUAL_ADDRESS}/" in await self._ip("address show eth0")
 
     async def boot(self) -> None:
-        """Give the machine its interface, and start all services."""
+        """Create the machine's network interface, and start all services."""
         await _ip(f"link add {self.node} type veth peer name eth0 netns {self._namespaces.pid}")
         await self.connect()
         await self._ip("link set lo up")
@@ -141,9 +142,11 @@ class Machine:
     def _inside(self, command: Sequence[str]) -> list[str]:
         return ["nsenter", "--net", "--mount", f"--target={self._namespaces.pid}", *command]
 
-    async def _ip(self, words: str) -> str:
-        done = await trio.run_process(self._inside(["ip", *words.split()]), capture_stdout=True)
-        return done.stdout.decode()
+    async def _ip(self, arguments: str) -> str:
+        completed = await trio.run_process(
+            self._inside(["ip", *arguments.split()]), capture_stdout=True
+        )
+        return completed.stdout.decode()
 
 
 @asynccontextmanager
@@ -166,7 +169,9 @@ async def open_machines(directory: Path) -> AsyncIterator[list[Machine]]:
 async def _create(node: str, folder: Path) -> Machine:
     write_configuration(node, folder / "etc")
     namespaces = await trio.lowlevel.open_process(
-        ["unshare", "--net", "--mount", "sh", "-ec", _PREPARE], cwd=folder, stdout=subprocess.PIPE
+        ["unshare", "--net", "--mount", "sh", "-ec", _PREPARE_SCRIPT],
+        cwd=folder,
+        stdout=subprocess.PIPE,
     )
     assert namespaces.stdout is not None
     if not await namespaces.stdout.receive_some():
@@ -174,5 +179,5 @@ async def _create(node: str, folder: Path) -> Machine:
     return Machine(node=node, folder=folder, namespaces=namespaces)
 
 
-async def _ip(words: str) -> None:
-    await trio.run_process(["ip", *words.split()])
+async def _ip(arguments: str) -> None:
+    await trio.run_process(["ip", *arguments.split()])

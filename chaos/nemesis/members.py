@@ -27,9 +27,9 @@ async def kill(
 
 
 async def hand_over(cluster: LocalCluster, load: Load, number: int) -> None:
-    """Transfer the leadership of the broker group that `number` selects to its last follower.
+    """Transfer leadership to the follower whose name sorts last. `number` selects the broker group.
 
-    Elections favour the first eligible members, so the last one would otherwise never be the
+    Elections favour the members that sort first, so this follower would otherwise never become the
     leader.
     """
     groups = cluster.layout.broker_names
@@ -37,31 +37,33 @@ async def hand_over(cluster: LocalCluster, load: Load, number: int) -> None:
     leader = await cluster.wait_leader(group=group)
     node = max(member for member in cluster.members if member != leader)
     load.fault("made the leader", node)
-    # The transfer fails if the node lags too far behind. The old leader then continues.
+    # The transfer fails if the node lags too far behind, and the leader stays the same.
     with suppress(ResponseError):
         await Admin(cluster.namesrv_address).transfer_leader(node, broker_name=group)
-    await load.more_sends()
+    await load.wait_for_sends()
 
 
 async def recover(cluster: LocalCluster, load: Load, killed: tuple[str, ...]) -> None:
     """Wait for any survivors to take over, restart the killed nodes, and wait for more sends."""
     if len(killed) < len(cluster.members):
-        await load.more_sends()
-    async with trio.open_nursery() as starting:
+        await load.wait_for_sends()
+    async with trio.open_nursery() as nursery:
         for node in killed:
-            starting.start_soon(cluster.start, node)
-    await load.more_sends()
+            nursery.start_soon(cluster.start, node)
+    await load.wait_for_sends()
 
 
-async def pause(cluster: LocalCluster, load: Load, seconds: float, leads: bool) -> str:
+async def pause(cluster: LocalCluster, load: Load, seconds: float, pause_leader: bool) -> str:
     """Pause the first broker group's leader or a follower with SIGSTOP, and return a summary."""
     leader = await cluster.wait_leader()
-    node = leader if leads else next(member for member in cluster.members if member != leader)
-    what = "leader" if leads else "follower"
-    load.fault(f"paused {seconds:g} s as {what}", node)
+    node = (
+        leader if pause_leader else next(member for member in cluster.members if member != leader)
+    )
+    description = "leader" if pause_leader else "follower"
+    load.fault(f"paused {seconds:g} s as {description}", node)
     cluster.pause(node)
     await trio.sleep(seconds)
-    load.fault(f"resumed as {what}", node)
+    load.fault(f"resumed as {description}", node)
     cluster.resume(node)
-    await load.more_sends()
-    return f"{node} ({what}) for {seconds:g} s; the leader is {await cluster.wait_leader()}"
+    await load.wait_for_sends()
+    return f"{node} ({description}) for {seconds:g} s; the leader is {await cluster.wait_leader()}"

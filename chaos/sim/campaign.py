@@ -1,4 +1,4 @@
-"""Runs many seeds, up to a number of runs or of simulated hours, and sums up the results."""
+"""Runs many seeds and aggregates their results."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -13,9 +13,9 @@ Setting = tuple[str, int]
 
 @define
 class Totals:
-    """The sums over many runs."""
+    """The accumulated statistics of many runs."""
 
-    began: float = field(factory=time.monotonic)
+    start_s: float = field(factory=time.monotonic)
     runs: int = 0
     simulated_s: float = 0.0
     events: int = 0
@@ -47,13 +47,15 @@ class Totals:
             self.faults[kind] = self.faults.get(kind, 0) + times
 
     def describe(self) -> str:
-        """Return a summary. It includes the last trace, which is the same for identical runs."""
-        took = time.monotonic() - self.began
+        """Return a summary, including the last run's checksum for verifying that it is
+        reproducible.
+        """
+        elapsed_s = time.monotonic() - self.start_s
         faults = ", ".join(f"{times} {kind}" for kind, times in sorted(self.faults.items()))
         return (
             f"{self.runs} runs passed: {self.simulated_s / 3600:.2f} simulated hours in "
-            f"{took:.1f} s ({self.simulated_s / took:.0f} times real time, "
-            f"{self.simulated_s / took / 60:.2f} hours per minute)\n  {self.events} events, "
+            f"{elapsed_s:.1f} s ({self.simulated_s / elapsed_s:.0f} times real time, "
+            f"{self.simulated_s / elapsed_s / 60:.2f} hours per minute)\n  {self.events} events, "
             f"{self.elections} elections, {self.committed} entries, {self.reads} reads, "
             f"{self.transfers} transfers, {self.changes} changes, {self.drops} trims, "
             f"{self.installs} copies\n  faults: {faults or 'none'}\n  last trace {self.trace:08x}"

@@ -1,12 +1,12 @@
-"""A simulated disk. A crash keeps all synced writes and a random prefix of the others.
+"""A simulated disk, on which a crash keeps all synced writes and a random prefix of the others.
 
 Invariants:
 - Writes become durable in order. A write's term and vote become durable before its entries, and any
   prefix of its entries may survive.
-- `log`, `term` and `vote` are the durable image. The checks compare messages with this image, not
-  with the core's state.
-- A log may start at any index. The terms of trimmed entries are kept for the checks, but the core
-  cannot see them.
+- `log`, `term` and `vote` contain only durable data. The invariant checks compare messages with
+  this data, not with the core's state.
+- A log may start at any index. The terms of trimmed entries are kept for the invariant checks, but
+  are hidden from the core.
 """
 
 from collections import deque
@@ -29,28 +29,28 @@ class State:
 
 
 @frozen(kw_only=True)
-class Copy:
-    """The data that a member sends to a member that has fallen behind.
+class LogCopy:
+    """The data that is transferred to a member that has fallen behind.
 
     It contains the part of the log that is known to be committed, and the matching state.
     """
 
-    past: tuple[Term, ...]
+    trimmed_terms: tuple[Term, ...]
     entries: tuple[Entry, ...]
     configuration: tuple[Index, Configuration]
     state: State
 
     @property
     def first_index(self) -> Index:
-        return len(self.past) + 1
+        return len(self.trimmed_terms) + 1
 
     @property
     def previous_term(self) -> Term:
-        return self.past[-1] if self.past else 0
+        return self.trimmed_terms[-1] if self.trimmed_terms else 0
 
     @property
     def last_index(self) -> Index:
-        return len(self.past) + len(self.entries)
+        return len(self.trimmed_terms) + len(self.entries)
 
     @property
     def last_term(self) -> Term:
@@ -60,33 +60,33 @@ class Copy:
 class SimDisk:
     """One member's disk, which survives the member's restarts."""
 
-    def __init__(self, founders: tuple[NodeId, ...]) -> None:
+    def __init__(self, initial_members: tuple[NodeId, ...]) -> None:
         self.term: Term = 0
         self.vote: NodeId | None = None
         self.commit: Index = 0
         self.log: list[Entry] = []
-        self.past: list[Term] = []
-        self.configuration: tuple[Index, Configuration] = (0, Configuration(voters=founders))
-        """The index and the value of the configuration that applies before the start of the log."""
+        self.trimmed_terms: list[Term] = []
+        self.configuration: tuple[Index, Configuration] = (0, Configuration(voters=initial_members))
+        """The last configuration before the start of the log, with its index."""
         self.state = State(index=0, state=0)
         self.queue: deque[Persist] = deque()
         self.flushing: deque[Persist] = deque()
 
     @property
     def first_index(self) -> Index:
-        return len(self.past) + 1
+        return len(self.trimmed_terms) + 1
 
     @property
     def last_index(self) -> Index:
-        return len(self.past) + len(self.log)
+        return len(self.trimmed_terms) + len(self.log)
 
     @property
     def committed(self) -> Index:
-        """The highest index that the commit hint or the stored state shows to be committed."""
+        """The highest index known to be committed, from the commit hint or the stored state."""
         return max(self.commit, self.state.index)
 
     def start_flush(self) -> bool:
-        """Start flushing the queue. Return False if it is empty or a flush is running."""
+        """Start flushing the queued writes. Return False if there are none or a flush is active."""
         if self.flushing or not self.queue:
             return False
         self.flushing, self.queue = self.queue, deque()
@@ -102,7 +102,7 @@ class SimDisk:
         return write
 
     def crash(self, random: Random) -> None:
-        """Discard the unsynced writes from a random point on."""
+        """Keep a random prefix of the unsynced writes, and discard the rest."""
         pending = [*self.flushing, *self.queue]
         self.flushing.clear()
         self.queue.clear()
@@ -118,7 +118,7 @@ class SimDisk:
     def log_view(self) -> LogView:
         """Return the log as a core would see it after recovery."""
         runs: list[tuple[Index, Term]] = []
-        configurations = [self.configuration] if self.past else []
+        configurations = [self.configuration] if self.trimmed_terms else []
         for entry in self.log:
             if not runs or runs[-1][1] != entry.term:
                 runs.append((entry.index, entry.term))
@@ -128,12 +128,15 @@ class SimDisk:
             first_index=self.first_index,
             last_index=self.last_index,
             terms=runs,
-            previous_term=self.past[-1] if self.past else 0,
+            previous_term=self.trimmed_terms[-1] if self.trimmed_terms else 0,
             configurations=configurations,
         )
 
     def read(self, first: Index, max_bytes: int) -> tuple[Entry, ...]:
-        """Return at least one durable entry starting at `first`, or none if it was trimmed."""
+        """Return the durable entries from `first` on, or an empty tuple if `first` was trimmed.
+
+        Reading stops once `max_bytes` is reached, but at least one entry is returned.
+        """
         entries: list[Entry] = []
         if first < self.first_index:
             return ()
@@ -145,37 +148,37 @@ class SimDisk:
         return tuple(entries)
 
     def has(self, index: Index, term: Term) -> bool:
-        """Check whether the durable log has an entry of `term` at `index`, or has trimmed one."""
-        past = self.past
-        if index <= len(past):
-            return index == 0 or past[index - 1] == term
-        return index <= self.last_index and self.log[index - len(past) - 1].term == term
+        """Check whether the entry at `index` has this term and is durable or already trimmed."""
+        trimmed_terms = self.trimmed_terms
+        if index <= len(trimmed_terms):
+            return index == 0 or trimmed_terms[index - 1] == term
+        return index <= self.last_index and self.log[index - len(trimmed_terms) - 1].term == term
 
     def trim_before(self, first_index: Index, state: State) -> None:
-        """Store `state` durably, and trim the entries before `first_index`, which it covers."""
+        """Store `state` durably, and trim the entries before `first_index`."""
         count = first_index - self.first_index
         for entry in self.log[:count]:
             if entry.kind == Kind.CONFIG:
                 self.configuration = (entry.index, decode(entry.payload))
-            self.past.append(entry.term)
+            self.trimmed_terms.append(entry.term)
         del self.log[:count]
         self.state = state
 
-    def copy(self, state: State) -> Copy:
+    def copy(self, state: State) -> LogCopy:
         """Return a copy of the log up to `state`, which must be committed."""
-        return Copy(
-            past=tuple(self.past),
-            entries=tuple(self.log[: state.index - len(self.past)]),
+        return LogCopy(
+            trimmed_terms=tuple(self.trimmed_terms),
+            entries=tuple(self.log[: state.index - len(self.trimmed_terms)]),
             configuration=self.configuration,
             state=state,
         )
 
-    def install(self, copy: Copy) -> None:
+    def install(self, copy: LogCopy) -> None:
         """Replace the log with the copy, preserving the term and the vote."""
         hard = HardState(term=self.term, vote=self.vote)
         hard = hard_state_with(hard, copy.state.index, copy.last_term)
         self.term, self.vote, self.commit = hard.term, hard.vote, hard.commit
-        self.past = list(copy.past)
+        self.trimmed_terms = list(copy.trimmed_terms)
         self.log = list(copy.entries)
         self.configuration = copy.configuration
         self.state = copy.state

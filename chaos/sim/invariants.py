@@ -15,7 +15,7 @@ match indexes.
 - I8: A leader has all committed entries.
 - I9: Logs with the same term at an index are identical up to that index.
 - I10: A leader never truncates its log.
-- I11: Messages depend only on durable state.
+- I11: A message is sent only after the state that it reports is durable.
 - I12: A leader advances the commit index only to entries of its own term.
 - I13: Match indexes are correct and durable.
 - I14: Entries are applied in order, exactly once.
@@ -24,14 +24,14 @@ match indexes.
 - I16: No entry that is still needed is trimmed.
 - I17: The number of messages is bounded.
 - I18: Reads are not stale.
-- I19 to I22: The cluster is live (checked in world.py).
+- I19 to I22: The cluster makes progress once it is healed (checked in world.py).
 - I23: Leadership transfers complete (also checked in world.py).
 """
 
 from collections.abc import Mapping
 from zlib import crc32
 
-from chaos.sim.disk import Copy
+from chaos.sim.disk import LogCopy
 from chaos.sim.node import Node
 from dledger_py.raft.membership import Configuration, decode
 from dledger_py.raft.roles import Leader
@@ -57,30 +57,30 @@ from dledger_py.raft.types import (
 )
 
 STEP_SENDS_MAX = 200
-"""The most messages that one event may cause: a window (64) for each of two followers, plus a
-margin.
+"""The maximum number of messages that one event may cause. This allows a full window of 64 messages
+for each of two followers, plus a margin.
 """
 
 PENDING_EVENTS_MAX = 6_000
-"""The most messages and other events that may be pending. This is far above what windows and rates
-allow, and far below a message storm.
+"""The maximum number of pending messages and other events. A correct run stays far below this
+limit, and a message storm far exceeds it.
 """
 
 
 SENDS_PER_SECOND_MAX = 7_500
-"""The most messages per follower that all members together may send in one simulated second.
+"""The maximum number of messages per follower that the cluster may send in one simulated second.
 
 A correct run only comes close when every follower fetches two thousand entries one at a time and
-out of order, at three to four messages each. That traffic is proportional to the missing entries,
-whereas a storm grows with the number of messages.
+out of order, at three to four messages per entry. That traffic is proportional to the number of
+missing entries. In a message storm, by contrast, each message causes further messages.
 """
 
 
-NOTICES_MAX = 200
-"""The most `TooFarBehind` messages that a leader may send to a follower in one simulated second.
+TOO_FAR_BEHIND_MAX = 200
+"""The maximum number of `TooFarBehind` messages from a leader to a follower per simulated second.
 
-This allows one for every heartbeat (40 if clocks run fast) and some for reads, but not one for
-every response.
+The limit allows one message per heartbeat (40 if clocks run fast) and a few more for reads. It is
+exceeded if the leader sends one for every response.
 """
 
 
@@ -113,24 +113,31 @@ class Checker:
         self._require(node.core.vote == vote, "I2", node, f"forgot its vote for {vote}")
         for entry, known in zip(node.log[: node.commit], self.committed, strict=False):
             self._require(entry.term == known.term, "I7", node, "starts with {}", entry)
-        self._require(node.commit <= len(self.committed), "I5", node, "starts past the commit")
+        self._require(
+            node.commit <= len(self.committed),
+            "I5",
+            node,
+            "starts with a commit index that is too high",
+        )
         state = node.disk.state
         covered = state.index >= node.disk.first_index - 1
-        self._require(covered, "I16", node, f"{state} does not reach the log")
+        self._require(covered, "I16", node, f"has a gap between {state} and the start of its log")
         self._require(state.state == self.states[state.index], "I14", node, f"starts with {state}")
 
-    def check_drop(self, node: Node, first_index: Index) -> None:
+    def check_trim(self, node: Node, first_index: Index) -> None:
         """Check a member that trims the entries before `first_index`."""
         committed = first_index - 1 <= min(node.commit, node.disk.last_index)
         self._require(committed, "I16", node, f"trims the entries before {first_index}")
         self._require(first_index - 1 <= node.applied, "I16", node, "trims unapplied entries")
 
-    def check_install(self, node: Node, copy: Copy) -> None:
+    def check_install(self, node: Node, copy: LogCopy) -> None:
         """Check a member whose log is being replaced with a copy of another member's log."""
         up_to = copy.state.index
-        terms = [*copy.past, *(entry.term for entry in copy.entries)]
+        terms = [*copy.trimmed_terms, *(entry.term for entry in copy.entries)]
         known = [entry.term for entry in self.committed[:up_to]]
-        self._require(terms[:up_to] == known, "I16", node, f"gets a wrong copy up to {up_to}")
+        self._require(
+            terms[:up_to] == known, "I16", node, f"receives an incorrect copy up to {up_to}"
+        )
         for entry in self.committed[copy.last_index :]:
             present = node.disk.has(entry.index, entry.term)
             self._require(not present, "I16", node, "loses {}, which is committed", entry)
@@ -163,7 +170,9 @@ class Checker:
         message = send.message
         disk = node.disk
         term = message.term
-        self._require(disk.term >= term, "I11", node, "{}: term {} is durable", message, disk.term)
+        self._require(
+            disk.term >= term, "I11", node, "{}: only term {} is durable", message, disk.term
+        )
         self._require(term >= self._sent_terms[node.name], "I3", node, "{}", message)
         self._sent_terms[node.name] = term
         if type(message) is AppendAccepted:
@@ -171,23 +180,29 @@ class Checker:
             durable = match <= len(node.log) and (
                 match == 0 or disk.has(match, node.log[match - 1].term)
             )
-            self._require(durable, "I11", node, "{}: {} is durable", message, disk.last_index)
+            self._require(
+                durable, "I11", node, "{}: the durable log ends at {}", message, disk.last_index
+            )
         elif type(message) in (VoteGranted, RequestVote, RequestVoteNow):
             vote = send.to if type(message) is VoteGranted else node.name
             known = self._votes.setdefault((node.name, term), vote)
             self._require(known == vote, "I2", node, "votes for {} and {} in {}", known, vote, term)
             durable = disk.term > term or disk.vote == vote
-            self._require(durable, "I11", node, "{}: vote for {} is durable", message, disk.vote)
+            self._require(
+                durable, "I11", node, "{}: the durable vote is for {}", message, disk.vote
+            )
         elif type(message) in (AppendEntries, TooFarBehind):
             # Within one step, a leader may send a message and then learn that it has been removed.
             led = self._leaders.get(term) == (node.name, node.incarnation)
             leaving = led and node.name not in node.configurations[-1][1].voters
-            leads = type(node.core.role) is Leader
-            self._require(leads or leaving, "I1", node, "{}", message)
+            is_leader = type(node.core.role) is Leader
+            self._require(is_leader or leaving, "I1", node, "{}", message)
             if type(message) is TooFarBehind:
                 notices = self._notices.get((node.name, send.to), 0) + 1
                 self._notices[node.name, send.to] = notices
-                self._require(notices <= NOTICES_MAX, "I17", node, "sends {} too often", message)
+                self._require(
+                    notices <= TOO_FAR_BEHIND_MAX, "I17", node, "sends {} too often", message
+                )
 
     def check_sends(self, now_us: int, sends: int) -> None:
         """Count the messages that were just sent, and check the message rate."""
@@ -201,7 +216,7 @@ class Checker:
             raise Violation(f"I17: {self._sent} messages in one second")
 
     def check_step(self, node: Node, sends: int) -> None:
-        """Check a member after it has taken a step and its effects have been recorded."""
+        """Check a member after it has handled an event and the effects have been recorded."""
         core = node.core
         log = node.log
         if core.log.last_index != len(log) or sends > STEP_SENDS_MAX:
@@ -278,8 +293,8 @@ class Checker:
             self._require(term == core.term, "I12", node, f"{commit} is of term {term}")
             nodes = self._nodes.values()
             holders = [member.name for member in nodes if member.disk.has(commit, term)]
-            has_quorum = can_decide(node.configurations[-1][1], holders)
-            self._require(has_quorum, "I11", node, f"{commit} is durable on {holders}")
+            has_quorum = is_quorum(node.configurations[-1][1], holders)
+            self._require(has_quorum, "I11", node, f"{commit} is durable only on {holders}")
 
     def _check_leader(self, node: Node) -> None:
         core = node.core
@@ -293,13 +308,13 @@ class Checker:
             for name in self._nodes
             if name == node.name or self._votes.get((name, core.term)) == node.name
         ]
-        has_quorum = can_decide(node.configurations[-1][1], votes)
+        has_quorum = is_quorum(node.configurations[-1][1], votes)
         self._require(has_quorum, "I15", node, f"was elected with the votes of only {votes}")
         log = node.log
         for index, entry in enumerate(self.committed, 1):
             if self.committed_in[index - 1] < core.term:
-                has = index <= len(log) and log[index - 1].term == entry.term
-                self._require(has, "I8", node, "is missing the committed entry {}", entry)
+                has_entry = index <= len(log) and log[index - 1].term == entry.term
+                self._require(has_entry, "I8", node, "is missing the committed entry {}", entry)
 
     def _check_configuration(self, node: Node, entry: Entry) -> None:
         """Check a configuration entry that a leader appends, before the entry is recorded."""
@@ -336,24 +351,27 @@ class Checker:
                         correct, "I13", node, f"has a wrong match index {match} for {name}"
                     )
 
-    def _require(self, holds: bool, invariant: str, node: Node, what: str, *about: object) -> None:
-        """Raise Violation unless `holds` is true.
+    def _require(
+        self, condition: bool, invariant: str, node: Node, detail: str, *format_args: object
+    ) -> None:
+        """Raise Violation unless `condition` is true.
 
-        `about` is formatted into `what` only on failure, because almost all checks pass.
+        `detail` is formatted with `format_args` only on failure, because almost all checks
+        pass.
         """
-        if not holds:
-            what = what.format(*about) if about else what
+        if not condition:
+            detail = detail.format(*format_args) if format_args else detail
             core = node.core
             raise Violation(
                 f"{invariant}: {node.name} ({core.role.name}, term {core.term},"
-                f" commit {core.commit}, log {core.log.last_index}): {what}"
+                f" commit {core.commit}, log {core.log.last_index}): {detail}"
             )
 
 
-def can_decide(configuration: Configuration, names: list[NodeId]) -> bool:
-    """Check whether `names` are a majority, in both voter sets if the configuration is joint.
+def is_quorum(configuration: Configuration, names: list[NodeId]) -> bool:
+    """Check whether `names` form a majority, in both voter sets if the configuration is joint.
 
-    This is implemented independently of the core, so that the core's counting is also checked.
+    This function is independent of the core, so it also verifies the core's quorum calculation.
     """
     groups = [configuration.voters, configuration.voters_old]
     return all(2 * sum(voter in names for voter in group) > len(group) for group in groups if group)

@@ -1,12 +1,12 @@
-"""The knobs that control the faults of a run, and the profiles that draw their values.
+"""The settings (knobs) that control the faults of a run, and the profiles that choose them.
 
-- *swarm* draws every knob for each seed and turns many of them off, because a fault that is always
-  on hides the bugs that only occur without it.
+- *swarm* chooses every knob at random for each seed and turns many of them off, because a fault
+  that is always on hides the bugs that only occur without it.
 - *hell* uses targeted faults: tiny windows, leaders killed within a few round trips of their
-  election, messages delayed by several election timeouts, and slow disks. These find many bugs
-  within minutes that random faults miss.
+  election, messages delayed by several election timeouts, and slow disks. Within minutes, these
+  faults find many bugs that random faults miss.
 - *cut* cuts and heals links but leaves leaders alive. An isolated leader does not know about its
-  successor, and candidates are stranded in terms that no other member knows.
+  successor, and isolated candidates reach terms that no other member has seen.
 - *change* adds leadership transfers and membership changes to one of the profiles above.
 - *retain* adds log trimming to one of the profiles above. Members are down for a long time and
   receive copies of other members' logs.
@@ -22,7 +22,7 @@ from attrs import evolve, frozen
 from dledger_py.raft.config import SLACK_TICKS
 
 ELECTION_TIMEOUT_US = 500_000
-HEARTBEATS = 5
+HEARTBEATS_PER_TIMEOUT = 5
 """The number of heartbeats per election timeout."""
 
 PROFILES = ("swarm", "hell", "cut", "change", "retain", "lease")
@@ -30,10 +30,10 @@ PROFILES = ("swarm", "hell", "cut", "change", "retain", "lease")
 
 @frozen(kw_only=True)
 class Knobs:
-    """One run's settings. Times are simulated microseconds, rates are per simulated second."""
+    """One run's settings. Times are in simulated microseconds, and rates are per second."""
 
     faulty_us: int
-    """How long faults are injected. Afterwards the world is healed and must settle."""
+    """The duration of the fault phase. Afterwards, the cluster is healed and must settle."""
 
     loss: float
     repeat: float
@@ -44,7 +44,7 @@ class Knobs:
 
     late: float
     late_us: int
-    """With probability `late` a message takes up to `late_us`."""
+    """The longest delay of a late message. Each message is late with probability `late`."""
 
     crash_rate: float
     down_us: int
@@ -57,12 +57,12 @@ class Knobs:
     """The fraction of partitions that block only one direction."""
 
     unreachable: float
-    """The probability that a crash or partition is reported as `PeerUnreachable`. False reports
-    occur at a tenth of this rate.
+    """The probability that a crash or partition is reported as `PeerUnreachable`. The rate of false
+    reports is a tenth of this value.
     """
 
     skew: float
-    """Clocks tick up to this factor faster or slower."""
+    """The maximum factor by which a clock runs fast or slow."""
 
     sync_us: int
     sync_stall: float
@@ -88,13 +88,15 @@ class Knobs:
     """How often retention trims logs."""
 
     election_timeout_ticks: int = 10
-    """Fewer ticks make runs faster. Leases need more ticks, because they are rounded down."""
+    """The number of ticks per election timeout. Fewer ticks make runs faster, but leases need more
+    because their duration is rounded down to whole ticks.
+    """
 
     lease_ticks: int = 0
     stall_rate: float = 0.0
     """How often a member stalls for a while and handles no messages or ticks."""
 
-    ambush_rate: float = 0.0
+    election_isolation_rate: float = 0.0
     """How often a leader is isolated just as the other members start an election."""
 
     @property
@@ -104,12 +106,12 @@ class Knobs:
 
     @property
     def heartbeat_ticks(self) -> int:
-        return self.election_timeout_ticks // HEARTBEATS
+        return self.election_timeout_ticks // HEARTBEATS_PER_TIMEOUT
 
 
 def draw(profile: str, random: Random, seconds: float) -> Knobs:
-    """Draw the knobs of a run of `profile`."""
-    return _DRAWN[profile](random, round(seconds * 1_000_000))
+    """Choose the knobs for one run of `profile`."""
+    return _KNOB_GENERATORS[profile](random, round(seconds * 1_000_000))
 
 
 def _swarm(random: Random, faulty_us: int) -> Knobs:
@@ -242,17 +244,17 @@ def _lease(random: Random, faulty_us: int) -> Knobs:
         base,
         election_timeout_ticks=50,
         lease_ticks=50 // 2 - SLACK_TICKS,
-        # Two clocks then differ by a factor of less than two.
+        # With these values, the rates of any two clocks differ by a factor of less than two.
         skew=random.choice((1.0, 1.2, 1.4)),
         stall_rate=random.choice((0.0, 0.3, 1.0)),
-        ambush_rate=random.choice((0.0, 0.3, 1.0)),
+        election_isolation_rate=random.choice((0.0, 0.3, 1.0)),
         transfer_rate=random.choice((0.0, 0.3)),
         read_rate=random.choice((20.0, 50.0)),
         propose_rate=max(base.propose_rate, 10.0),
     )
 
 
-_DRAWN: dict[str, Callable[[Random, int], Knobs]] = {
+_KNOB_GENERATORS: dict[str, Callable[[Random, int], Knobs]] = {
     "swarm": _swarm,
     "hell": _hell,
     "cut": _cut,
@@ -270,7 +272,7 @@ def healed(knobs: Knobs) -> Knobs:
         change_rate=0.0,
         retention_rate=0.0,
         stall_rate=0.0,
-        ambush_rate=0.0,
+        election_isolation_rate=0.0,
         loss=0.0,
         repeat=0.0,
         delay_us=500,

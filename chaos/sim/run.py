@@ -24,7 +24,9 @@ class Result:
     acknowledged: int
     reads: int
     reads_at_once: int
-    """The reads that needed no round trip, because of a lease or a single-member group."""
+    """The number of reads that needed no round trip, because the leader had a lease or was the only
+    member.
+    """
 
     transfers: int
     changes: int
@@ -45,8 +47,8 @@ def run(seed: int, profile: str, members: int, seconds: float) -> Result:
     violation = event_log = ""
     try:
         world.run()
-    except Violation as broken:
-        violation = str(broken)
+    except Violation as failure:
+        violation = str(failure)
         event_log = world.describe()
     return Result(
         seed=seed,

@@ -20,7 +20,7 @@ class Scripted:
     rates: list[float]
     log: list[str]
 
-    def burst(self, generator: Path, kind: Kind) -> versus.Figures:
+    def burst(self, generator: Path, kind: Kind) -> versus.BurstResult:
         assert (Path("load"), KIND) == (generator, kind)
         self.log.append(self.name)
         return self.rates.pop(0), 1.0, 2.0, 20.0, 10.0

@@ -14,8 +14,8 @@ from chaos.checkers.history import (
     Outcome,
     PopAcknowledged,
     Popped,
-    QueueLeft,
-    QueueTaken,
+    QueueAcquired,
+    QueueReleased,
     Recalled,
     SentBack,
     Stored,
@@ -133,12 +133,12 @@ TRANSACTIONS: list[Event] = [
 # --- in order -------------------------------------------------------------------------------------
 
 
-def taken(owner: str, queue_id: int = 0) -> QueueTaken:
-    return QueueTaken(at_ns=1, owner=owner, queue_id=queue_id)
+def taken(owner: str, queue_id: int = 0) -> QueueAcquired:
+    return QueueAcquired(at_ns=1, owner=owner, queue_id=queue_id)
 
 
-def left(owner: str) -> QueueLeft:
-    return QueueLeft(at_ns=1, owner=owner, queue_id=0)
+def left(owner: str) -> QueueReleased:
+    return QueueReleased(at_ns=1, owner=owner, queue_id=0)
 
 
 def handled(number: int, offset: int | None = None, key: str = "k") -> Consumed:

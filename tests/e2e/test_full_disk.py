@@ -41,12 +41,12 @@ def test_a_small_disk_fills_up_and_releases_its_space(directory: Path) -> None:
     with small_disks(directory / "disk", size_bytes=1 << 20) as disks:
         (disk,) = disks.values()
         empty = disk.free_bytes
-        disk.leave(1 << 18)
+        disk.fill_until(1 << 18)
         free_before = disk.free_bytes
         disk.fill()
         with pytest.raises(OSError, match="No space left"):
             (directory / "disk/file").write_bytes(bytes(1))
-        disk.relieve()
+        disk.free_space()
 
         assert (1 << 20, 1 << 18) == (empty, free_before)
         assert disk.free_bytes >= empty - (1 << 13)

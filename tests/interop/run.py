@@ -229,7 +229,9 @@ def _pause_limit(program: Program, name: str, options: argparse.Namespace) -> Li
     kill_limit = limit(program.name, "kill", _setup(options))
     send_s = kill_limit.send_s
     if FAILOVERS[name] == REQUEST:  # A reply depends on the replier, which is a consumer.
-        send_s = max(kill_limit.consumer_s, BEHAVIOURS[program.name].announce_s) + REPLY_TIMEOUT_S
+        send_s = (
+            max(kill_limit.consumer_s, BEHAVIOURS[program.name].heartbeat_delay_s) + REPLY_TIMEOUT_S
+        )
     return Limit(send_s=send_s + PAUSE_MARGIN_S, consumer_s=kill_limit.consumer_s + PAUSE_MARGIN_S)
 
 

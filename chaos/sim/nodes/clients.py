@@ -1,7 +1,7 @@
 """The clients of a simulated cluster, which run the public client library on separate machines.
 
-Each client records an attempt before making it and the outcome afterwards, as events of
-`chaos.checkers`. It also adds both to the event log, so that outcomes are part of the trace.
+Each client records an event from `chaos.checkers` before and after every attempt. The events are
+also written to the event log, so that the run's checksum covers them.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ GROUP = "sim-consumers"
 COMMITTER_GROUP = "sim-keeper"
 QUEUES = 3
 COMMITTER_PAUSE_S = 0.5
-RETRY_S = 0.5
+RETRY_DELAY_S = 0.5
 
 ResultT = TypeVar("ResultT")
 
@@ -78,7 +78,7 @@ class Clients:
                             nursery.start_soon(self._consume, client)
                             nursery.start_soon(self._commit_offsets, client)
                     except ClientError:
-                        await trio.sleep(RETRY_S)
+                        await trio.sleep(RETRY_DELAY_S)
         except BaseException as error:
             if process.alive or only_cancelled(error):
                 raise
@@ -143,45 +143,45 @@ class Clients:
                             )
             except ClientError as error:
                 self.event_log.add(name, f"consumer ended: {error}")
-                await trio.sleep(RETRY_S)
+                await trio.sleep(RETRY_DELAY_S)
 
     async def _commit_offsets(self, client: Client) -> None:
         """Commit increasing offsets for this machine's consumer group, and read each one back."""
         group = f"{COMMITTER_GROUP}-{self.machine.name}"
-        known = False
+        registered = False
         while not self.stopped:
             self._offset += 1
             queue_id = self._offset % QUEUES
-            place = (TOPIC, queue_id)
+            location = (TOPIC, queue_id)
             try:
                 # The broker rejects offsets from a consumer group that has never pulled.
-                if not known:
-                    await client.pull(*place, 0, group=group)
-                    known = True
-                await client.commit_offset(group, *place, self._offset)
+                if not registered:
+                    await client.pull(*location, 0, group=group)
+                    registered = True
+                await client.commit_offset(group, *location, self._offset)
                 self._add(
                     OffsetCommitted(
                         at_ns=self._now(), group=group, queue_id=queue_id, offset=self._offset
                     )
                 )
                 began_ns = self._now()
-                read = await client.committed_offset(group, *place)
+                read_offset = await client.committed_offset(group, *location)
                 self._add(
                     OffsetRead(
                         began_ns=began_ns,
                         at_ns=self._now(),
                         group=group,
                         queue_id=queue_id,
-                        offset=read,
+                        offset=read_offset,
                     )
                 )
             except ClientError as error:
-                known = False
+                registered = False
                 self.event_log.add(self.machine.name, f"offset unknown: {error}")
             await trio.sleep(self.random.expovariate(1 / COMMITTER_PAUSE_S))
 
     async def inspect(self) -> None:
-        """Read every queue from its first offset to its end, or raise Violation if it stalls."""
+        """Read every queue from start to end. Raise Violation if a read makes no progress."""
         TASKS.set(self._process.tasks)
         async with self.connected() as client:
             for queue_id in range(QUEUES):
@@ -202,24 +202,24 @@ class Clients:
                     offset = result.next_offset
 
     async def _retry(self, call: Callable[..., Awaitable[ResultT]], *args: object) -> ResultT:
-        """Retry until the call succeeds, because a member may be detecting corruption right now."""
+        """Retry until the call succeeds. It can fail if a member has just detected corruption."""
         while True:
             try:
                 return await call(*args)
             except ClientError as error:
                 self.event_log.add(self.machine.name, f"not read: {error}")
-                await trio.sleep(RETRY_S)
+                await trio.sleep(RETRY_DELAY_S)
 
     async def transfer(self, leader: str, to: str) -> None:
         """Ask the leader to transfer leadership."""
         await self._request(leader, TransferLeadership(transferee_id=to), f"hand over to {to}")
 
     async def change(self, leader: str, change: str, node: str, address: str) -> None:
-        """Ask the leader to `add` a member, with its address, or to `remove` one."""
+        """Ask the leader to add or remove a member. `address` is only needed to add one."""
         request = ChangeMembers(change=change, node=node, address=address)
         await self._request(leader, request, f"{change} {node}")
 
-    async def _request(self, leader: str, request: Request[None], what: str) -> None:
+    async def _request(self, leader: str, request: Request[None], description: str) -> None:
         """Send a request and log the outcome, which is not checked."""
         environment = client_environment(self._process)
         outcome = "done"
@@ -230,7 +230,7 @@ class Clients:
                 await connection.call(request)
         except ClientError as error:
             outcome = str(error)
-        self.event_log.add(self.machine.name, f"{leader} was to {what}: {outcome}")
+        self.event_log.add(self.machine.name, f"{leader} was to {description}: {outcome}")
 
     def _add(self, event: Event) -> None:
         self.recorder.add(event)

@@ -41,7 +41,7 @@ class Member:
     process: Process | None = None
     broker: Broker | None = None
     ended: trio.Event = field(factory=_set_event)
-    """Set while the member has no process, not even one that is shutting down."""
+    """An event that is set once the member's process has exited completely."""
     fail_stops: int = 0
 
     @property
@@ -56,7 +56,7 @@ class Member:
     def leads(self) -> bool:
         return self.alive and self.broker is not None and self.broker.context.leadership.leads
 
-    async def live(self) -> None:
+    async def run_process(self) -> None:
         """Run one process until it exits for any reason."""
         self.process = process = self.machine.boot()
         process.on_power_cut = Process.lose_power
@@ -115,7 +115,7 @@ def address_of(name: str) -> str:
 
 
 async def run_name_server(machine: Machine, event_log: EventLog, folder: Path) -> None:
-    """Run the name server once."""
+    """Run one name server process until it exits."""
     process = machine.boot()
     TASKS.set(process.tasks)
     config = NamesrvConfig(listen=f"{NAME_SERVER[0]}:{NAME_SERVER[1]}", data_dir=folder / "names")

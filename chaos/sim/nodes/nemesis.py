@@ -22,7 +22,7 @@ class Nemesis:
     faults: tuple[Fault, ...]
     counts: dict[str, int] = field(factory=dict)
 
-    async def inflict(self, world: World) -> None:
+    async def inject_faults(self, world: World) -> None:
         """Start each fault at its time, and return once the last one has started."""
         for fault in self.faults:
             await trio.sleep_until(fault.at_s)
@@ -38,27 +38,29 @@ class Nemesis:
 
 
 def _possible(world: World, fault: Fault, member: Member) -> bool:
-    """Check whether the fault would have an effect and the broker group should survive it."""
+    """Check whether the fault would have an effect, and whether the broker group can survive it."""
     operator = world.operator
     match fault.kind:
         case (
             "corruption" | "corruption while running"
         ):  # Only a minority of the current voters may be affected.
-            whole = not operator.was_asked or operator.has_all_voters()
-            one_to_spare = len(world.members) > 3 or whole
-            return world.damaged in (None, member) and member.process is not None and one_to_spare
+            all_voters_present = not operator.has_requested_change or operator.has_all_voters()
+            has_spare_voter = len(world.members) > 3 or all_voters_present
+            return (
+                world.damaged in (None, member) and member.process is not None and has_spare_voter
+            )
         case "empty":  # Never wipe the only member that has an entry.
             return (
                 world.damaged is None and member.process is not None and operator.has_all_voters()
             )
-        # With three members, removing one during another's repair would leave only one.
+        # In a group of three, removing a member while another is being repaired leaves only one.
         case "send away":
             return operator.has_all_voters() and (world.damaged is None or len(world.members) > 3)
         case "pause":
             process = member.process
             return process is not None and process.alive and not process.tasks.paused
         case "clock jump":  # Only a minority of the current voters may be affected.
-            wrong = [other for other in world.members.values() if other.machine.clock_off_s]
+            wrong = [other for other in world.members.values() if other.machine.clock_offset_s]
             return not wrong or (
                 len(wrong) == 1 and len(world.members) > 3 and operator.has_all_voters()
             )
@@ -125,18 +127,19 @@ async def _cut_off(world: World, fault: Fault, member: Member, other: Member) ->
 
 
 def _links_of(world: World, member: Member) -> list[tuple[str, str]]:
-    here = member.machine.address
+    address = member.machine.address
     links = []
     for peer in world.members.values():
         if peer is not member:
-            links += [(here, peer.machine.address), (peer.machine.address, here)]
+            links += [(address, peer.machine.address), (peer.machine.address, address)]
     return links
 
 
 async def _restart_while_cut_off(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Restart a member while it is partitioned.
 
-    It starts with entries that no other member has, and gets no information about them.
+    The member starts with entries that no other member has, and cannot find out whether they were
+    committed.
     """
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_block_links, world, fault, _links_of(world, member))
@@ -192,9 +195,9 @@ async def _pause(world: World, fault: Fault, member: Member, other: Member) -> N
 
 
 async def _clock_jump(world: World, fault: Fault, member: Member, other: Member) -> None:
-    member.machine.clock_off_s = fault.size
+    member.machine.clock_offset_s = fault.size
     await trio.sleep(fault.for_s)
-    member.machine.clock_off_s = 0.0
+    member.machine.clock_offset_s = 0.0
 
 
 async def _full_disk(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -226,8 +229,8 @@ async def _slow_disk(world: World, fault: Fault, member: Member, other: Member) 
 async def _corrupt(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Flip a bit in the log of one member.
 
-    Only a minority may be corrupt. A run only ever corrupts one member, because finding out when
-    that member has repaired its log would take the rest of the run.
+    Only a minority of the members may be corrupt. Each run corrupts at most one member, because
+    confirming that the member has repaired its log would take the rest of the run.
     """
     assert member.process is not None
     world.damaged = member
@@ -239,8 +242,8 @@ async def _corrupt(world: World, fault: Fault, member: Member, other: Member) ->
 async def _corrupt_while_running(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Flip a bit in the log of a running member.
 
-    The member must detect this when it reads the log for others, or in the background. It then
-    exits and is restarted.
+    The member must detect the corruption, either when it serves a read or in its background check.
+    It then exits and is restarted.
     """
     world.damaged = member
     _flip_a_bit(world, fault, member)
@@ -271,14 +274,14 @@ async def _transfer(world: World, fault: Fault, member: Member, other: Member) -
     await world.clients[0].transfer(member.name, other.name)
 
 
-async def _send_away(world: World, fault: Fault, member: Member, other: Member) -> None:
+async def _remove_and_add_back(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Have the operator remove the member from the broker group and add it back later."""
-    away = world.operator.sent_away
-    away[member.name] = None
+    excluded = world.operator.excluded
+    excluded[member.name] = None
     try:
         await trio.sleep(fault.for_s)
     finally:
-        del away[member.name]
+        del excluded[member.name]
 
 
 async def _empty(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -321,7 +324,7 @@ _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]]
     "corruption while running": _corrupt_while_running,
     "slow disk": _slow_disk,
     "transfer": _transfer,
-    "send away": _send_away,
+    "send away": _remove_and_add_back,
     "empty": _empty,
     "name server kill": _name_server_kill,
 }

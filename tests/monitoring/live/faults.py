@@ -81,12 +81,12 @@ class Faults:
 
     async def disk_full(self) -> None:
         leader = await self.cluster.wait_leader()
-        self.disks[leader].leave(2 * FLOOR_BYTES)
+        self.disks[leader].fill_until(2 * FLOOR_BYTES)
         await self.prometheus.fires("DiskFilling", member=leader)
-        self.disks[leader].leave(FLOOR_BYTES * 3 // 4)
+        self.disks[leader].fill_until(FLOOR_BYTES * 3 // 4)
         await self.prometheus.fires("DiskFull", member=leader)
         await self._wait_event("disk.ran_low", leader)
-        self.disks[leader].relieve()
+        self.disks[leader].free_space()
         await self._wait_event("disk.recovered", leader)
 
     async def clock_wrong(self) -> None:
