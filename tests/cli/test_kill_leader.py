@@ -22,8 +22,8 @@ def test_the_new_leader_is_reported_with_the_elapsed_time(
         state=SimpleNamespace(broker_names=groups), check_running=lambda: None, kill=lambda _: 42
     )
 
-    def wait_leaders(*_, other_than, found=lambda group: None):
-        found("broker-a")
+    def wait_leaders(*_, other_than, on_leader=lambda group: None):
+        on_leader("broker-a")
         return {"broker-a": "n1" if other_than else "n0"}
 
     clock = SimpleNamespace(monotonic=iter([10.0, 10.35]).__next__)
