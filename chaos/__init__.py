@@ -1,1 +1,1 @@
-"""Fault injection, simulators, and checkers for the results. This package is not installed."""
+"""Fault injection, simulators, and checkers for the results. This package is not distributed."""

@@ -3,13 +3,14 @@
 Each member stores its data on a separate small disk, which the scenario fills under load. There are
 two stages:
 
-- Low: less than `disk_floor_bytes` is free. The leader rejects sends and gives the reason, while
-  reads and offset commits continue. The status and the log show the condition. Below half of the
-  floor, the leader steps down.
-- Full: no space is free. The member's next write fails and it exits with code 70, without having
-  acknowledged anything that it could not store. It is restarted once there is space.
+- Low: less than `disk_floor_bytes` is free. The leader rejects sends with an explanation, but reads
+  and offset commits continue. The condition appears in the broker status and in the log. If free
+  space falls below half of `disk_floor_bytes`, the leader steps down.
+- Full: no space is free. The member's next write fails, and the member exits with code 70. It must
+  not have acknowledged anything that it could not store. The scenario restarts it after freeing the
+  space.
 
-After each stage the space is freed, and the cluster must recover without further help.
+After each stage the space is freed, and the cluster must recover without further intervention.
 """
 
 from collections.abc import Awaitable, Callable
@@ -199,7 +200,7 @@ class _Scenario:
         self.load.say(f"{case}: disk full, {summary}; all members recovered")
 
     async def _restart_and_check(self) -> bool:
-        """Restart the members that have exited, and return whether all are up and have a leader.
+        """Restart any exited members, and check whether all members are up and have a leader.
 
         Other members may still be exiting because of a write that failed before the space was
         freed.
@@ -211,9 +212,9 @@ class _Scenario:
         return not down and await self.cluster.leader() is not None
 
     async def _sends_have_stopped(self) -> bool:
-        """Check whether sends have stopped being acknowledged.
+        """Check whether the cluster has stopped acknowledging sends.
 
-        Each member either exits, or detects the full disk in time and does not act as the leader.
+        Each member either exits or detects the full disk early enough to give up leadership.
         """
         before = len(self.load.recorder.acknowledged)
         await trio.sleep(PROBE_TIMEOUT_S)

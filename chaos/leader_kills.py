@@ -1,9 +1,9 @@
 """A scenario that repeatedly kills the leader under load and checks what clients observed.
 
 By default, the scenario kills only the leader, and restarts it once another member has taken over.
-It can also kill all nodes at the same time, in which case every acknowledged message must still
-exist after the restart. With several broker groups, the leader of each is killed in turn. A kill
-also affects any other broker group whose leader runs on the same node.
+The scenario can also kill all nodes at the same time. In that case, every acknowledged message must
+still exist after the restart. With several broker groups, each group's leader is killed in turn.
+Killing a node also affects any other broker group whose leader runs on that node.
 """
 
 from pathlib import Path

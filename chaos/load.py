@@ -43,7 +43,7 @@ class Load:
     say: Say
 
     def fault(self, what: str, *nodes: str) -> None:
-        """Record a fault that is about to hit these nodes."""
+        """Record a fault that is about to be injected into these nodes."""
         self.recorder.add(Fault(at_ns=now_ns(), what=what, nodes=nodes))
 
     async def wait_for_sends(self) -> None:

@@ -1,8 +1,9 @@
 """A scenario that pauses members with SIGSTOP and then resumes them.
 
-A paused member does not respond, but its connections stay open. When it resumes, its clocks have
-jumped, and a former leader briefly continues to act as the leader. There are three pause lengths:
-half the election timeout (which causes no election), just over the timeout, and much longer.
+A paused member does not respond, but its connections stay open. When the member resumes, it sees a
+jump in its clocks. If it was the leader, it briefly continues to act as one. There are three pause
+lengths: half the election timeout (which causes no election), just over the timeout, and much
+longer.
 """
 
 from itertools import cycle
@@ -21,8 +22,8 @@ ELECTION_TIMEOUT_MS: Final = 1000
 PAUSES_S: Final = (0.5, 1.1, 3.0)  # Below, just above and far above the election timeout.
 GAP_MAX_S: Final = 2.5
 """The longest allowed write pause. Replacing a paused leader takes one election timeout plus the
-election. However, sends to the paused process only fail over after the client's timeout for one
-attempt (2 s).
+time for the election. However, a send to the paused process fails over only when the client's
+attempt times out, which takes 2 s.
 """
 
 

@@ -1,4 +1,4 @@
-"""Records the events that all clients observe in a single ordered list."""
+"""Records the events observed by all clients in a single ordered list."""
 
 import time
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from chaos.checkers.history import Acknowledged, Event, History, Received
 
 
 def now_ns() -> int:
-    """Return the current time on the clock that histories use."""
+    """Return the current time from the clock that is used to timestamp events."""
     return time.monotonic_ns()
 
 
@@ -33,7 +33,7 @@ class Recorder:
         self._added = trio.Event()
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Wait until `condition` is true. It is checked after each event."""
+        """Wait until `condition` is true, checking it after each event."""
         while not condition():
             await self._added.wait()
 

@@ -1,9 +1,9 @@
 """A scenario that kills leaders while the broker's advanced features are in use.
 
-In addition to the usual load, it runs delayed messages and recalls, transactions with and without
-check-backs, ordered consumers that hand over their queues, retries, and pop consumers. At the end,
-every topic is read from its first message to its last. This reveals whether a new leader dropped or
-repeated any of the old leader's pending work.
+In addition to the usual load, the scenario exercises delayed messages and recalls, transactions
+with and without check-backs, queue handover between ordered consumers, retries, and pop consumers.
+At the end, it reads every topic in full. This reveals whether a new leader dropped or repeated any
+of the old leader's pending work.
 """
 
 from collections.abc import AsyncIterator
@@ -63,8 +63,8 @@ CHECKS_MAX: Final = 5
 ORDERED_CONSUMERS: Final = 4
 POLL_INTERVAL_S: Final = 0.5
 QUIET_PERIOD_S: Final = 2.0
-"""How long to wait for late events at the end of a run. These are duplicate deliveries, and
-rollbacks of half messages whose sends got no response.
+"""How long to wait for late events at the end of a run. Two kinds of event can be late: duplicate
+deliveries, and rollbacks of half messages that the broker never acknowledged.
 """
 
 TOPICS: Final = {
@@ -125,7 +125,7 @@ class Plan:
     far: bool = True
     """Whether some delays exceed the range of the timer wheel's inner ring."""
     between_s: float = 3.0
-    """The longest wait between a recovery and the next fault. The wait lets pending work
+    """The maximum delay between a recovery and the next fault. This delay lets pending work
     accumulate.
     """
 

@@ -38,8 +38,8 @@ def check_history(
 ) -> Verdict:
     """Run all checkers on a history.
 
-    A scenario can add its own `findings`, `extra_checkers` checkers, and `figures` for the report.
-    `gap_max_s` is the longest acceptable time without an acknowledged send.
+    A scenario can pass additional `findings`, additional checkers (`extra_checkers`), and `figures`
+    for the report. `gap_max_s` is the longest acceptable time without an acknowledged send.
     """
     gaps = write_gaps(history)
     found = [
@@ -59,7 +59,7 @@ def check_history(
 
 
 def report(verdict: Verdict) -> str:
-    """Format each fault's write pause, the median for each kind of fault, and the findings."""
+    """Format a report of the write pauses, their median per kind of fault, and the findings."""
     lines = [
         f"  {number:3} {' '.join(gap.nodes)} {gap.what}; longest write gap"
         f" {gap.seconds * 1000:6.0f} ms"
