@@ -16,8 +16,8 @@ Fault = Literal["kill", "stop", "pause"]
 FAULTS: Final[tuple[Fault, ...]] = get_args(Fault)
 
 PAUSE_S: Final = 5.0
-"""The duration of the `pause` fault. It is longer than an election and than a client's send
-timeout.
+"""The duration of the `pause` fault. It exceeds both the duration of an election and a client's
+send timeout.
 """
 
 ALLOWANCES: Final[Mapping[Fault, Limit]] = {
@@ -25,8 +25,8 @@ ALLOWANCES: Final[Mapping[Fault, Limit]] = {
     "stop": Limit(send_s=0.3, consumer_s=0.5),
     "pause": Limit(send_s=PAUSE_S + 1, consumer_s=PAUSE_S + 1),
 }
-"""The time that each limit allows for the cluster itself. A paused leader keeps its connections
-open, so clients may wait until it resumes.
+"""The allowance for the cluster that is included in each limit. A paused leader keeps its
+connections open, so clients may wait until it resumes.
 """
 
 ROUTE_REFRESH_INTERVAL_S: Final = 30.0
@@ -55,7 +55,7 @@ OFFSET_COMMIT_INTERVAL_S: Final = 5.0
 
 @frozen(kw_only=True)
 class Behaviour:
-    """What a client does at its default settings when its broker fails."""
+    """How a client with default settings behaves when its broker fails."""
 
     pull_retry_s: float
     """How long the client waits after a failed pull."""

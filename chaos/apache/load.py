@@ -42,7 +42,9 @@ RECOVERY_TIMEOUT_S: Final = 150.0
 """
 
 START_ATTEMPTS: Final = 4
-"""On a busy machine, the first request of a cold JVM can time out before the client has started."""
+"""The number of attempts to start a program. On a busy machine, a cold JVM can time out on its
+first request and fail to start the client.
+"""
 
 START_TIMEOUT_S: Final = 90.0
 POLL_INTERVAL_S: Final = 0.1
@@ -68,7 +70,7 @@ class Load:
         """Wait until every stream has sent `RECOVERY_SENDS` more messages and delivered them.
 
         All earlier messages must be delivered too. If a stream does not recover, record an error
-        for it, which fails the run, and return False.
+        and return False. The error causes the run to fail.
         """
         counts = [len(stream.acknowledged) + RECOVERY_SENDS for stream in self.streams]
         deadline = trio.current_time() + RECOVERY_TIMEOUT_S

@@ -1,6 +1,7 @@
 """Builds and starts the test programs that use Apache's remoting clients.
 
-Their sources are in tests/interop, whose README describes their arguments and their output.
+The source code is in tests/interop. The README in that directory describes the programs' arguments
+and output.
 """
 
 import shutil
@@ -52,7 +53,7 @@ def _build_java() -> None:
 
 
 def _build_java_with(version: str) -> None:
-    """Build the Java program, and download another version of the client to run it with."""
+    """Build the Java program, and download the given version of the client library."""
     _build_java()
     jars = f"-DoutputDirectory={_jars(version)}"
     goal = ["dependency:copy-dependencies", "-DincludeScope=runtime", jars]
@@ -134,6 +135,6 @@ LAUNCHERS: Final[Mapping[str, Launcher]] = {
         ],
     ),
 }
-"""The launcher of each client. `java` is version 5.3.3, and `python` is the Python binding of the
+"""The launcher for each client. `java` is version 5.3.3, and `python` is the Python binding for the
 C++ client.
 """

@@ -1,4 +1,4 @@
-"""A scenario in which the leader of a local cluster fails repeatedly under Apache's clients."""
+"""A scenario in which the leader fails repeatedly while Apache's clients generate load."""
 
 from pathlib import Path
 

@@ -105,7 +105,7 @@ class Stored:
 class Fault:
     """A fault on these nodes started or ended.
 
-    Everything that happens before the next fault is attributed to this one.
+    Everything that happens between this fault and the next is attributed to this fault.
     """
 
     at_ns: int
@@ -226,7 +226,7 @@ class SentBack:
 
 @frozen(kw_only=True)
 class Popped:
-    """A pop that started at `began_ms` returned the message, invisible until `until_ms`."""
+    """A pop that started at `began_ms` returned the message and hid it until `until_ms`."""
 
     value: str
     began_ms: int
@@ -239,7 +239,7 @@ class Popped:
 
 @frozen(kw_only=True)
 class PopAcknowledged:
-    """One attempt, completed at `at_ms`, to acknowledge a message popped at `popped_ms`."""
+    """One attempt to acknowledge a message popped at `popped_ms`. It completed at `at_ms`."""
 
     value: str
     popped_ms: int

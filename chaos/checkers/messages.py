@@ -1,4 +1,4 @@
-"""Checkers for the guarantees about messages and offsets that apply under any fault.
+"""Checkers for the message and offset guarantees that must hold under any fault.
 
 Each checker returns its findings as sentences, or an empty tuple if the history passes. A client
 that gets no response sends the message again. The broker group that stored the first copy detects
@@ -171,8 +171,8 @@ class Gap:
 def write_gaps(history: History) -> tuple[Gap, ...]:
     """Return, for each fault, the longest time between two acknowledged sends.
 
-    The measurement ends at the next fault. If no send was acknowledged by then, it continues until
-    the next acknowledgement.
+    The measurement ends at the next fault. If no send has been acknowledged by then, the
+    measurement continues until the next acknowledgement.
     """
     faults = list(history.of(Fault))
     acks = sorted(event.at_ns for event in history.of(Acknowledged))

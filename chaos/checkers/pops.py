@@ -2,10 +2,10 @@
 
 A message is leased to one consumer at a time, and is not delivered again once it is acknowledged.
 
-Times come from broker timestamps and client clocks, which are all on one machine. An
-acknowledgement is known to have taken effect if the client received the response before the
-invisible time expired. A later acknowledgement may have had no effect even though it returned no
-error. An acknowledgement without a response may have taken effect.
+Times come from broker timestamps and client clocks. They are comparable because everything runs on
+one machine. An acknowledgement is known to have taken effect if the client received the response
+before the invisible time expired. After that time, an acknowledgement may have no effect even if it
+returns no error. An acknowledgement without a response may have taken effect.
 """
 
 from collections import defaultdict
@@ -24,8 +24,8 @@ RETRY_TOPIC: Final = f"%RETRY%{GROUP}+{TOPIC}"
 def pops_lost(history: History) -> tuple[str, ...]:
     """Check that every sent message was popped, and that its last delivery was acknowledged.
 
-    An acknowledgement with an unknown outcome counts. If the acknowledgement was refused, the
-    message must be delivered again.
+    An acknowledgement with an unknown outcome is assumed to have succeeded. If the acknowledgement
+    was refused, the message must be delivered again.
     """
     last: dict[str, int] = {}
     for popped in history.of(Popped):

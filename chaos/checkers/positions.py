@@ -13,7 +13,7 @@ Location = tuple[str, str, int, int]  # topic, broker, queue id, offset
 
 
 def copies(history: History, topics: Iterable[str]) -> Mapping[str, list[Found]]:
-    """Return the copies of each value in these topics. An unknown value has an empty list."""
+    """Return the copies of each value in these topics. Unknown values map to an empty list."""
     topic_set = set(topics)
     positions: dict[Location, Found] = {}
     for found in history.of(Found):
@@ -60,7 +60,7 @@ def gaps(history: History) -> tuple[str, ...]:
 
 
 def unexpected_messages(history: History) -> tuple[str, ...]:
-    """Check that every stored message was sent, and that not all of its attempts were refused."""
+    """Check that every stored message has at least one send attempt that was not refused."""
     tried: dict[str, list[Outcome]] = defaultdict(list)
     for attempt in history.of(Tried):
         tried[attempt.value].append(attempt.outcome)

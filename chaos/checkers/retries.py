@@ -2,9 +2,9 @@
 
 A message is redelivered once each time it is sent back, and becomes a dead letter at most once.
 
-A consumer that gets no response to a send-back request repeats the request. The number of copies
-must therefore be at least the number of acknowledged attempts and at most the number of all
-attempts. Usually the two numbers are equal.
+If a send-back request gets no response, the consumer retries it. The number of copies must
+therefore lie between the number of acknowledged attempts and the total number of attempts. Usually
+these two numbers are equal.
 """
 
 from collections import defaultdict

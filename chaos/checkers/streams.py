@@ -1,4 +1,4 @@
-"""Records and checks the output of one producer and one consumer of an Apache client.
+"""Records and checks the output of a producer and a consumer that use an Apache client.
 
 See also: docs/failover.md, which defines the measurements.
 """

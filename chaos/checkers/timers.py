@@ -19,8 +19,8 @@ TOPIC: Final = "ChaosTimers"
 ORDER_RESOLUTION_MS: Final = 50
 """Messages whose delivery times are at least this far apart are delivered in order."""
 ORDERED_DELAY_MAX_MS: Final = 10_000
-"""The order is only guaranteed for delays up to this length. A message with a longer delay is moved
-within the timer wheel before it is due, which can make it late.
+"""Delivery order is guaranteed only for delays up to this length. A message with a longer delay
+must be moved within the timer wheel before it is due, so it may be delivered late.
 """
 
 

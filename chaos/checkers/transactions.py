@@ -82,8 +82,8 @@ def unresolved(history: History) -> tuple[str, ...]:
 def checks_repeated(history: History) -> tuple[str, ...]:
     """Check that no two transaction checks of a message have the same number.
 
-    Each check is counted before it is sent. Checks may arrive out of order if a leader is paused
-    between those two steps.
+    The leader records each check before sending it. Checks may arrive out of order if the leader is
+    paused between those two steps.
     """
     seen: set[tuple[str, int]] = set()
     findings = []

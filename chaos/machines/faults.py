@@ -55,8 +55,9 @@ class Site:
     async def choose(self, *, is_leader: bool | None, has_address: bool | None) -> Machine:
         """Return a machine with the given roles. None means that a role does not matter.
 
-        `is_leader` selects whether the machine runs the leader, and `has_address` whether it has
-        the virtual address. Leadership is transferred if no machine has the required combination.
+        `is_leader` specifies whether the machine must run the leader, and `has_address` whether it
+        must hold the virtual address. If no machine matches, leadership is transferred so that one
+        does.
         """
         leader, holder = await self.wait_healthy()
         if is_leader is None or has_address is None:

@@ -101,7 +101,7 @@ class Machine:
                 raise ChildProcessError(f"{service} exited with status {status}; see {log}")
 
     async def disconnect(self) -> None:
-        """Drop all packets to and from this machine. The link stays up, so it is not notified."""
+        """Silently drop all packets to and from this machine, while its link stays up."""
         await _ip(f"link set {self.node} nomaster")
 
     async def connect(self) -> None:

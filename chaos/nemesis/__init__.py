@@ -1,1 +1,1 @@
-"""Faults that are injected into real processes from outside: signals, network and disks."""
+"""Injects signal, network and disk faults into real processes from the outside."""

@@ -43,7 +43,8 @@ class SmallDisk:
         with (self.directory / BALLAST_FILE).open("ab") as ballast:
             excess_bytes = self.free_bytes - free_bytes
             if excess_bytes > 0:
-                # This can fail because other processes also allocate space. `fill` takes the rest.
+                # This can fail because other processes also allocate space. `fill` allocates
+                # whatever remains.
                 with suppress(OSError):
                     os.posix_fallocate(ballast.fileno(), ballast.tell(), excess_bytes)
 
@@ -55,7 +56,7 @@ class SmallDisk:
                 ballast.write(bytes(BLOCK_BYTES))
 
     def free_space(self) -> None:
-        """Free the space that `leave` and `fill` allocated."""
+        """Free the space that `fill_until` and `fill` allocated."""
         (self.directory / BALLAST_FILE).unlink(missing_ok=True)
 
 

@@ -37,7 +37,7 @@ async def hand_over(cluster: LocalCluster, load: Load, number: int) -> None:
     leader = await cluster.wait_leader(group=group)
     node = max(member for member in cluster.members if member != leader)
     load.fault("made the leader", node)
-    # The transfer fails if the node lags too far behind, and the leader stays the same.
+    # If the node lags too far behind, the transfer fails and the leader does not change.
     with suppress(ResponseError):
         await Admin(cluster.namesrv_address).transfer_leader(node, broker_name=group)
     await load.wait_for_sends()
@@ -54,7 +54,7 @@ async def recover(cluster: LocalCluster, load: Load, killed: tuple[str, ...]) ->
 
 
 async def pause(cluster: LocalCluster, load: Load, seconds: float, pause_leader: bool) -> str:
-    """Pause the first broker group's leader or a follower with SIGSTOP, and return a summary."""
+    """Pause a member of the first broker group with SIGSTOP, and return a summary."""
     leader = await cluster.wait_leader()
     node = (
         leader if pause_leader else next(member for member in cluster.members if member != leader)

@@ -1,10 +1,10 @@
 """Producers, consumers and an offset committer for one topic, using the public client.
 
 With one broker group, producers send to each queue in turn. With several, the client chooses the
-queue, so that it can switch to another broker group while one has no leader.
+queue, so that it can avoid a broker group that has no leader.
 
-Each client records an attempt before making it and the outcome afterwards, so that a history
-distinguishes acknowledged operations from those that were only attempted.
+Each client records an event before each attempt, and records the outcome afterwards. A history can
+therefore distinguish acknowledged operations from those that were only attempted.
 """
 
 from collections.abc import Sequence

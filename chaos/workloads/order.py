@@ -2,7 +2,7 @@
 
 A consumer reads a queue for a short time, commits its offset, and unlocks the queue for the other
 consumers. The frequent changes of owner help to expose bugs in queue locking. A consumer stops
-reading a queue `LOCK_VALID_S` after a broker last confirmed its lock.
+reading a queue if its lock has not been confirmed for `LOCK_VALID_S` seconds.
 """
 
 from itertools import count

@@ -1,4 +1,4 @@
-"""A consumer that fails to handle some messages and sends them back, some of them repeatedly."""
+"""A consumer that fails to handle certain messages and sends them back one or more times."""
 
 from itertools import count
 

@@ -1,4 +1,4 @@
-"""Sends messages with delay levels and delivery times, and recalls some just before delivery."""
+"""Sends delayed messages of both kinds (level and delivery time), and recalls some of them."""
 
 from itertools import count
 from random import Random
@@ -97,7 +97,7 @@ class TimerWorkload:
         return timed, properties
 
     async def _recall(self, timed: Timed, broker: str, handle: str) -> None:
-        """Recall the message before it is due, often at the last moment and sometimes too late."""
+        """Recall the message, often just before it is due and sometimes too late."""
         remaining_ms = timed.earliest_ms - now_ms()
         before_ms = self.random.choice((LATE_RECALL_WINDOW_MS, remaining_ms)) * self.random.random()
         await trio.sleep(max(0, remaining_ms - before_ms) / 1000)

@@ -53,7 +53,7 @@ class TransactionWorkload:
 
     attempts: SingleAttemptClient
     checks: trio.MemoryReceiveChannel[Frame]
-    """The check requests from brokers, which `enqueue_check` queues."""
+    """The transaction check requests from brokers, queued by `enqueue_check`."""
     _check_counts: dict[str, int] = field(factory=dict)
 
     async def produce(self, stopped: trio.Event) -> None:
