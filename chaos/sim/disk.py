@@ -1,4 +1,4 @@
-"""A simulated disk, on which a crash keeps all synced writes and a random prefix of the others.
+"""A simulated disk. All synced writes survive a crash, as does a random prefix of the others.
 
 Invariants:
 - Writes become durable in order. A write's term and vote become durable before its entries, and any
@@ -133,7 +133,7 @@ class SimDisk:
         )
 
     def read(self, first: Index, max_bytes: int) -> tuple[Entry, ...]:
-        """Return the durable entries from `first` on, or an empty tuple if `first` was trimmed.
+        """Return the durable entries starting at `first`, or an empty tuple if it was trimmed.
 
         Reading stops once `max_bytes` is reached, but at least one entry is returned.
         """

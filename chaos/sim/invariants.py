@@ -70,17 +70,18 @@ limit, and a message storm far exceeds it.
 SENDS_PER_SECOND_MAX = 7_500
 """The maximum number of messages per follower that the cluster may send in one simulated second.
 
-A correct run only comes close when every follower fetches two thousand entries one at a time and
-out of order, at three to four messages per entry. That traffic is proportional to the number of
-missing entries. In a message storm, by contrast, each message causes further messages.
+A correct run approaches this limit only when every follower fetches two thousand entries one at a
+time and out of order, which takes three to four messages per entry. That traffic is proportional to
+the number of missing entries. In a message storm, by contrast, each message causes further
+messages.
 """
 
 
 TOO_FAR_BEHIND_MAX = 200
 """The maximum number of `TooFarBehind` messages from a leader to a follower per simulated second.
 
-The limit allows one message per heartbeat (40 if clocks run fast) and a few more for reads. It is
-exceeded if the leader sends one for every response.
+The limit allows one message per heartbeat (40 if clocks run fast) and a few more for reads. A
+leader that sends this message after every response exceeds the limit.
 """
 
 
@@ -369,7 +370,7 @@ class Checker:
 
 
 def is_quorum(configuration: Configuration, names: list[NodeId]) -> bool:
-    """Check whether `names` form a majority, in both voter sets if the configuration is joint.
+    """Check whether `names` form a majority. A joint configuration requires one in each voter set.
 
     This function is independent of the core, so it also verifies the core's quorum calculation.
     """

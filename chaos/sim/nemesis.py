@@ -1,7 +1,8 @@
 """Schedules the faults of a simulation.
 
-The faults are crashes, partitions, broken connections, disk failures, and leaders that are killed
-right after their election. Leadership transfers and membership changes run at the same time.
+The faults include crashes, partitions, broken connections and disk failures. Leaders may also be
+killed right after their election. Leadership transfers and membership changes run concurrently with
+these faults.
 """
 
 from collections.abc import Callable
@@ -90,7 +91,7 @@ class Nemesis:
         names = list(world.names)
         self._random.shuffle(names)
         shape = self._random.randrange(4)
-        # Isolate a leader, so that the others elect a new one without its knowledge.
+        # Isolate a leader, so that it does not learn that the others have elected a new one.
         if shape == 3:
             leader_names = [name for name in names if type(world.nodes[name].core.role) is Leader]
             names = [*leader_names[:1], *(name for name in names if name not in leader_names[:1])]

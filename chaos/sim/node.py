@@ -71,6 +71,6 @@ class Node:
                 self.configurations.append((entry.index, decode(entry.payload)))
 
     def forget_configurations(self, first: Index) -> None:
-        """Forget the configurations from `first` on, after the log was truncated there."""
+        """Forget the configurations at or after `first`, because those entries were truncated."""
         while self.configurations[-1][0] >= first:
             self.configurations.pop()

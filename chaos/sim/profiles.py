@@ -38,8 +38,8 @@ class Knobs:
     loss: float
     repeat: float
     delay_us: int
-    """The typical one-way delay. Each message takes 0.5 to 1.5 times as long, so messages overtake
-    each other.
+    """The typical one-way delay. Each message takes 0.5 to 1.5 times this value, so messages can
+    overtake each other.
     """
 
     late: float
@@ -88,8 +88,8 @@ class Knobs:
     """How often retention trims logs."""
 
     election_timeout_ticks: int = 10
-    """The number of ticks per election timeout. Fewer ticks make runs faster, but leases need more
-    because their duration is rounded down to whole ticks.
+    """The number of ticks per election timeout. A lower value makes runs faster. Leases need a
+    higher value, because their duration is rounded down to whole ticks.
     """
 
     lease_ticks: int = 0

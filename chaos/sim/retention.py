@@ -1,9 +1,9 @@
-"""Simulates log trimming, and members that need entries that have been trimmed.
+"""Simulates log trimming, including members whose missing entries have already been trimmed.
 
-`Retention` sets one index up to which all members may trim their logs. Each member trims its log
-some time later, but never past its applied index. A member that was down, partitioned or slow for
-too long then falls behind. That member receives a copy of another member's log, usually from the
-leader that reported it as too far behind.
+`Retention` chooses an index, and all members may trim their logs up to that index. Each member
+trims its log some time later, but never past its applied index. A member that was down, partitioned
+or slow for too long then falls behind. That member receives a copy of another member's log, usually
+from the leader that reported it as too far behind.
 
 See also: nemesis.py (when retention runs), disk.py (the contents of a copy).
 """
@@ -87,7 +87,7 @@ class Retention:
         return self.copy_of(nodes[leader])
 
     def copy_of(self, source: Node) -> LogCopy:
-        """Return a copy of the part of `source`'s log that it knows to be committed."""
+        """Return a copy of the entries that `source` knows to be committed."""
         return source.disk.copy(State(index=source.applied, state=source.state))
 
     def may_install(self, node: Node, copy: LogCopy) -> bool:

@@ -1,7 +1,7 @@
 """Planted bugs (mutants) that show which mistakes the simulator catches.
 
 Each mutant patches the core, or the code around it, with a mistake that has occurred in a real Raft
-implementation. If none of a mutant's seeds catches it, a fault profile or a check has stopped
+implementation. If a mutant survives all of its seeds, a fault profile or a check has stopped
 working.
 """
 

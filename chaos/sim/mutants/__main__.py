@@ -11,7 +11,7 @@ from chaos.sim.mutants.mutant import Mutant, hunt
 
 
 def main() -> int:
-    """Run every mutant on its own seeds, and then count how many other seeds also catch it."""
+    """Run each mutant with its own seeds, and then count how many other seeds also catch it."""
     parser = argparse.ArgumentParser(prog="python -m chaos.sim.mutants", description=__doc__)
     parser.add_argument(
         "--seeds", type=int, default=50, help="the number of additional seeds to run"

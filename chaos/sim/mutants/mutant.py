@@ -8,7 +8,8 @@ from attrs import frozen
 
 from chaos.sim.run import Result, run
 
-# Any: a mutant replaces attributes of classes and modules as well as rows of the rule tables.
+# `Any` is needed because a mutant can replace class attributes, module attributes or rows of the
+# rule tables.
 Patch = tuple[Any, Any, Any]
 
 

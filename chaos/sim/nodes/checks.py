@@ -79,7 +79,7 @@ class Checks:
     _checked_positions: dict[Member, int] = field(factory=dict)
     _emptied: dict[str, None] = field(factory=dict)
     _durable: dict[str, tuple[int, int]] = field(factory=dict)
-    """For each member, the index and term of the last entry that it acknowledged since startup."""
+    """For each member, the index and term of the last entry acknowledged since its startup."""
     _states: dict[int, tuple[str, int]] = field(factory=dict)
     _corruptions: list[tuple[str, int, int, int]] = field(factory=list)
     """For each corrupted byte: the member, the log position, the original value and the new value.
@@ -136,7 +136,7 @@ class Checks:
             raise Violation(f"W1: both {known} and {name} are leaders in term {term}")
 
     def _check_durable(self, member: Member, match: int) -> None:
-        """Check on the simulated disk that the entry at index `match` would survive a power cut."""
+        """Check that the entry at index `match` would survive a power cut."""
         assert member.broker is not None
         log = member.broker.context.ledger.log
         entry = match, log.term_at(match)
@@ -255,7 +255,7 @@ class Checks:
         if not member.leads:
             return
         error_ms = context.now_ms() - EPOCH_NS // 1_000_000 - trio.current_time() * 1000
-        # If the members' clocks disagree at startup, they continue from the saved time.
+        # If the members' clocks disagree at startup, the members resume from the saved group time.
         behind_max_ms = 0 if context.clock.agreed else trio.current_time() * 1000
         if not -behind_max_ms - SKEW_MAX_MS <= error_ms <= SKEW_MAX_MS:
             raise Violation(f"W12: the leader {member.name} is off by {error_ms:.0f} ms")

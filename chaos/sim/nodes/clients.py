@@ -202,7 +202,7 @@ class Clients:
                     offset = result.next_offset
 
     async def _retry(self, call: Callable[..., Awaitable[ResultT]], *args: object) -> ResultT:
-        """Retry until the call succeeds. It can fail if a member has just detected corruption."""
+        """Retry the call until it succeeds. Calls can fail just after a member detects corruption."""
         while True:
             try:
                 return await call(*args)

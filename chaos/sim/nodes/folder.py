@@ -22,8 +22,8 @@ from dledger_py.broker.store import checkpoints
 from dledger_py.storage.formats import SECTOR_BYTES
 
 ENTRY_LOSS_PROBABILITY = 0.1
-"""The probability that an unsynced directory entry is lost. It is low so that most partly written
-files survive a crash and test the recovery code.
+"""The probability that an unsynced directory entry is lost. It is low, so that most partly written
+files survive a crash and exercise the recovery code.
 """
 
 

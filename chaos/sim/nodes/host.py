@@ -1,4 +1,4 @@
-"""A simulated machine, and the processes that run on it one at a time.
+"""A simulated machine and its processes. Only one process runs on a machine at a time.
 
 `Process` implements `runtime.host.Host` for one run of a server. Once a process is killed or its
 machine loses power, its tasks have no further visible effect. Its sockets are closed, its file
@@ -33,7 +33,7 @@ EPOCH_NS = 1_750_000_000 * 10**9
 """The wall-clock time at the start of every run."""
 
 FAST_DISK_S = 0.001
-"""A member may treat a disk as fast if it responds within this time."""
+"""A disk that responds within this time may be treated as fast."""
 
 _IN, _OUT = 1, 4  # EPOLLIN, EPOLLOUT
 
@@ -163,8 +163,8 @@ class Process:
     def disk_is_fast(self) -> bool:
         """Return True or False at random, so that both write paths are exercised.
 
-        Always return False if a power cut is scheduled during a write, because the simulation only
-        detects such a power cut in worker threads.
+        If a power cut is scheduled to interrupt a write, always return False. The simulation
+        detects such a power cut only in worker threads.
         """
         machine = self.machine
         return (

@@ -127,7 +127,7 @@ def ignore_agreed_time(self: GroupClock, *bounds: Any) -> int:
 
 
 async def ignore_the_clocks(self: ClockMonitor) -> None:
-    """Keep the leadership even if this member's clock is wrong."""
+    """Remain the leader even if this member's clock is wrong."""
 
 
 FOUR_DAYS_S = 4 * 86_400

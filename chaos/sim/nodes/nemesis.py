@@ -23,7 +23,7 @@ class Nemesis:
     counts: dict[str, int] = field(factory=dict)
 
     async def inject_faults(self, world: World) -> None:
-        """Start each fault at its time, and return once the last one has started."""
+        """Start each fault at its scheduled time, and return once the last one has started."""
         for fault in self.faults:
             await trio.sleep_until(fault.at_s)
             member = world.leader() if fault.target == LEADER else world.members[fault.target]
@@ -53,7 +53,8 @@ def _possible(world: World, fault: Fault, member: Member) -> bool:
             return (
                 world.damaged is None and member.process is not None and operator.has_all_voters()
             )
-        # In a group of three, removing a member while another is being repaired leaves only one.
+        # In a group of three, removing a member while another is being repaired would leave only
+        # one healthy member.
         case "send away":
             return operator.has_all_voters() and (world.damaged is None or len(world.members) > 3)
         case "pause":
@@ -138,8 +139,8 @@ def _links_of(world: World, member: Member) -> list[tuple[str, str]]:
 async def _restart_while_cut_off(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Restart a member while it is partitioned.
 
-    The member starts with entries that no other member has, and cannot find out whether they were
-    committed.
+    The member restarts with entries that no other member has, and cannot find out whether those
+    entries were committed.
     """
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_block_links, world, fault, _links_of(world, member))
@@ -242,8 +243,8 @@ async def _corrupt(world: World, fault: Fault, member: Member, other: Member) ->
 async def _corrupt_while_running(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Flip a bit in the log of a running member.
 
-    The member must detect the corruption, either when it serves a read or in its background check.
-    It then exits and is restarted.
+    The member must detect the corruption, either while serving a read or during background
+    verification. The member then exits and is restarted.
     """
     world.damaged = member
     _flip_a_bit(world, fault, member)

@@ -75,8 +75,8 @@ class Network:
         self._connected: dict[SimSocket, None] = {}
         self._held: dict[SimSocket, None] = {}
         self._awaiting_reset: dict[SimSocket, tuple[SimSocket, Link]] = {}
-        # The sockets that are waiting for a reset from a closed peer, which cannot arrive because
-        # the link is blocked. Each socket maps to that peer and that link.
+        # The sockets that are waiting for a reset from a closed peer while the link is blocked.
+        # Each socket maps to its peer and the blocked link.
         self._ports: dict[str, int] = {}
         self._descriptor = 1000
         self.tap: Callable[[SimSocket, bytes], None] | None = None
@@ -120,7 +120,7 @@ class Network:
             del self._listeners[address]
 
     def switch_on(self, machine: str) -> None:
-        """Restore the machine's power. The machine resets any connections that it had before."""
+        """Restore the machine's power. Connections from before the power cut are reset."""
         self._off.pop(machine, None)
         self._release_held()
 
@@ -174,7 +174,7 @@ class Network:
         return local
 
     def transmit(self, sock: SimSocket, content: bytes | None) -> None:
-        """Deliver bytes to the other side of a connection, or the end of the stream if None."""
+        """Deliver bytes to the other side of a connection. None signals the end of the stream."""
         link = (sock.machine, sock.peer_address[0])
         at = max(sock.last_arrival, self.agenda.now + self._delay_s(link))
         sock.last_arrival = at = -(-at // TIME_RESOLUTION_S) * TIME_RESOLUTION_S
@@ -246,7 +246,7 @@ class Network:
         peer.fail(errno.ECONNRESET)
 
     def _resend_reset(self, gone: SimSocket) -> None:
-        """Respond with a reset to a retransmission that reaches a closed socket."""
+        """Send a reset when a retransmission reaches a closed socket."""
         if gone.peer is not None and not gone.peer.gone:
             self.reset(gone)
 

@@ -1,4 +1,4 @@
-"""A simulated operator, who removes members from the broker group and adds missing ones back.
+"""A simulated operator that removes members from the broker group and re-adds missing ones.
 
 The injected faults determine the desired membership, and the leader's log shows the actual
 membership. The operator uses the normal protocol and retries each request, because a response may

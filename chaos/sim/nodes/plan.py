@@ -1,4 +1,4 @@
-"""The fault plan of a run, which is a list of faults generated from the seed in advance.
+"""The fault plan of a run: a list of faults that is generated in advance from the seed.
 
 Because the plan is a list, `shrink` can simplify a failing run by omitting faults, and the
 remaining faults still occur at the same times.
@@ -55,8 +55,9 @@ def _uniform_fault(
 
 
 CLOCK_JUMPS_S = (2.0, 20.0, 3600.0, 4 * 86_400.0, 3650 * 86_400.0)
-"""The sizes of clock jumps. The first is within the clock tolerance. The others exceed, in order,
-the tolerance, the invisible times, the retention time, and all limits.
+"""The sizes of clock jumps. The first is within the clock tolerance. The second exceeds the
+tolerance, the third exceeds the invisible times, the fourth exceeds the retention time, and the
+last exceeds every limit.
 """
 
 

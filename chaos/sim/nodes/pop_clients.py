@@ -1,8 +1,8 @@
 """Pop consumers for a simulated cluster, which acknowledge, fail or suspend each message.
 
-The consumers check invariant W13: the broker never counts more failed attempts for a message than
-its consumer caused. A pop whose response is lost may count as a failed attempt, so each such pop
-raises the bound by one.
+The consumers check invariant W13: the broker's count of failed attempts for a message never exceeds
+the number that the consumer caused. A pop whose response is lost may count as a failed attempt, so
+each such pop raises the bound by one.
 """
 
 from __future__ import annotations
@@ -144,7 +144,8 @@ class PopClient:
                 invisible_time=REDELIVERY_DELAY_MS,
             )
             if self.ordered and handle.queue_id in stopped_queues:
-                self._failures[name] -= 1  # A message after a failed one is not attempted.
+                # Once a message fails, the messages after it are not attempted.
+                self._failures[name] -= 1
                 await connection.call(change)
                 continue
             outcome = self.random.choice(("ack", "ack", "fail", "suspend"))

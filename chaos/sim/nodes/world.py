@@ -52,7 +52,7 @@ REJOIN_TIMEOUT_S = 20.0 + RESPONSE_TIMEOUT_S
 
 CONVERGENCE_TIMEOUT_S = 10.0 + RESPONSE_TIMEOUT_S
 """Once clients stop writing, all members must catch up with the leader within this time. A member
-that is repairing its log may first have to time out on a peer that has lost power.
+that is repairing its log may first have to wait until a request to a powered-off peer times out.
 """
 
 DELIVERY_TIMEOUT_S = 90.0
