@@ -72,8 +72,8 @@ PRINTED_EVENTS_MAX = 60
 """The number of recent events to print when a run fails."""
 
 SETTLE_TIMEOUTS = 24
-"""The number of election timeouts within which a healed cluster must settle. A leader must be
-elected within the first 20, which allows ten elections even if randomisation doubles each timeout.
+"""A healed cluster must settle within this many election timeouts. A leader must be elected within
+the first 20. This allows ten elections, even if randomisation doubles each timeout.
 """
 
 TRANSFER_TIMEOUTS = 2
@@ -401,7 +401,7 @@ class World:
         self.reads_at_once += self.reads_passed - passed
 
     def _leader_or_any(self) -> Node:
-        """Return a random member, usually one that is a leader, even if its term is stale."""
+        """Return a random member, preferring leaders, including those with a stale term."""
         nodes = list(self.nodes.values())
         leaders = [node for node in nodes if node.up and type(node.core.role) is Leader]
         return self.clients.choice(leaders if leaders and self.clients.random() < 0.9 else nodes)

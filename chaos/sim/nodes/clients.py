@@ -202,7 +202,7 @@ class Clients:
                     offset = result.next_offset
 
     async def _retry(self, call: Callable[..., Awaitable[ResultT]], *args: object) -> ResultT:
-        """Retry the call until it succeeds. Calls can fail just after a member detects corruption."""
+        """Retry until the call succeeds. Calls can fail just after corruption is detected."""
         while True:
             try:
                 return await call(*args)
