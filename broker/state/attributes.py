@@ -78,8 +78,8 @@ def parse_changes(text: str) -> tuple[Change, ...]:
 def apply_changes(current: Attributes | None, changes: Sequence[Change]) -> Attributes:
     """Return the attributes with the changes applied. `current` is None for a new topic.
 
-    **Raises** `InvalidAttributes` if a key is unknown, if a value is illegal, or if a change would
-    modify an immutable attribute or remove an attribute that is not set.
+    **Raises** `InvalidAttributes` if a change has an unknown key or an illegal value, modifies an
+    immutable attribute, or removes an attribute that is not set.
     """
     updated = dict(current or ())
     if len(changes) > CHANGES_MAX:

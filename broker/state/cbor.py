@@ -110,8 +110,8 @@ def _exact_type(kind: type[T]) -> Converter[T]:
 
 
 def _i64(value: int) -> int:
-    # A larger number in the log would crash every member each time it replays the entry. Failing
-    # here affects only the proposer.
+    # If a larger number reached the log, every member would crash whenever it replayed the entry.
+    # Failing here affects only the proposer.
     assert -(2**63) <= value < 2**63, f"{value} does not fit into 64 bits"
     return value
 

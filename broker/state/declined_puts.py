@@ -1,9 +1,9 @@
 """Tracks the log entries whose messages were never stored in a queue.
 
-A command that stores messages conditionally may be declined. Its messages are then in the log, but
-have no offsets. Once the log has been trimmed, replaying it cannot reveal which commands were
-declined, so `store.rebuild` uses this table to rebuild the consume queues. The table is small,
-because a command is declined only if it races with a leader change or a recall.
+A command that stores messages conditionally may be declined. Its messages remain in the log, but
+have no offsets. Once the log has been trimmed, a replay can no longer determine which commands were
+declined, so `store.rebuild` relies on this table. The table is small, because a command is declined
+only if it races with a leader change or a recall.
 """
 
 from bisect import bisect_left

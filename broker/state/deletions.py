@@ -3,12 +3,12 @@
 A consumer may keep running while its topic is deleted and re-created. It then continues from the
 offsets that it has in memory or in local files. The new queues start where the old ones ended, so
 such a consumer does not skip any new message. Delayed messages, half messages and retries for the
-old topic may still be waiting in other topics. They are recognised by their log position, which is
-lower than the position of the deletion.
+old topic may still be waiting in other topics. Such messages are recognised because they precede
+the deletion in the log.
 
 Invariants: A queue starts after the last message of every earlier topic with the same name. The
-table is bounded. When it is full, the oldest deletion is evicted, and a new topic with that name
-starts at offset 0.
+table is bounded. When it is full, the oldest deletion is evicted. If the evicted topic is
+re-created later, it starts at offset 0.
 
 See also: `docs/decisions/recreated-topic-offsets.md` explains the reasons.
 """
@@ -53,7 +53,7 @@ class Deletions:
         return deletion is not None and position < deletion.position
 
     def first_offset(self, topic: str, queue_id: int) -> int:
-        """Return the initial offset of a queue: where it ended before its deletion, or else 0."""
+        """Return the initial offset of a queue: the end offset of its deleted predecessor, or 0."""
         return self.ends(topic).get(queue_id, 0)
 
     def ends(self, topic: str) -> Mapping[int, int]:

@@ -21,10 +21,10 @@ class Audience(Enum):
 
 
 class IndexMessages(Struct, frozen=True, gc=False):
-    """Messages were stored in a queue. Index them, then wake the pulls that wait on the queue.
+    """Messages were stored in a queue. Index them, and wake the queue's long polls.
 
-    This is a msgspec struct because one is created per queue in every entry, and creating an attrs
-    instance takes a microsecond.
+    This is a msgspec struct because every entry creates one instance per queue, and an attrs
+    instance takes a microsecond to create.
     """
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
@@ -37,7 +37,7 @@ class IndexMessages(Struct, frozen=True, gc=False):
 
 @frozen
 class DropQueues:
-    """A topic was deleted. Delete its index, and wake the pulls that wait on it."""
+    """A topic was deleted. Delete its index, and wake its long polls."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     topic: str
@@ -93,7 +93,7 @@ class UsersChanged:
 
 @frozen
 class OffsetsReset:
-    """The offsets of a consumer group were reset. Wake the pulls that wait on the topic."""
+    """A consumer group's offsets were reset. Wake the topic's long polls."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str
@@ -102,7 +102,7 @@ class OffsetsReset:
 
 @frozen
 class DueTimeAdvanced:
-    """The group's next redelivery from this queue is due earlier than before."""
+    """The group's next redelivery from this queue has moved to an earlier time."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str
@@ -112,7 +112,7 @@ class DueTimeAdvanced:
 
 @frozen
 class QueueFreed:
-    """The queue's ordered in-flight messages changed, so a waiting pop may now succeed."""
+    """The in-flight messages of an ordered queue changed, so a waiting pop may now succeed."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str

@@ -1,9 +1,9 @@
 """The feature level of a broker group, which selects the rules for applying the log.
 
-During a rolling upgrade, an entry must have the same meaning on all members, and a member stops at
-a command that it does not know. New rules and new commands are therefore tied to a feature level.
+During a rolling upgrade, an entry must have the same meaning on all members, and a member stops if
+it encounters an unknown command. New rules and new commands are therefore tied to a feature level.
 Once all members support a higher level, the leader raises the group's level with a log entry (see
-`leadership.feature_levels`). Every member applies the preceding entries by the old rules.
+`leadership.feature_levels`). The old rules still apply to all earlier entries.
 
 | level | since | features |
 |---|---|---|
@@ -22,7 +22,7 @@ from attrs import define
 FIRST: Final = 1
 
 LIFECYCLES: Final = 2
-"""A re-created topic or group does not inherit the messages and offsets of the deleted one."""
+"""A re-created topic or group does not inherit its predecessor's messages and offsets."""
 
 USERS: Final = 2
 """The commands that change users and their policies are available."""
@@ -31,7 +31,7 @@ SEPARATE_RETRIES: Final = 3
 """Each combination of consumer group and topic has a separate pop retry topic (see `names`)."""
 
 EXACT_ATTEMPTS: Final = 3
-"""A popped message can be returned without counting as an attempt (`SuspendMessages`), and an
+"""A consumer can return a popped message without using up an attempt (`SuspendMessages`). An
 ordered pop counts an attempt only for the first unacknowledged message.
 """
 

@@ -14,7 +14,7 @@ from dledger_py.broker.state.config_tables import ConfigTable
 # This is half of TOPICS_MAX, because each group may have a retry topic. The limit affects the
 # results of commands, so all members must use the same value.
 GROUPS_MAX: Final = 50_000
-# RocketMQ's default policy lists about twenty delays, which is far below this many characters.
+# RocketMQ's default policy lists about twenty delays, and is far shorter than this limit.
 RETRY_POLICY_LENGTH_MAX: Final = 1024
 RETRY_QUEUES_MAX: Final = 1024
 

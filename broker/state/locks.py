@@ -1,8 +1,8 @@
 """Tracks which consumer owns each queue, for consumer groups that consume in order.
 
 Invariants: A queue has at most one owner per group. The first consumer that requests a free queue
-becomes the owner, and remains so until it releases the lock or fails to renew the lock within
-`LEASE_MS`. Clients consider their lock lost after half of that time, so two consumers never process
+becomes the owner, and keeps the lock until it either releases it or fails to renew it within
+`LEASE_MS`. Clients consider their lock lost after half that time, so two consumers never process
 the same queue. Time is measured with command timestamps, so a lease survives a leader change. If
 the new leader's clock is behind, a lock is extended by at most one lease period.
 
@@ -23,15 +23,15 @@ Queue = tuple[str, int]
 LEASE_MS: Final = 60_000
 
 LOCKS_MAX: Final = 100_000
-"""The maximum number of locks across all groups. It bounds the memory that clients can consume by
-using arbitrary group names. Requests for further locks are not granted. The limit affects the
-results of commands, so raising it requires a coordinated upgrade.
+"""The maximum number of locks across all groups. Further lock requests are denied, so that clients
+cannot exhaust memory by inventing group names. The limit affects the results of commands, so
+raising it requires a coordinated upgrade.
 """
 
 
 @define
 class QueueLock:
-    """The owner of a queue, and the time at which it last acquired or renewed the lock."""
+    """The owner of a queue, and when the lock was last acquired or renewed."""
 
     owner: str
     renewed_ms: int

@@ -1,14 +1,14 @@
-"""Tracks the delivery progress of each queue of delayed messages, and the recalled messages.
+"""Tracks recalled messages and the delivery progress of each delay queue.
 
-A delayed message is stored in a delay topic, and the tag code field of its consume queue unit
-holds its due time. When messages are due, one `MoveMessages` command stores them in their target
-topics and advances the cursor of the delay queue.
+A delayed message is stored in a delay topic. Its due time is kept in the consume queue, in place of
+the tag code. When messages are due, one `MoveMessages` command stores them in their target topics
+and advances the cursor of the delay queue.
 
-Invariants: The messages of a queue are moved in offset order. A move specifies its first offset and
-is declined if the cursor is at another offset, so every message is moved once, even if the move is
-proposed repeatedly. A recalled message is never delivered. A recall may be applied between the
-proposal of a move and its application. If the recall may affect the move, the move is declined, and
-the leader proposes it again without the recalled message.
+Invariants: The messages of a queue are moved in offset order. A move is declined unless its first
+offset matches the cursor, so every message is moved once, even if the move is proposed repeatedly.
+A recalled message is never delivered. If a recall is applied while a move is pending and could
+affect that move, the move is declined. The leader then proposes it again without the recalled
+message.
 
 See also: `commands.delays` defines the commands, `delay.deliveries` decides when messages are due,
 and `timer_wheel` chooses the queue in which a message waits.
@@ -25,9 +25,9 @@ RECALLS_MAX: Final = 100_000
 """The maximum number of recalls that a broker group stores at feature level 1."""
 
 RECALL_RETENTION_MS: Final = 3_600_000
-"""How long a recall is kept after delivery has passed the message's delivery time. The period
-allows for the clock difference between two successive leaders. After it, no message with that
-delivery time can still be waiting.
+"""How long a recall is kept once messages with its delivery time have been delivered. This period
+allows for clock skew between successive leaders. Afterwards, no message with that delivery time can
+still be waiting.
 """
 
 
@@ -65,7 +65,7 @@ class Moves:
     """The cursors of the delay queues, and the recalls."""
 
     moved_ms: int = 0
-    """The latest delivery time of any message that was moved to its target topic."""
+    """The latest delivery time among the messages that have reached their target topics."""
     recalls_count: int = 0
     """The total number of recalls and topic deletions that have been applied."""
     last_deletion: int = 0
@@ -117,7 +117,8 @@ class Moves:
     def recall(self, topic: str, unique_id: str, deliver_ms: int) -> str | None:
         """Recall a message.
 
-        Return an error message if it may already have been delivered, or if the table is full.
+        Return an error string if the message may already have been delivered, or if the table is
+        full.
         """
         if deliver_ms <= self.moved_ms:
             return f"messages scheduled for {deliver_ms} have already been delivered"

@@ -84,7 +84,7 @@ def topic_name_error(name: str) -> str | None:
 
 
 def is_legal_pop_retry_topic(name: str) -> bool:
-    """Check whether this is the name of the pop retry topic for a valid group and topic.
+    """Check whether `name` is a pop retry topic formed from valid group and topic names.
 
     Only the broker creates such topics, so `topic_name_error` rejects their names.
     """
@@ -145,16 +145,16 @@ def pop_retry_topic_name(group: str, topic: str) -> str:
 
 
 def legacy_pop_retry_topic_name(group: str, topic: str) -> str:
-    """Return the name of the pop retry topic that is used below feature level 3.
+    """Return the pop retry topic name that is used below feature level 3.
 
-    The topic is still read at higher levels. Its name is ambiguous, because different pairs of
-    group and topic can produce the same name (see `consume.retry_filters`).
+    The topic is still read at higher levels. Its name is ambiguous, because different (group,
+    topic) pairs can produce the same name (see `consume.retry_filters`).
     """
     return f"{RETRY_PREFIX}{group}_{topic}"
 
 
 def pop_retry_topic_names(group: str, topic: str) -> tuple[str, str]:
-    """Return the current and the legacy name of the pop retry topic for a group and a topic."""
+    """Return the current and legacy pop retry topic names for a group and a topic."""
     return pop_retry_topic_name(group, topic), legacy_pop_retry_topic_name(group, topic)
 
 

@@ -72,7 +72,7 @@ class Offsets:
             self._forget(group, topic)
 
     def drop_topic(self, topic: str) -> None:
-        """Remove the offsets of every group in a deleted topic."""
+        """Remove every group's offsets for a deleted topic."""
         for group in self.groups_of(topic):
             self._forget(group, topic)
 

@@ -15,8 +15,8 @@ table. A queue appears in this table only while it has messages in flight.
 
 The messages that one pop receives from one queue form a *checkpoint*. It contains their offsets, a
 bit mask of the messages that are still in flight, and their due time. A handle identifies a
-checkpoint by its first offset and the timestamp of the pop. A message whose invisible time is
-changed moves to a separate checkpoint.
+checkpoint by its first offset and the timestamp of the pop. Changing a message's invisible time
+moves it to a separate checkpoint.
 
 In a group that consumes in order (see `OrderedState`), a queue has one consumer at a time.
 While the queue has an in-flight message that is not due, other pops receive nothing. An
@@ -25,10 +25,10 @@ of failed attempts. The failure is counted only for the first unacknowledged mes
 consumer that preserves the order has not attempted the later ones.
 
 Invariants: A message is in flight under one handle at a time. A handle has no effect once it has
-been replaced or its message is finished. A pop specifies its first offset and is declined if the
-group is at another offset, so a message is delivered once even if the pop is proposed repeatedly. A
-message that is due stays in flight, and can still be acknowledged, until it is redelivered. The
-number of in-flight messages is bounded.
+been replaced or its message is finished. A pop is declined unless its first offset matches the
+group's position, so a message is delivered once even if the pop is proposed repeatedly. A message
+that is due stays in flight, and can still be acknowledged, until it is redelivered. The number of
+in-flight messages is bounded.
 
 See also: `commands.pops` contains the rules of each command, `pop.selection` selects the messages
 for a pop, and `pop.redelivery` handles the messages that are due.
@@ -120,7 +120,7 @@ class Claim:
     first_offset: int
     """The group's position in the queue before the pop."""
     next_offset: int
-    """The group's position after the pop. Unclaimed messages before it are skipped."""
+    """The group's position after the pop. Any earlier messages that are not claimed are skipped."""
     runs: tuple[Run, ...]
     """The claimed offsets in ascending order. If there are none, the group only skips messages."""
 
@@ -243,9 +243,9 @@ class PopQueue:
     def first_needed_offset(self, now_ms: int) -> int | None:
         """Return the first offset that must be retained for this queue, or None.
 
-        The log must retain messages that are in flight or awaiting redelivery. Expired messages of
-        ordered pops are excluded. They are not copied to a retry topic, and stay in the queue only
-        until retention deletes them.
+        The log must retain messages that are in flight or awaiting redelivery. This does not apply
+        to expired messages from ordered pops, which are never copied to a retry topic and are
+        subject to normal retention.
         """
         unexpired = (offset for offset, held in self.order.held.items() if held.until_ms > now_ms)
         candidates = [*islice(unexpired, 1)]
@@ -334,7 +334,7 @@ class Pops:
     def pop(
         self, key: PopKey, claim: Claim, *, stamped_ms: int, invisible_ms: int
     ) -> Reason | tuple[int, ...]:
-        """Put the messages of a validated claim in flight, or return why it is declined."""
+        """Put the messages of a validated claim in flight, or return a reason for declining it."""
         queue = self._queues.get(key)
         count = count_offsets(claim.runs)
         if count and self.count >= CHECKPOINTS_MAX:
@@ -427,8 +427,8 @@ class Pops:
     ) -> Reason | int:
         """Give an in-flight message a new invisible time, measured from `stamped_ms`.
 
-        Return the timestamp of the new handle, or the reason for the failure. The first offset of
-        the new handle is the offset of the message.
+        Return the timestamp of the new handle, or the reason for the failure. The new handle uses
+        the message's offset as its first offset.
         """
         queue = self._queues.get(key)
         held = queue.order.held.get(offset) if queue is not None else None
@@ -475,7 +475,7 @@ class Pops:
             self.count -= len(queue.checkpoints) + bool(queue.order.held)
 
     def trim(self, starts: Mapping[tuple[str, int], int]) -> tuple[PopKey, ...]:
-        """Remove the messages that were trimmed. `starts` has the new first offset of each queue.
+        """Remove trimmed messages. `starts` contains the new first offset of each queue.
 
         Return the keys of the queues that changed. The caller must call `complete` for each of
         them.
@@ -557,7 +557,7 @@ class Pops:
     def _take_over(
         self, key: PopKey, queue: PopQueue, claim: Claim, stamped_ms: int, invisible_ms: int
     ) -> Reason | tuple[int, ...]:
-        """Let an unordered pop take over messages that were popped in order and are due."""
+        """Let an unordered pop take over expired messages from an ordered pop."""
         offsets = runs_to_offsets(claim.runs)
         held = queue.order.held
         if not offsets or not held.keys() >= set(offsets):

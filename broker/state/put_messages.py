@@ -104,8 +104,7 @@ def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
         for _ in range(queue_count):
             queue_id, length = QUEUE.unpack_from(view, offset)
             offset += QUEUE.size
-            # If the payload ends inside a name, `records_at` is past its end, which is detected
-            # below.
+            # If the payload is truncated inside a name, the `records_at` check below detects it.
             queues.append((str(view[offset : offset + length], "utf-8"), queue_id))
             offset += length
     except (struct.error, UnicodeDecodeError) as error:
@@ -113,8 +112,8 @@ def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
     records_at = offset + message_count * MESSAGE.size
     if message_count > MESSAGES_MAX or records_at > len(view):
         raise MalformedCommand(
-            f"the message count {message_count} exceeds the maximum or is too large for a "
-            f"{len(view)}-byte payload"
+            f"invalid message count {message_count} for a {len(view)}-byte payload (the limit is "
+            f"{MESSAGES_MAX})"
         )
     if len(set(queues)) != len(queues):
         raise MalformedCommand("a queue appears twice in the queue table")

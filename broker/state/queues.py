@@ -66,7 +66,7 @@ class Queues:
         return self._get(topic, queue_id).last_stored_ms
 
     def all(self) -> tuple[tuple[str, int], ...]:
-        """Return the (topic, queue id) of every queue that ever received a message, sorted."""
+        """Return a sorted (topic, queue id) pair for every queue that has been used."""
         return tuple(
             (topic, queue_id)
             for topic in sorted(self.by_topic)
@@ -74,7 +74,7 @@ class Queues:
         )
 
     def queue_ids(self, topic: str) -> tuple[int, ...]:
-        """Return the sorted ids of the topic's queues that ever received a message."""
+        """Return the sorted ids of the topic's queues that have been used."""
         return tuple(sorted(self.by_topic.get(topic, ())))
 
     def totals(self) -> QueueTotals:
@@ -103,7 +103,7 @@ class Queues:
             self.restore(topic, queue_id, QueueRange(min_offset=offset, next_offset=offset))
 
     def ends(self, topic: str) -> dict[int, int]:
-        """Return the next offset of each of the topic's queues that ever had a message, by id."""
+        """Return the next offset of every used queue in the topic, keyed by queue id."""
         return {number: queue.next_offset for number, queue in self.by_topic.get(topic, {}).items()}
 
     def drop(self, topic: str) -> None:
@@ -111,7 +111,7 @@ class Queues:
         self.by_topic.pop(topic, None)
 
     def trim(self, starts: Iterable[tuple[str, int, int]]) -> tuple[tuple[str, int, int], ...]:
-        """Raise the first offsets of queues, and return the first offsets that changed."""
+        """Advance the first offsets of these queues, and return the ones that changed."""
         trimmed = []
         for topic, queue_id, first in starts:
             queue = self.by_topic.get(topic, {}).get(queue_id)

@@ -1,13 +1,14 @@
 """A compact table of recalled messages whose delivery time has not been reached.
 
 A recall is stored as a 64-bit hash of the topic, the unique id and the delivery time. This is small
-enough that producers can recall most of the messages that they send. Two given recalls for the same
-minute have the same hash with a probability of about 1 in 10^19.
+enough that producers can recall most of the messages that they send. The probability that two given
+recalls for the same minute collide is about 1 in 10^19.
 
 Invariants: The same recalls always produce the same table. The recalls for a minute are removed
-once delivery has progressed an hour past that minute.
+once messages scheduled for an hour later have been delivered.
 
-See also: `moves` decides whether a recall is accepted, and prevents the delivery.
+See also: `moves` decides whether to accept a recall, and prevents recalled messages from being
+delivered.
 """
 
 from array import array
@@ -22,8 +23,8 @@ from dledger_py.broker.state.cbor import Primitives
 MINUTE_MS: Final = 60_000
 
 RETENTION_MS: Final = 3_600_000
-"""How long a recall is kept after delivery has passed the message's delivery time. The period
-allows for the clock difference between two successive leaders.
+"""How long a recall is kept once messages with its delivery time have been delivered. This period
+allows for clock skew between successive leaders.
 """
 
 RECALLS_MAX: Final = 4_000_000
@@ -33,7 +34,7 @@ requires a new feature level.
 """
 
 MINUTES_MAX: Final = 100_000
-"""The maximum number of distinct minutes with recalls, which is about ten consecutive weeks."""
+"""The maximum number of distinct minutes that can have recalls (about ten weeks in total)."""
 
 SECTION_RECALLS_MAX: Final = 20_000  # A snapshot section with this many recalls is about 180 KB.
 
@@ -43,7 +44,7 @@ Row = tuple[int, int, Sequence[int]]
 
 @define
 class Minute:
-    """The recalls of the messages that are scheduled for one minute."""
+    """The recalls of all messages that are scheduled for the same minute."""
 
     latest: int = 0
     """The sequence number of the latest recall. Recalls are numbered in log order."""
@@ -99,7 +100,7 @@ class Recalls:
         return None
 
     def forget(self, moved_ms: int) -> None:
-        """Remove the recalls that are obsolete because delivery has reached `moved_ms`."""
+        """Remove obsolete recalls. `moved_ms` is the latest delivery time reached so far."""
         cutoff = (moved_ms - RETENTION_MS) // MINUTE_MS
         for number in [minute for minute in self._minutes if minute < cutoff]:
             self.count -= len(self._minutes.pop(number).keys)
@@ -140,7 +141,9 @@ def row_to_primitives(row: Row) -> Primitives:
 
 
 def split_into_sections(rows: Iterable[Row]) -> Iterator[Primitives]:
-    """Group whole rows, as primitives, into sections of about `SECTION_RECALLS_MAX` recalls."""
+    """Convert rows to primitives, and group them into sections of about `SECTION_RECALLS_MAX`
+    recalls.
+    """
     part: list[Primitives] = []
     size = 0
     for row in rows:

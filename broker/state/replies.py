@@ -1,7 +1,7 @@
 """The replies that the proposer of a command receives when the command is applied.
 
-A rejection that is the same on every member is a reply rather than an exception, because the entry
-is in the log and was applied without effect. Handlers translate a `Reason` into a response code.
+A rejection that is the same on every member is returned as a reply rather than raised. The entry
+stays in the log, but has no effect. Handlers translate a `Reason` into a response code.
 """
 
 from enum import Enum
@@ -63,8 +63,8 @@ class Owned:
 class Popped:
     """The outcome of each claim of each pop.
 
-    The outcome of a declined claim is a `Reason`. Otherwise it is a tuple, which for an ordered pop
-    contains the number of earlier attempts for each message.
+    The outcome is a `Reason` if the claim was declined, and a tuple otherwise. For an ordered pop,
+    the tuple contains the number of earlier attempts for each message.
     """
 
     outcomes: tuple[tuple[Reason | tuple[int, ...], ...], ...]

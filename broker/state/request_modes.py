@@ -29,8 +29,8 @@ class RequestMode:
 
     mode: str = PULL
     pop_share_queues: int = 0
-    """The number of consumers that share a queue in addition to its assigned consumer. If it is 0
-    or less, all consumers share all queues.
+    """The number of additional consumers that share each queue. If the value is 0 or less, all
+    consumers share all queues.
     """
 
 

@@ -1,8 +1,8 @@
 """Tracks pending offset resets, which an operator has requested but no consumer has applied yet.
 
-Invariants: A reset stays pending until a consumer resumes from the new offset. That happens when
-the consumer commits exactly that offset, or when it pulls from that offset and the leader proposes
-`EndResets`. Until then, other commits for the queue are ignored, because they refer to messages
+Invariants: A reset stays pending until a consumer resumes from the new offset. The consumer either
+commits exactly that offset or pulls from it. After such a pull, the leader proposes `EndResets`.
+While a reset is pending, other commits for the queue are ignored, because they refer to messages
 that were consumed before the reset. A leader change therefore neither loses nor repeats a reset.
 The latest reset of a queue wins. Resets are deleted together with their topic or group.
 
@@ -20,9 +20,9 @@ from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
 
 RESETS_MAX: Final = 100_000
-"""The maximum number of pending resets across all groups. It bounds memory use, because the reset
-of an unused group never completes. The limit affects the results of commands, so raising it
-requires a coordinated upgrade.
+"""The maximum number of pending resets across all groups. A limit is needed to bound memory use,
+because a reset never completes if its group is unused. The limit affects the results of commands,
+so raising it requires a coordinated upgrade.
 """
 
 Queue = tuple[str, int]
@@ -61,7 +61,7 @@ class Resets:
         self._keys[group, topic, queue_id] = None
 
     def end(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
-        """Complete the pending reset to this offset. Return False if there is no such reset."""
+        """Complete the pending reset if its target is `offset`. Otherwise, return False."""
         reset = self.get(group, topic, queue_id)
         if reset is None or reset[0] != offset:
             return False

@@ -1,4 +1,4 @@
-"""Encodes and restores snapshots of the replicated state, so that startup need not replay the log.
+"""Encodes and restores snapshots of the replicated state, which avoid a full log replay at startup.
 
     header     magic, version, the point in the log that the state represents, header CRC
     section*   kind u8, body length u32, CRC u32, body (one canonical CBOR array)
@@ -42,7 +42,7 @@ _BY_FEATURE_LEVEL: Final = {
     2: (5, SectionKind.USERS),
     3: (6, SectionKind.SUSPENSIONS),
 }
-"""The snapshot version written at each feature level, and the last section kind of that version."""
+"""For each feature level, the snapshot version to write and that version's last section kind."""
 
 HEADER = struct.Struct(">8sHHQQQI")
 assert HEADER.size == 40
@@ -94,7 +94,8 @@ class CapturedState:
 def capture(machine: ReplicatedState, at: SnapshotPoint) -> CapturedState:
     """Copy the state, which must reflect the log up to `at`.
 
-    Call this on the event loop between two entries, and then encode the copy one chunk at a time.
+    Call this on the event loop while no entry is being applied. Then encode the copy one chunk at a
+    time.
     """
     version, last_kind = _BY_FEATURE_LEVEL[machine.feature_level.number]
     return CapturedState(
@@ -230,6 +231,7 @@ class _Restorer:
 def _chained_crc(previous_crc: int, kind: int, body: bytes) -> int:
     """Return the CRC of a section, continuing from the CRC of the previous section.
 
-    The length field is not included, because a wrong length changes the body that is checked.
+    The length field need not be included, because a wrong length selects different body bytes and
+    so changes the CRC anyway.
     """
     return zlib.crc32(body, zlib.crc32(bytes((kind,)), previous_crc))

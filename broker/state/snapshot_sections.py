@@ -100,9 +100,9 @@ class Counters:
     bytes_total: int
 
 
-# The row classes define the format of their sections, and are created only during a restore. The
-# tables capture rows as plain tuples and lists in the same field order, because capturing runs on
-# the event loop, and creating a NamedTuple is several times slower.
+# The row classes define the format of their sections, but are instantiated only during a restore.
+# Capturing uses plain tuples and lists with the same field order, because it runs on the event loop
+# and a NamedTuple is several times slower to create.
 
 
 class QueueRow(NamedTuple):

@@ -1,8 +1,9 @@
 """The tables of the replicated state. Commands read and change them, and handlers read them.
 
 Invariants: Only the state machine changes the tables, and it never awaits during a change. Handlers
-read them directly, and must not keep a view of them across an await. The tables contain neither
-files nor state that may be lost at a leader change, such as connections and long polls.
+read them directly, and must not keep a view of them across an await. The tables do not contain
+files, or transient state such as connections and long polls, which may be lost when the leader
+changes.
 """
 
 import hashlib

@@ -13,9 +13,8 @@ When a message in ring 1 or 2 is due, it moves to the ring and slot for its rema
 long-delayed message is therefore rewritten once or twice, plus once for every 12 hours of delay.
 
 Invariants: No message stays in one slot for more than 12 hours, so a delayed message never holds
-back log retention for longer than that. Some slots of each ring are left unused. If the clock of a
-new leader is behind, this gap keeps its messages from being queued after messages for the ring's
-next revolution.
+back log retention for longer than that. Some slots of each ring are left unused. Without this gap,
+a new leader with a slow clock could queue messages behind those for the ring's next revolution.
 
 **Source**: RocketMQ's `MessageStoreConfig.java` for the delay levels, and
 docs/development/protocol/transactions-delays-pop.md.
@@ -59,12 +58,12 @@ _RINGS: Final = (
 WHEEL_QUEUES: Final = sum(ring.slots for ring in _RINGS)
 
 DELAY_MAX_MS: Final = 100 * 366 * 86_400_000
-"""The maximum delay, which is one century. A longer delay is probably a mistake in the unit."""
+"""The maximum delay, which is one century. A longer delay probably uses the wrong time unit."""
 
 
 @frozen
 class DelayQueue:
-    """The queue in which a message waits, and the time at which it is due there."""
+    """The queue in which a message waits, and when the message is due to leave it."""
 
     topic: str
     queue_id: int
@@ -77,7 +76,7 @@ def is_exact_slot(topic: str, queue_id: int) -> bool:
 
 
 def longest_wait_ms(topic: str, queue_id: int) -> int:
-    """Return the maximum time from storing a message in this delay queue until it is due."""
+    """Return the longest time that a message can wait in this delay queue."""
     if topic == names.SCHEDULE_TOPIC:
         return LEVELS_MS[min(queue_id, len(LEVELS_MS) - 1)]
     return next(ring.ahead_ms for ring in reversed(_RINGS) if queue_id >= ring.first_queue)

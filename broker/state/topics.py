@@ -70,7 +70,7 @@ class Topics(ConfigTable[TopicConfig]):
     """The table of all topics, including internal topics and retry topics."""
 
     _sorted: tuple[list[str], list[str]] | None = field(default=None, init=False, eq=False)
-    """The sorted names and the sorted reversed names. Both lists are built by the first search."""
+    """Sorted lists of the names and of the reversed names. Both are built on the first search."""
 
     def starting_with(self, prefix: str) -> list[str]:
         """Return the names with this prefix, without scanning all names."""

@@ -1,4 +1,4 @@
-"""Commands that lock and unlock queues for consumer groups that consume in order."""
+"""Commands that lock and unlock queues for ordered consumption."""
 
 from attrs import frozen
 

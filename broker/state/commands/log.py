@@ -16,11 +16,10 @@ QueueStart = tuple[str, int, int]
 
 @frozen(kw_only=True)
 class TrimLog:
-    """Delete the log entries up to `index`, which end at the log position `position`.
+    """Delete the log entries up to `index`. The deleted entries end at `position`.
 
-    `queues` lists the new first offset of each queue, as determined by the leader. If there are
-    many queues, they are spread over several commands. Only the last of these commands has an
-    index, and the others have an index of 0.
+    `queues` lists the new first offset of each queue, as determined by the leader. A long list is
+    split across several commands, and `index` is 0 in all but the last of them.
     """
 
     stamped_ms: int
@@ -41,7 +40,7 @@ class TrimLog:
 
 @frozen(kw_only=True)
 class RaiseFeatureLevel:
-    """Apply all later entries by the rules of this feature level, which every member supports."""
+    """Switch to this feature level for all later entries. Every member must support the level."""
 
     stamped_ms: int
     level: int

@@ -52,9 +52,9 @@ def _accepts_commit(tables: Tables, group: str, topic: str, queue_id: int, offse
 
 @frozen(kw_only=True)
 class ResetOffsets:
-    """Reset a consumer group to these offsets in a topic.
+    """Reset a consumer group's offsets in a topic.
 
-    Commits of other offsets are ignored until a consumer resumes from the new offset.
+    Until a consumer resumes from the new offset, commits of any other offset are ignored.
     """
 
     stamped_ms: int
@@ -94,7 +94,7 @@ class ResetOffsets:
 
 @frozen(kw_only=True)
 class EndResets:
-    """Record that the consumers of a group have resumed from the offsets that a reset specified."""
+    """Record that a group's consumers have resumed from the new offsets after a reset."""
 
     stamped_ms: int
     group: str

@@ -1,8 +1,8 @@
 """Commands that pop, acknowledge, extend, suspend, expire and redeliver messages.
 
 Invariants: Whenever a command changes a group's in-flight messages or its position in a queue, the
-command also stores the group's progress in the offset table. An operator's offset reset is complete
-when the group pops from the new offset.
+command also stores the group's progress in the offset table. An offset reset is complete once the
+group pops from the new offset.
 
 See also: `state.pops` defines *in flight* and contains the table that these commands change.
 """
@@ -36,7 +36,7 @@ REDELIVER_VERSION: Final = 1
 
 
 class Ack(NamedTuple):
-    """An acknowledgement of messages that are in flight under one handle."""
+    """An acknowledgement of in-flight messages that share a handle."""
 
     group: str
     topic: str
@@ -66,7 +66,7 @@ class HandleChange(NamedTuple):
 
 
 class ExpiredPop(NamedTuple):
-    """A handle whose invisible time ends immediately."""
+    """A handle whose messages become due immediately."""
 
     group: str
     topic: str
@@ -178,7 +178,7 @@ class ExpirePops:
 
 @frozen(kw_only=True)
 class DueMessages:
-    """The messages of one queue whose invisible time has expired, as observed by the proposer."""
+    """The messages in one queue that the proposer found to be due for redelivery."""
 
     stamped_ms: int
     group: str
@@ -194,9 +194,9 @@ _DUE: Final = converter(DueMessages)
 class RedeliverMessages:
     """Move messages that were not acknowledged in time to their retry topic.
 
-    If one of the messages was acknowledged or had its invisible time changed after the proposal,
-    the command has no effect, and the leader proposes the remaining messages again. A message is
-    therefore either acknowledged or moved, but never both.
+    The command has no effect if, after it was proposed, a consumer acknowledged one of the messages
+    or changed its invisible time. The leader then proposes the remaining messages again. A message
+    is therefore either acknowledged or moved, but never both.
     """
 
     due: DueMessages
@@ -295,8 +295,7 @@ class SetRequestMode:
 def next_pop_offset(tables: Tables, key: PopKey) -> int | None:
     """Return the offset of the group's next pop, or None if it has never consumed the queue.
 
-    The offset may be before the first message of the queue or after the last one. In that case, the
-    next pop moves it into the valid range.
+    The offset may be outside the queue's valid range, in which case the next pop corrects it.
     """
     queue = tables.pops.get(key)
     if queue is None:
@@ -431,7 +430,7 @@ def _claim_error(tables: Tables, key: PopKey, claim: Claim) -> Reason | None:
 
 
 def _acknowledged_offsets(runs: tuple[Run, ...]) -> tuple[int, ...]:
-    """Return the offsets in these runs, or no offsets if the runs cannot belong to a checkpoint."""
+    """Expand runs into offsets. The result is empty if no checkpoint could contain the runs."""
     if any(count < 1 for _first, count in runs) or count_offsets(runs) > MESSAGES_MAX:
         return ()
     return tuple(runs_to_offsets(runs))

@@ -131,7 +131,7 @@ class EnsureGroups:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         retry_topics = [
-            # If the group exists, its setting overrides the default that the proposer sent.
+            # An existing group's setting overrides the default in the command.
             topic_settings.retry_topic(
                 config.name, (tables.groups.get(config.name) or config).retry_queues
             )
@@ -212,7 +212,7 @@ def _start_queues(tables: Tables, created: Iterable[str]) -> list[Effect]:
 def _check(
     tables: Tables, topics: Iterable[TopicConfig], groups: Iterable[GroupConfig]
 ) -> Declined | None:
-    """Return the first reason why these topics and groups cannot be stored, or None."""
+    """Validate these topics and groups, and return the first error, or None."""
     new_topics = new_groups = 0
     for topic in topics:
         error = names.topic_name_error(topic.name)

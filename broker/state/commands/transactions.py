@@ -58,7 +58,7 @@ class EndTransaction:
     half_position: int
     verdict: Verdict
     put: bytes = b""
-    """The payload of a `PutMessages` with the message to store, or empty if there is no message."""
+    """An encoded `PutMessages` that contains the message to store, or empty if there is none."""
 
     messages_at: ClassVar = END_HEAD.size
 
@@ -145,7 +145,7 @@ class CheckedTransactions:
 
     stamped_ms: int
     halves: tuple[int, ...]
-    """The log positions of the records of the half messages."""
+    """The log positions of the half messages."""
 
     def apply(self, tables: Tables, position: int) -> Applied:
         checked = [
