@@ -10,14 +10,14 @@
 
 Invariants: When `sync` returns, everything that the queues contained at the start of the checkpoint
 is on disk. The files may also contain later index entries (*units*), which are overwritten in place
-when their entries are replayed. The caller's snapshot is written only after `sync`, and determines
+when the log is replayed. The caller's snapshot is written only after `sync`, and determines
 how much of each file can be trusted. When a topic is deleted, its files are *set aside* (moved to a
 separate directory) rather than removed, because a restart from the last snapshot needs them. A
 failed sync raises `FailStop` and is never retried.
 
-Only the event loop writes units, and the worker thread opens its own descriptors for syncing. It
-may sync the files of a topic that is being deleted or re-created. This is harmless, because syncing
-does not change their contents.
+Only the event loop writes units, and the worker thread opens its own descriptors for syncing. The
+worker may sync the files of a topic that is being deleted or re-created. This is harmless, because
+syncing does not change their contents.
 """
 
 import os
@@ -66,13 +66,13 @@ class QueueCheckpoint:
     _tails: list[tuple[str, int]]
     _flush_tail: Callable[[str, int], None]
     _new_files: list[tuple[str, int, int]]
-    """The (topic, queue id, offset) of each tail that starts a new file."""
+    """The (topic, queue id, offset) of each tail that needs a new file."""
     _aside_paths: dict[str, list[Path]] = field(factory=dict, init=False)
     _unsynced: dict[Key, bool] = field(factory=dict, init=False)
     _synced: bool = field(default=False, init=False)
     _tails_written: bool = field(default=False, init=False)
     released: bool = field(default=False, init=False)
-    """Whether `release` was called, which means that no restart will use an older checkpoint."""
+    """Whether `release` was called, after which a restart never uses an older checkpoint."""
     _aside_before: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -148,7 +148,7 @@ class QueueCheckpoint:
         self.released = True
 
     def record_set_aside(self, topic: str, aside_path: Path, unsynced: Mapping[Key, bool]) -> None:
-        """Record that a topic with these unsynced files is about to be set aside.
+        """Record that a topic is about to be set aside, and which of its files are unsynced.
 
         Call this only on the event loop.
         """
@@ -188,8 +188,8 @@ class QueueCheckpoint:
         """Sync a file or directory of a topic, even if the topic has been set aside."""
         live_path = self._files.topic_directory(topic) / relative_path
         found = sync(live_path)
-        # Read `_aside_paths` only after the first attempt, because a topic is added to it before
-        # its directory is moved.
+        # Read `_aside_paths` only after the first attempt. If that attempt failed because the
+        # directory was moved, the new path has already been recorded.
         for aside_path in self._aside_paths.get(topic, ()):
             found = sync(aside_path / relative_path) or found
         if not found:
@@ -246,7 +246,7 @@ def resume(files: QueueFiles, ranges: Mapping[tuple[str, int], OffsetRange], bel
 
 
 def _remove_unneeded_files(directory: Path, queues: Mapping[int, OffsetRange]) -> None:
-    """Remove a topic's files that are past the checkpoint or before the start of their queue."""
+    """Remove the topic's files that lie outside the checkpointed offset ranges."""
     ranges_by_directory = {str(queue_id): offsets for queue_id, offsets in queues.items()}
     for queue in _list_directory(directory):
         if queue.name not in ranges_by_directory:

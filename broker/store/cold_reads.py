@@ -1,4 +1,4 @@
-"""Runs reads that need the disk in worker threads, so that they never block the event loop.
+"""Offloads disk reads to worker threads, so that they never block the event loop.
 
 A read that detects corruption raises `FailStop`, which stops the process. A member that cannot read
 acknowledged messages must not serve clients.
@@ -35,8 +35,8 @@ class ColdReads:
     """Runs blocking reads, and passes their results to callbacks on the event loop."""
 
     flush: Callable[[], None]
-    """Sends pending responses. Reads complete outside the server's request loop, which would
-    otherwise send them.
+    """Sends pending responses. The server's request loop normally does this, but reads complete
+    outside that loop.
     """
     host: Host
     _jobs: tuple[trio.MemorySendChannel[Job], trio.MemoryReceiveChannel[Job]] = field(

@@ -90,13 +90,13 @@ class ConsumeQueues:
     tails_bytes_max: int = TAILS_BYTES_MAX
     _topics: dict[str, dict[int, ConsumeQueue]] = field(factory=dict, init=False)
     _unflushed: dict[tuple[str, int], ConsumeQueue] = field(factory=dict, init=False)
-    """The queues that have a tail, ordered by the age of the tail, oldest first."""
+    """The queues that have a tail, starting with the oldest tail."""
     _tail_bytes: int = field(default=0, init=False)
     _flushes: int = field(default=0, init=False)
     _checkpoint: QueueCheckpoint | None = field(default=None, init=False)
     _trimmed: dict[tuple[str, int], int] = field(factory=dict, init=False)
-    """The new first offset of each queue that has been trimmed past a file boundary since the last
-    checkpoint started.
+    """The new first offsets of queues that were trimmed past a file boundary. It covers the trims
+    since the last checkpoint started.
     """
     _trimmed_before_checkpoint: dict[tuple[str, int], int] = field(factory=dict, init=False)
     """Like `_trimmed`, but for the queues trimmed before the current checkpoint started."""
@@ -169,8 +169,8 @@ class ConsumeQueues:
     def end_checkpoint(self) -> None:
         """Finish the current checkpoint.
 
-        If the checkpoint was not synced, its files are left for the next checkpoint to sync. If it
-        was released, remove the files whose units had all been trimmed when it started.
+        If the checkpoint was not synced, leave its files for the next checkpoint. If it was
+        released, remove the files that were already obsolete when it started.
 
         **Raises** `FailStop` if a file cannot be removed.
         """
@@ -234,7 +234,7 @@ class ConsumeQueues:
         queues[queue_id] = ConsumeQueue(offset, offset)
 
     def trim(self, topic: str, queue_id: int, first_offset: int) -> None:
-        """Raise the first offset of a queue. A later checkpoint removes the obsolete files."""
+        """Advance the first offset of a queue. A later checkpoint removes the obsolete files."""
         queue = self._get(topic, queue_id)
         if queue is not None and queue.min_offset < first_offset:
             assert first_offset <= queue.next_offset
@@ -265,7 +265,7 @@ class ConsumeQueues:
         return queue.next_offset if queue else 0
 
     def of_topic(self, topic: str) -> Mapping[int, ConsumeQueue]:
-        """Return a topic's queues that ever had a message, keyed by id. Do not modify them."""
+        """Return the topic's queues that have been used, keyed by id. Do not modify them."""
         return self._topics.get(topic, _NONE)
 
     def offset_of(self, topic: str, queue_id: int, position: int) -> int | None:
@@ -287,7 +287,7 @@ class ConsumeQueues:
         time_ms: int,
         boundary: Boundary = Boundary.LOWER,
     ) -> int:
-        """Find the offset for a point in time with a binary search.
+        """Find the offset that corresponds to a timestamp, using binary search.
 
         With LOWER, return the queue's `next_offset` if all messages are older. With UPPER, return
         its `min_offset` if all messages are newer.
@@ -357,7 +357,7 @@ class ConsumeQueues:
         queues = self._topics.setdefault(topic, {})
         queue = queues.get(queue_id)
         if queue is None:
-            # After the log was trimmed, a queue starts at the first unit that remains in the log.
+            # If the log has been trimmed, a queue starts at its first remaining message.
             queue = queues[queue_id] = ConsumeQueue(first_offset, first_offset)
         already_indexed = queue.next_offset - first_offset
         assert already_indexed >= 0, (

@@ -1,4 +1,4 @@
-"""Reserves file descriptors for the storage and peer connections of the members in a process."""
+"""Reserves file descriptors for each member's storage and peer connections."""
 
 from contextvars import ContextVar
 from typing import Final

@@ -5,7 +5,7 @@ reserve too much on a large disk and too little on a small one.
 
 - Below `disk_floor_bytes`, the member rejects sends with an explanatory remark. It still serves
   reads, offset commits and administrative changes, so that consumers can catch up.
-- Below half of that value, the member also gives up leadership and does not stand for election.
+- Below half that value, the member also gives up leadership and does not stand for election.
 
 The member recovers automatically once the free space is somewhat above the threshold again. If the
 disk fills up anyway, the member stops at the first failed write.

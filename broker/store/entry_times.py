@@ -1,4 +1,4 @@
-"""Finds timestamps and messages near a given log entry, to determine the age of the log there."""
+"""Estimates the age of a log entry from nearby timestamps and messages."""
 
 from typing import Any, Final, Protocol
 
@@ -8,12 +8,12 @@ from dledger_py.storage import Corrupt
 from dledger_py.storage.formats import KIND_COMMAND
 
 MESSAGE_SEARCH_BYTES: Final = 64 * 1024
-"""How far to search from the start of the log for the oldest message. The first entries contain no
-messages, because they create topics.
+"""How far to search from the start of the log for the oldest message. The first entries create
+topics and contain no messages.
 """
 
 TIMESTAMP_SEARCH_BYTES: Final = 256 * 1024
-"""How far to search after a given entry for one with a timestamp. Almost all entries have one."""
+"""How far to search forward for a timestamp. Almost all entries have one."""
 
 
 class EntrySource(Protocol):
@@ -48,7 +48,7 @@ def first_message(log: EntrySource, first_index: int) -> int | None:
 
 
 def _read(log: EntrySource, first_index: int, max_bytes: int) -> tuple[Any, ...]:
-    """Return the entries from `first_index` on, or an empty tuple if that entry does not exist."""
+    """Return the entries starting at `first_index`, or () if that entry does not exist."""
     try:
         return log.read(first_index, max_bytes)
     except LookupError:

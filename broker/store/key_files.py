@@ -115,7 +115,7 @@ def write_key_file(directory: Path, ranges: Sequence[KeyRange]) -> KeyFile:
 def key_files(directory: Path) -> list[KeyFile]:
     """Return the valid files in a directory, in log order.
 
-    Files with an invalid header, and files that do not continue the previous file, are removed.
+    A file is removed if its header is invalid or if it does not start where the previous file ends.
 
     This function blocks. **Raises** `OSError` if a file operation fails.
     """
@@ -185,7 +185,7 @@ def _encode(file: KeyFile) -> bytes:
 
 
 def _read_header(path: Path) -> KeyFile | None:
-    """Read a file's header. Return None unless it is intact, supported and consistent.
+    """Read a file's header. Return None unless the header is intact, supported and consistent.
 
     A consistent header matches the name and the size of the file.
     """

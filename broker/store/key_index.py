@@ -1,16 +1,16 @@
 """The key index: a background task that reads applied log entries and records their keys.
 
-Sends do not wait for the index. The task reads one range of the log at a time in a worker thread,
-which takes less than a millisecond. It pauses between ranges, so that it runs for only a small
-fraction of the time while the log is growing, and for a quarter of the time otherwise. The index
-may therefore fall far behind on a busy broker. Searches compensate by scanning the log from
-`next_index` on (see `key_search`).
+Sends do not wait for the index. The task reads the log in a worker thread, one range at a time, and
+each range takes less than a millisecond. It pauses between ranges to limit its load. While the log
+is growing, the task runs only a small fraction of the time. Otherwise, it runs a quarter of the
+time. The index may therefore fall far behind on a busy broker. Searches compensate by scanning the
+log from `next_index` onward (see `key_search`).
 
 Invariants: Only applied entries are indexed, each of them once and in order. Memory use is bounded
-by the size of one file. Files that are corrupt, are missing or belong to another log are rebuilt.
-The index never stops the broker. If it cannot write a file or read the log, it retries later, and
-leaves the detection of corruption to the other log readers and the scrubber. A file is removed once
-its entries have been trimmed from the log.
+by the size of one file. A file is rebuilt if it is corrupt or missing, or if it belongs to another
+log. The index never stops the broker. If it cannot write a file or read the log, it retries later.
+Detecting corruption is left to the other log readers and the scrubber. A file is removed once its
+entries have been trimmed from the log.
 
 See also: `key_files` defines the file format, and `key_ranges` defines the contents of a range.
 """
@@ -57,8 +57,8 @@ BUSY_BYTES_PER_S: Final = 256 * 1024
 FAR_BEHIND_BYTES: Final = 256 * 1024 * 1024
 
 FILE_RANGES: Final = 1024
-"""The maximum number of ranges per file. They cover 128 MiB of the log, so at most that much has to
-be indexed again after a restart.
+"""The maximum number of ranges per file. A full file covers 128 MiB of the log, so a restart never
+has to reindex more than that.
 """
 
 FILE_HASHES: Final = 512 * 1024
@@ -98,7 +98,7 @@ class KeyIndex(SupervisedTask):
     last_ms: int = field(default=0, init=False)
     """The timestamp of the newest `PutMessages` command that was indexed since startup."""
     _drop_count: int = field(default=0, init=False)
-    """The number of times that ranges were dropped. A read during which it changes is discarded."""
+    """How often ranges were dropped. A read is discarded if this count changes while it runs."""
 
     async def work(self) -> None:
         """Keep the index up to date."""
@@ -227,7 +227,7 @@ class KeyIndex(SupervisedTask):
 
 
 def share_of_time(*, bytes_per_s: float, behind_bytes: int) -> float:
-    """Return the fraction of the time to spend on indexing, given the log's growth and the lag."""
+    """Compute the fraction of time to spend indexing from the log's growth rate and the backlog."""
     if bytes_per_s < LIGHT_LOAD_BYTES_PER_S:
         return IDLE_TIME_SHARE
     if bytes_per_s < BUSY_BYTES_PER_S:

@@ -1,15 +1,15 @@
 """Hashes the message keys in each range of the log, so that a search can skip most ranges.
 
-A range is a sequence of complete entries with a total size of about `RANGE_BYTES`. Its raw bytes
-are scanned for the names of the key properties without decoding the records, so a message body that
-looks like such a property is also indexed. If a range does not contain the hash of a key, none of
-its records has that key. If it does contain the hash, the range must be searched.
+A range is a sequence of complete entries with a total size of about `RANGE_BYTES`. The records are
+not decoded. Instead, the raw bytes are scanned for the names of the key properties, so text in a
+message body that looks like such a property is also indexed. If a range does not contain the hash
+of a key, none of its records has that key. If it does contain the hash, the range must be searched.
 
-Invariants: No key of a record is missed. A property value ends at the byte 0x02. The last property
-may omit that terminator, in which case the value ends at the first byte of the next record. That
-byte is 0, because every record is smaller than 16 MiB. Keys that contain the byte 0, 1 or 2 cannot
-be found (see `is_key`). The time interval of a range is based on the timestamps of its commands.
-These differ from the timestamps of the records by at most `TIMESTAMP_TOLERANCE_MS`.
+Invariants: Every key of every record is indexed. A property value ends at the byte 0x02. The last
+property may omit that terminator, in which case the value ends at the first byte of the next
+record. That byte is 0, because every record is smaller than 16 MiB. Keys that contain the byte 0, 1
+or 2 cannot be found (see `is_key`). The time interval of a range is based on the timestamps of its
+commands. These differ from the timestamps of the records by at most `TIMESTAMP_TOLERANCE_MS`.
 
 See also: `stored_records` searches a range, and `key_files` stores ranges on disk.
 """

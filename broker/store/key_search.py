@@ -53,7 +53,7 @@ WAITING_MAX: Final = 32
 """The maximum number of searches that may wait for the running search to finish."""
 
 _MATCHES_MAX: Final = 4 * MESSAGES_MAX
-"""The number of matches that are kept from a scan. It is more than a client can request, because
+"""The number of matches to keep from a scan. This exceeds what a client can request, because
 some matches may belong to declined commands or deleted topics.
 """
 
@@ -80,7 +80,7 @@ class KeySearch:
     ) -> SearchResult:
         """Find up to `messages_max` records that match the query, newest first.
 
-        Records that `accepts` rejects are omitted, and do not count towards the limit.
+        Records for which `accepts` returns false are omitted and do not count towards the limit.
 
         **Raises** `TooManyQueries` if too many searches are waiting, `LogUnreadable` if the log
         cannot be read, and `Reopen` if a message is corrupt.
@@ -156,7 +156,7 @@ class KeySearch:
     async def _candidate_ranges(
         self, source: list[KeyRange] | KeyFile, query: KeyQuery
     ) -> list[tuple[int, int]] | None:
-        """Return the ranges, from a file or from memory, that may contain the key, newest first.
+        """Search a file or memory for ranges that may contain the key. Return them newest first.
 
         Return None if the file is corrupt.
         """

@@ -1,4 +1,4 @@
-"""Reads message records from the log in the format that consumers receive, and reads store times.
+"""Reads messages and their store times from the log. Messages are returned in wire format.
 
 Invariants: A consumer receives only complete records with intact bodies. The queue offset and the
 physical offset are blank in the log, and are filled in here. At least one message is returned, even
@@ -48,7 +48,7 @@ SELECT_BYTES_MAX: Final = 4 * BYTES_MAX
 
 _SIZE = struct.Struct(">i")
 _unpack_location = UNIT_LOCATION.unpack_from  # (log position, size)
-# This many bytes include the store timestamp, even if the born host is an IPv6 address.
+# A prefix of this size contains the store timestamp, even if the born host is an IPv6 address.
 _TIME_HEAD_BYTES: Final = 76
 
 
@@ -119,7 +119,7 @@ class MessageReader:
         is_enough: Callable[[], bool] = lambda: False,
         nowait: bool = False,
     ) -> FetchedRecords:
-        """Read the records of these units whose properties match, up to the limits.
+        """Read the records for these units and return the matching ones, up to the limits.
 
         This method examines at most `SELECT_BYTES_MAX` of records and stops when `is_enough`
         returns true, but it always examines at least one record. A corrupt record is an error even
@@ -193,7 +193,7 @@ class StoredTimes:
         return await self._stored_ms(UNIT_LOCATION.unpack(unit)[0])
 
     async def search(self, topic: str, queue_id: int, time_ms: int, boundary: Boundary) -> int:
-        """Find the offset for a point in time.
+        """Find the offset that corresponds to a timestamp.
 
         When the search needs a record that is not in the page cache, it reads that record in a
         worker thread and then restarts. This happens at most about twenty times.
@@ -213,7 +213,7 @@ class StoredTimes:
         boundary: Boundary,
         known_times: dict[int, int],
     ) -> int:
-        """Search like `search`, but without waiting. Cache the store times in `known_times`.
+        """Like `search`, but never waits. Store times are cached in `known_times`.
 
         **Raises** `RecordNotCached` if a record is not in the page cache. The caller must add its
         time to `known_times` before trying again.
@@ -344,7 +344,7 @@ def _runs(units: bytes, selected: Sequence[int], messages_max: int, bytes_max: i
 
 
 def _all_runs(units: bytes) -> Iterator[Run]:
-    """Group all units into reads, one batch at a time, since the first often fills a response."""
+    """Group all units into reads lazily, because the first batch often fills a response."""
     count = len(units) // UNIT.size
     remaining_bytes = SELECT_BYTES_MAX
     for first in range(0, count, SELECT_UNITS):

@@ -4,10 +4,10 @@
     <directory>/.dropped/<20-digit number>/<topic>/...           deleted since the last checkpoint
 
 Invariants: The unit for offset n is at byte 20 * n, so writing it twice is harmless. This module
-syncs nothing. `checkpoints` syncs the files that a restart needs, and everything else is rebuilt
-from the log. The number of open files is bounded. All calls block, but writes go only to the page
-cache. All methods except `create` must be called from the same thread. Errors are fatal, because a
-broken or full disk also affects the log.
+never syncs files. `checkpoints` syncs the files that a restart needs, and everything else is
+rebuilt from the log. The number of open files is bounded. All calls block, but writes go only to
+the page cache. All methods except `create` must be called from the same thread. Errors are fatal,
+because a broken or full disk also affects the log.
 
 See also: `consume_queues` holds the units that are still in memory.
 """
@@ -75,7 +75,7 @@ class QueueFiles:
         remove(self.directory)
 
     def create(self, keys: Iterable[Key]) -> None:
-        """Create empty files before their first write, because creation may wait for the disk.
+        """Create empty files ahead of their first write, because creation may block on the disk.
 
         Any thread may call this. Errors are ignored, because `write` creates missing files and
         reports failures. If the topic has been deleted in the meantime, its files stay empty and
@@ -157,7 +157,7 @@ class QueueFiles:
             raise FailStop(f"cannot create a directory in {self.directory}: {error}") from error
 
     def next_aside(self, topic: str) -> Path:
-        """Return the path to which the next call of `set_aside` would move a topic."""
+        """Return the destination that the next call to `set_aside` would use for a topic."""
         return (
             self.directory / ASIDE_DIRECTORY / f"{self._aside_number:020d}" / directory_name(topic)
         )

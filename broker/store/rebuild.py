@@ -1,4 +1,4 @@
-"""Rebuilds the consume queues from a snapshot and a log that has been trimmed.
+"""Rebuilds the consume queues from a snapshot and a trimmed log.
 
 The snapshot contains the next offset of each queue, and the log contains the last messages of each
 queue. Offsets are consecutive, so the offset of the first remaining message is the next offset
@@ -6,11 +6,11 @@ minus the number of remaining messages. The first pass counts the messages, and 
 indexes them. If a topic was deleted, only the messages after its last deletion are included.
 
 The log is replayed on a temporary state machine, which determines the messages that each entry
-stored. The temporary state machine lacks two pieces of information. First, it cannot know whether a
-command that stores messages conditionally was declined, so this information is taken from the
-snapshot (see `state.declined_puts`). Second, the topic settings at the start of the log are
-unknown, so every queue of every topic is assumed to exist. This is safe because a leader checks
-that a queue exists before it proposes messages for it.
+stored. Two things cannot be derived from the remaining log. First, it does not show which
+conditional puts were declined, so these are taken from the snapshot (see `state.declined_puts`).
+Second, the topic settings at the start of the log are unknown, so every queue of every topic is
+assumed to exist. This is safe because a leader checks that a queue exists before it proposes
+messages for it.
 """
 
 from collections import Counter
@@ -72,7 +72,7 @@ def rebuild_queues(
 def _count(
     state: ReplicatedState, commands: Iterable[Committed]
 ) -> tuple[Counter[Queue], Counter[str]]:
-    """Count each queue's messages since its topic was last deleted, and each topic's deletions."""
+    """Count messages per queue and deletions per topic, excluding messages that were deleted."""
     counts: Counter[Queue] = Counter()
     deletions: Counter[str] = Counter()
     for effect in _replay(state, commands):
@@ -89,7 +89,7 @@ def _count(
 def _replay(
     state: ReplicatedState, commands: Iterable[Committed]
 ) -> Iterator[IndexMessages | DropQueues]:
-    """Replay the commands and yield their effects on the queues. The offsets are meaningless."""
+    """Replay the commands and yield their queue effects. Their offsets are not valid."""
     machine = ReplicatedState()
     all_queues = [
         evolve(config, read_queues=QUEUES_MAX, write_queues=QUEUES_MAX, attributes=())

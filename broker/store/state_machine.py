@@ -83,7 +83,7 @@ class BrokerStateMachine:
         return self.apply(committed)
 
     def _ensure_started(self) -> None:
-        """Remove the index of an earlier run, unless it was already restored or removed.
+        """Remove the index left by a previous run, unless it was already restored or removed.
 
         This must not happen before the ledger has locked the directory, because another broker may
         still be using the index.

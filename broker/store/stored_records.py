@@ -25,7 +25,7 @@ LOG_POSITION_MAX: Final = 2**63 - 1
 
 
 class SearchedEntry(Protocol):
-    """The part of a log entry's interface that a search uses."""
+    """The parts of a log entry that a search needs."""
 
     @property
     def index(self) -> int: ...
