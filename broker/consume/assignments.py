@@ -2,10 +2,10 @@
 
 The request mode determines whether a consumer group pulls or pops a topic.
 
-Any member can compute an assignment, using its own table of connected clients and the replicated
-request modes. It gets the queues of other broker groups from the name servers. If the member does
-not know the client yet, or no name server responds, the response is empty and the client keeps its
-current queues.
+Any member can compute an assignment from the replicated request modes and its own table of
+connected clients. It gets the queues of other broker groups from the name servers. If the member
+does not know the client yet, or no name server responds, the response is empty and the client keeps
+its current queues.
 
 In pull mode the broker computes the same assignment as a consumer would, so a consumer group can
 mix broker-side and client-side assignment.
@@ -138,8 +138,8 @@ def assign_pop_queues(
     """Return the queues that a consumer should pop.
 
     A consumer pops its own queues and those of the next `share_count` consumers, so that a slow
-    consumer does not delay the messages in its queues. If that includes every consumer in the
-    group, the consumer pops from all queues.
+    consumer does not delay the messages in its queues. If `share_count` covers the whole group,
+    every consumer pops from all queues.
     """
     if share_count <= 0 or share_count >= len(consumers) - 1:
         return [Queue(queue.topic, queue.broker, ANY_QUEUE) for queue in queues]

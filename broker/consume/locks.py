@@ -1,6 +1,6 @@
 """Queue locks, which make ordered consumption possible.
 
-A lock ensures that only one consumer in a consumer group consumes a queue at a time. Locks are part
+A lock ensures that only one consumer in a group reads from a queue at a time. Locks are part
 of the replicated state, so a leader change neither unlocks a queue that is in use nor leaves a
 released queue locked. A lock is granted once it is durable on a quorum.
 
@@ -45,8 +45,8 @@ class LockHandler:
         lock_request = self._parse_request(context)
         group = lock_request.consumer_group
         if group not in broker.state.groups:
-            # An unknown consumer group is accepted, because its first pull will create it. Apache's
-            # proxy sends no heartbeat before this request.
+            # An unknown consumer group is accepted, because the first pull will create the group.
+            # Apache's proxy sends no heartbeat before this request.
             error = names.group_name_error(group)
             if error is not None:
                 raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)

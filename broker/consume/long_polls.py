@@ -1,10 +1,9 @@
 """Long polling, which suspends a pull until a message arrives for it.
 
-A pull that finds no new message is suspended (`HeldPull`). It is resumed when a message arrives
-that may match its filter, when its topic or this member's role changes, when its consumer leaves,
-or when the client's timeout expires. In every case the pull runs once more and is not allowed to
-wait again, so the response is always decided by the same code. When a connection closes, its pulls
-are dropped.
+A pull that finds no new message is suspended (`HeldPull`). It is resumed when a potentially
+matching message arrives or the client's timeout expires. It is also resumed if its topic changes,
+its consumer leaves, or this member's role changes. In every case the pull is rerun without waiting,
+so one code path builds every response. When a connection closes, its pulls are dropped.
 
 Pops use a separate `LongPolls` instance. A pop can wait for any queue of a topic (`ANY_QUEUE`). It
 can also wait on several (topic, queue id) keys at the same time, with one `HeldPull` per key. When
@@ -32,13 +31,13 @@ HELD_MAX: Final = 100_000  # enough for 2,000 clients with 50 queues each
 HOLD_MS_MAX: Final = 100_000  # Clients request 15 to 20 s. Idle connections close at 120 s.
 ANY_QUEUE: Final = -1  # the queue id of a pop that accepts messages from any queue
 RESUME_BATCH_MAX: Final = 64  # A few milliseconds of work, as each pull reads up to 256 KB.
-# The number of extra finished pulls that the deadline heap may contain before it is compacted.
+# Compact the deadline heap when finished pulls outnumber waiting ones by more than this.
 FINISHED_PULLS_MAX: Final = 1_024
 
 
 @frozen(kw_only=True)
 class LongPollStatistics:
-    """The number of suspended pulls, and the numbers woken and timed out since startup."""
+    """How many pulls are suspended, and how many have been woken or timed out since startup."""
 
     held: int
     woken: int
@@ -47,7 +46,7 @@ class LongPollStatistics:
 
 @define(eq=False, kw_only=True)
 class HeldPull:
-    """A suspended pull. Calling `resume` runs it a second time.
+    """A suspended pull. Calling `resume` reruns it.
 
     `tag_codes` is the pull's tag filter, or None if any tag matches. A pull with another kind of
     filter sets `has_match`, a callback that checks the messages that have arrived since the
@@ -78,7 +77,7 @@ class LongPolls:
     _by_queue: dict[tuple[str, int], dict[HeldPull, None]] = field(factory=dict)
     """The pulls waiting on each queue, in order of arrival. Postponed pulls are not included."""
     _queue_ids: defaultdict[str, set[int]] = field(factory=lambda: defaultdict(set))
-    """For each topic, the queues that have had a waiting pull since the topic was last updated."""
+    """The queues of each topic on which pulls have waited since the topic was last updated."""
     _by_deadline: list[tuple[int, int, HeldPull]] = field(factory=list)
     _by_owner: dict[int, dict[str, set[HeldPull]]] = field(factory=dict)
     """The pulls, keyed by connection id and then by consumer group."""
@@ -122,7 +121,7 @@ class LongPolls:
             heapq.heapify(self._by_deadline)
 
     def wake(self, topic: str, queue_id: int, tags_codes: Iterable[int]) -> None:
-        """Resume the pulls that match new messages in a queue, given the messages' tag hashes."""
+        """Resume the pulls on this queue whose filters match the new messages' tag hashes."""
         waiters = self._by_queue.pop((topic, queue_id), None)
         if waiters is None:
             return
@@ -246,7 +245,7 @@ class LongPolls:
         self._wakeups.unpark()
 
     def _end_wait(self, pull: HeldPull) -> None:
-        if not pull.ended:  # A pull that was resumed earlier may have released this one.
+        if not pull.ended:  # Resuming an earlier pull may have released this one.
             self._forget(pull)
             if pull.expired:
                 self._expired += 1

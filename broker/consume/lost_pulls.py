@@ -1,14 +1,15 @@
 """Restarts the pulls that a Go consumer lost when its previous connection broke.
 
 The Go client does not fail outstanding requests when its connection breaks. After a member dies,
-the client waits 30 s for each suspended pull to time out. However, it reconnects through the stable
-address within 5 s to commit its offsets. The protocol has no request that makes a client pull
-again, but a rebalance has that effect. This member therefore briefly sends the consumer a consumer
-list that omits its own id. The consumer releases its queues, acquires them again, and starts new
-pulls. The other consumers in the consumer group see no change.
+the client waits 30 s for each suspended pull to time out. However, the client reconnects through
+the stable address within 5 s to commit its offsets. The protocol has no request that makes a client
+pull again, but a rebalance has that effect. This member therefore triggers a rebalance by briefly
+omitting the consumer from the consumer list that it sends to that client. The consumer releases its
+queues, acquires them again, and starts new pulls. The other consumers in the consumer group see no
+change.
 
-The C++ client also loses its pulls, but this workaround must not be applied to it. If release 1.0.1
-of that client releases a queue with a lost pull, it never pulls from that queue again.
+The C++ client also loses its pulls, but this workaround must not be applied to it. In version
+1.0.1, that client never pulls from a queue again if it gives up the queue while a pull is lost.
 
 A consumer queries its offset whenever it acquires a queue. If it commits an offset without having
 queried it on the same connection, it must have acquired the queue on a previous connection.
@@ -80,7 +81,7 @@ class LostPulls(SupervisedTask):
                 self._nursery = None
 
     def member_left(self, *, planned: bool) -> None:
-        """Record that another member has stopped or failed, so its consumers will connect here."""
+        """Record that another member has stopped or failed. Its consumers will reconnect here."""
         self._suppressed_until = trio.current_time() + PLANNED_SHUTDOWN_GRACE_S if planned else -inf
 
     def offset_queried(self, context: RequestContext, group: str, topic: str) -> None:
@@ -104,8 +105,7 @@ class LostPulls(SupervisedTask):
             self._nursery.start_soon(_restart, context.connection, group, consumer)
 
     def is_left_out(self, connection: Connection, group: str) -> bool:
-        """Check whether this connection currently gets `PLACEHOLDER_CONSUMER_ID` as its consumer
-        list.
+        """Check whether this connection should be sent the placeholder consumer list.
         """
         consumer: _Consumer | None = connection.attributes.get(_CONSUMERS_KEY, {}).get(group)
         return consumer is not None and consumer.is_left_out

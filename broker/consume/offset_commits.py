@@ -51,10 +51,10 @@ class OffsetCommits:
         offset: int,
         on_committed: CommitCallback | None = None,
     ) -> None:
-        """Commit the offset from which the consumer group will continue.
+        """Commit the offset at which the consumer group should resume.
 
         If `on_committed` is given, the commit is proposed at the end of this event-loop iteration,
-        and `on_committed` is called once it is durable on a quorum and applied.
+        and the callback runs once the commit is durable on a quorum and has been applied.
         """
         if not self.gathered:
             self._since_ms = self._monotonic_ms()
@@ -83,7 +83,7 @@ class OffsetCommits:
         return bool(self.gathered) or self._pipeline.in_flight > 0
 
     def propose_if_due(self) -> None:
-        """Propose the batch if a client is waiting for it or it has reached its maximum age.
+        """Propose the batch if it has reached its maximum age or if a client is waiting.
 
         This is called at the end of each event-loop iteration.
         """
@@ -95,8 +95,8 @@ class OffsetCommits:
     def propose(self, on_committed: CommitCallback | None = None) -> None:
         """Propose the current batch, even if it is empty.
 
-        `on_committed` is called once every earlier commit has either been applied or can no longer
-        be applied.
+        `on_committed` is called once every earlier commit has been applied or has definitely
+        failed.
         """
         if on_committed is not None:
             self._waiting.append(on_committed)

@@ -2,7 +2,7 @@
 
 Only the leader handles offset commits. It also handles queries for a committed offset (code 14) and
 for the end of a queue (code 30), because a stale response would rewind the consumer. Any member
-handles the other queries, using the state that it has applied.
+can answer the other queries from its local state.
 
 Source: docs/development/protocol/consuming.md; ConsumerManageProcessor.java.
 """
@@ -94,9 +94,9 @@ class OffsetHandler:
             and broker.queues.min_offset(topic, queue_id) == first
             and request.set_zero_if_not_found is not False
         ):
-            # A new consumer group starts at the first offset if the queue has never been trimmed,
-            # even if the queue is still empty. After a "not found" response the client would query
-            # the end of the queue, and would miss any messages sent between the two requests.
+            # If the queue has never been trimmed, a new consumer group starts at the first offset.
+            # This includes empty queues. After a "not found" response the client would query the
+            # end of the queue, and would miss any messages sent between the two requests.
             return Response(rendered=_OFFSET % first)
         raise OffsetNotFound
 
@@ -153,15 +153,15 @@ class OffsetHandler:
         """Respond once all writes that were acknowledged before this request have been applied.
 
         Pending commits are applied first. This includes one-way commits, because a departing
-        consumer sends a one-way commit and its successor queries the offset immediately. If the
-        commits are applied, this member must still be the leader, so no read barrier is needed in
-        that case.
+        consumer sends a one-way commit and its successor queries the offset immediately. Applying
+        these commits proves that this member is still the leader, so a read barrier is needed only
+        if none are pending.
         """
         deferred = context.deferred()
 
         def on_barrier(error: object) -> None:
             if error is not None:
-                # The client can safely retry, whatever the error was.
+                # The client can safely retry after any error.
                 deferred.refuse(NoLeader())
                 return
             try:

@@ -1,9 +1,8 @@
 """The pull handler, which returns messages from a queue or suspends the pull until one arrives.
 
-Any member can serve a pull. It uses the state that it has applied, so consumers only see committed
-messages. A pull runs when it arrives. If it has to wait, it runs once more when a message arrives,
-when another event wakes it, or when it times out. Records in the page cache are read immediately,
-and other records are read in a worker thread.
+Any member can serve a pull from its local state, which contains only committed messages. A pull
+that has to wait is rerun once, when it times out or is woken by a new message or another event.
+Records in the page cache are read immediately, and other records are read in a worker thread.
 
 Filtering by tag needs only the index. For an SQL92 expression, each pull reads and evaluates a
 limited range of records, and `nextBeginOffset` points past the records that did not match. A
@@ -80,7 +79,7 @@ from dledger_py.remoting.wire.message import decode_records
 
 SCANNED_MAX: Final = 800  # Index entries per pull. This bounds the cost of filtering.
 NON_PYTHON_MESSAGES_MAX: Final = 32
-"""The maximum number of messages per pull for non-Python clients, however many they request.
+"""The maximum number of messages per pull for non-Python clients, regardless of the request.
 RocketMQ's brokers never return more, and clients size their buffers and flow control accordingly.
 """
 
@@ -112,8 +111,8 @@ class _Pull:
     pull.
 
     `hold_connection` is the connection on which the pull may be suspended, or None if it must not
-    wait. `offset` is the offset to read from. It is the requested offset, or a later one if
-    messages were filtered out while the pull was suspended. `access_context` is the request's
+    wait. `offset` is the offset to read from. It starts as the requested offset, and advances past
+    messages that are filtered out while the pull is suspended. `access_context` is the request's
     context if permissions must be checked for each message.
     """
 
@@ -176,7 +175,7 @@ class PullHandler:
         )
 
     def _rerun(self, held_pull: _Pull, offset: int, connection: Connection) -> None:
-        """Run a suspended pull once more, without allowing it to wait again.
+        """Rerun a suspended pull without waiting.
 
         Messages that were filtered out during the wait are skipped, unless the filter has changed.
         """
@@ -221,7 +220,7 @@ class PullHandler:
     ) -> DeferredResponse[Any]:
         """Handle a pull on a queue that has a pending offset reset.
 
-        The offset that the pull commits is ignored, because the reset invalidated it. A read
+        Any offset commit in the pull is ignored, because the reset invalidated it. A read
         barrier is needed first, because a deposed leader may not know that the reset has completed.
         """
         pull = self._start(request, message_filter, context)
@@ -231,7 +230,7 @@ class PullHandler:
         return pull.deferred
 
     def _run_reset(self, pull: _Pull, connection: Connection, outcome: object) -> None:
-        """Send the consumer the offset to continue from, or complete the reset.
+        """Notify the consumer of its new offset, or complete the reset.
 
         The reset is complete when the consumer pulls from the new offset, or when it pulls from any
         offset after being notified. (RocketMQ notifies the consumer once and does not check that
@@ -457,7 +456,7 @@ class PullHandler:
     def scan(
         self, request: PullMessage, message_filter: SqlFilter, offset: int
     ) -> tuple[bool, int]:
-        """Evaluate a suspended pull's filter on the messages from `offset` on.
+        """Evaluate a suspended pull's filter against messages, starting at `offset`.
 
         Return whether the pull should be resumed, and the offset at which the next scan should
         start. If the scan is inconclusive, the pull is resumed and evaluates the filter again.
@@ -528,7 +527,8 @@ class PullHandler:
             # Java consumers increase the subscription version at each rebalance, and sometimes do
             # not announce it until the next heartbeat, 20 s later. RocketMQ rejects their pulls
             # until then. Clients also filter by tag themselves, so it is safe to send them all
-            # messages. Only the broker evaluates SQL92 expressions, so those must be up to date.
+            # messages. Only the broker evaluates SQL92 expressions, so SQL92 subscriptions must be
+            # up to date.
             if not is_by_tag(subscription.expression_type):
                 raise SubscriptionOutdated(request.consumer_group, request.topic)
             return None
@@ -540,7 +540,7 @@ class PullHandler:
 
 @define(eq=False)
 class _FilteredScan:
-    """Tracks how far a suspended pull has evaluated its expression on new messages."""
+    """Tracks which new messages have been checked against a suspended pull's filter."""
 
     handler: PullHandler
     request: PullMessage

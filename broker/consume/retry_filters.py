@@ -1,9 +1,9 @@
-"""Filters that separate the retries of different consumer groups that share a retry topic.
+"""Filters that separate each consumer group's messages in a shared retry topic.
 
 Below feature level 3, `%RETRY%a_b_c` contains the pop retries of consumer group `a` for topic
 `b_c`, the pop retries of group `a_b` for topic `c`, and the pull retries of group `a_b_c`. Each
-group has its own offset in that topic, and skips the records whose properties show that they belong
-to another group.
+group has its own offset in that topic, and uses the record properties to skip other groups'
+retries.
 
 Invariant: A record is delivered if its properties do not identify its owner, so no retry is lost.
 
@@ -45,7 +45,7 @@ def _is_pop_retry_of(stored_in: str, group: str, properties: Mapping[str, str]) 
 def _was_sent_back(stored_in: str, properties: Mapping[str, str]) -> bool:
     """Check whether the record is a pull retry.
 
-    Only pull retries are first stored as delayed messages, so only their `REAL_TOPIC` property
+    Unlike other records, a pull retry starts out as a delayed message, so its `REAL_TOPIC` property
     names the retry topic.
     """
     return properties.get(props.REAL_TOPIC) == stored_in

@@ -29,7 +29,7 @@ MULTIPLIER_MAX: Final = 1000
 FIRST_DELAY_INDEX: Final = 2
 """The index of the delay for the first retry. Delay levels 1 and 2 are not used for retries."""
 
-EXPONENT_MAX: Final = 32  # As in RocketMQ. Every policy has reached its maximum delay by then.
+EXPONENT_MAX: Final = 32  # As in RocketMQ. Every policy reaches its maximum by this exponent.
 
 DEFAULT_INITIAL_DELAY_MS: Final = 5_000
 DEFAULT_MULTIPLIER: Final = 2

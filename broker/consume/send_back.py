@@ -1,9 +1,9 @@
-"""The send-back handler, which stores a copy of a message that a push consumer failed to process.
+"""The send-back handler, which stores copies of messages that push consumers failed to process.
 
-The message is read from the log and copied to the consumer group's retry topic. Its delay grows
-with each retry, following either the delay levels or the group's retry policy. If the message has
-been retried too often, or the consumer has given up on it, it is copied to the group's dead-letter
-topic instead.
+The message is read from the log and copied to the consumer group's retry topic. The delay grows
+with each retry, according to either the delay levels or the group's retry policy. If the message
+has been retried too many times or the consumer has given up, the copy goes to the group's
+dead-letter topic instead.
 
 The broker responds once the copy is in the log, and only then does the consumer commit an offset
 past the message. The consumer group therefore receives either the original or the copy, even if the
@@ -90,7 +90,7 @@ class SendBackHandler:
         group = broker.state.groups.get(request.group)
         if group is None:
             raise GroupNotFound(request.group, names.group_name_error(request.group) or "")
-        # A proxy sends these values to dead-letter a message, which it then acknowledges.
+        # A proxy uses these values to dead-letter a message before acknowledging it.
         is_forwarded = request.delay_level < 0 and request.max_reconsume_times == 0
         if group.retry_queues == 0 and not is_forwarded:
             return Response()  # The consumer group has disabled retries.
@@ -146,7 +146,7 @@ class SendBackHandler:
         broker.put_batch.add((message,), on_stored, deferred.refuse)
 
     def _marked_if_popped(self, record: Record, group: GroupConfig) -> Record:
-        """Set `FIRST_POP_TIME` on a dead letter if the consumer group pops its messages.
+        """Set `FIRST_POP_TIME` on a dead letter if the consumer group uses pop mode.
 
         `resent_dead_letters` uses this property to distinguish popped from pulled messages.
         """

@@ -21,8 +21,8 @@ from dledger_py.remoting.commands.routing import GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 
 ROUTE_CACHE_TTL_MS: Final = 5_000
-"""How long a name server's response is cached. Each consumer requests its assignment for each topic
-every 20 s, so without a cache many consumers would put a heavy load on the name servers.
+"""How long a name server's response is cached. Consumers request an assignment for each topic every
+20 s. Without a cache, a large number of consumers would put a heavy load on the name servers.
 """
 
 CACHED_TOPICS_MAX: Final = 10_000
