@@ -3,10 +3,10 @@
 Acknowledgements are batched into log entries, and the broker responds once the entry is applied.
 
 A receipt handle becomes outdated when its message is acknowledged, redelivered or given a new
-invisible time. Acknowledging with an outdated handle succeeds, as in RocketMQ, because the consumer
-could not do anything about an error. Changing the invisible time with an outdated handle fails. A
-`RENEWABLE` handle stays valid when the invisible time changes, even if the change is applied while
-a request with that handle is in flight.
+invisible time. As in RocketMQ, an acknowledgement with an outdated handle succeeds, because the
+consumer would have no way to act on an error. Changing the invisible time with an outdated handle
+fails. A `RENEWABLE` handle stays valid when the invisible time changes, even if the change is
+applied while a request with that handle is in flight.
 
 Source: docs/development/protocol/transactions-delays-pop.md; AckMessageProcessor.java,
 ChangeInvisibleTimeProcessor.java.
@@ -54,9 +54,9 @@ from dledger_py.remoting.wire.schema import Malformed
 BATCH_MAX: Final = 16_384
 """The maximum number of messages in a batch acknowledgement.
 
-Proxies acknowledge a few hundred at a time. The whole batch goes into one log entry. In the worst
-case, when every message has a different group and topic with names of the maximum length, that
-entry has about 7 MB.
+Proxies acknowledge a few hundred at a time. The whole batch goes into one log entry. That entry can
+reach about 7 MB if every message has a different group and topic, and all names have the maximum
+length.
 """
 
 RequestT = TypeVar("RequestT", AckMessage, ChangeInvisibleTime)
@@ -192,9 +192,9 @@ class AckHandler:
     def _resolve(self, request: RequestT) -> tuple[RequestT, Handle]:
         """Decode the request's handle, and determine the topic in which the message is stored.
 
-        Return a copy of the request with that topic, and the handle. The topics can differ because
-        Java clients before 5.2 do not support `Origin.RETRY_V2`, and send the topic that they
-        popped.
+        Return a copy of the request that names this topic, together with the handle. The original
+        request may name a different topic, because Java clients before 5.2 do not support
+        `Origin.RETRY_V2` and send the topic that they subscribed to.
 
         **Raises** `Refused` if the request does not identify a message, or `Malformed` if the
         handle cannot be decoded.

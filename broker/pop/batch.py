@@ -24,7 +24,7 @@ from dledger_py.broker.state.commands.pops import (
 from dledger_py.broker.state.replies import Completed, Popped, Reason
 
 POPS_MAX: Final = 256  # Per entry. Applying this many blocks the event loop for 1 to 2 ms.
-# The maximum number of claims per entry. A full entry has about 0.3 MB, and at most 1.2 MB.
+# The maximum number of claims per entry. A full entry is typically 0.3 MB, and at most 1.2 MB.
 CLAIMS_MAX: Final = 4_096
 ACKS_MAX: Final = 1_024  # acknowledgements and invisible time changes per entry
 
@@ -85,7 +85,7 @@ class PopBatch:
     def change(
         self, change: HandleChange, on_changed: ChangeCallback, on_error: ErrorCallback
     ) -> None:
-        """Add a change of a message's invisible time to the batch."""
+        """Add an invisible time change to the batch."""
         self._changes.append((change, on_changed, on_error))
         self.is_due = True
         self._propose_acks_if_many()
@@ -93,7 +93,7 @@ class PopBatch:
     def suspend(
         self, change: HandleChange, on_changed: ChangeCallback, on_error: ErrorCallback
     ) -> None:
-        """Add a change like `change`, but do not count the delivery as an attempt.
+        """Like `change`, but the delivery does not count as an attempt.
 
         This requires feature level 3.
         """

@@ -1,8 +1,8 @@
 """Expires pops whose invisible time was computed with a clock that was ahead.
 
-When the group time steps back, such a pop would keep its messages hidden for an extra period equal
-to the step. It would also block its queue if the queue is consumed in order. To prevent this, the
-pop's invisible time restarts when the clock is corrected.
+If the group's clock is then set back, such a pop would hide its messages for that much longer. It
+would also block its queue if the queue is consumed in order. To prevent this, the pop's invisible
+time restarts when the clock is corrected.
 """
 
 from collections.abc import Iterable

@@ -1,7 +1,7 @@
-"""Suspends pops until a message may be available in the topic or in the consumer group's retries.
+"""Suspends pops until a message may be available in the topic or the group's retry topic.
 
-Each pop waits on two keys (see `consume.long_polls`), one for its topic and one for its retries. It
-is removed from both when either one wakes it. A new message wakes only the pops that actually
+Each pop waits on two keys (see `consume.long_polls`), one for its topic and one for its retries.
+When either key wakes the pop, both waits end. A new message wakes only the pops that actually
 receive something: the first pop claims the message, and the next one finds nothing and keeps
 waiting.
 
@@ -24,8 +24,8 @@ _CLOSE_CALLBACK_KEY: Final = "held pops watch"
 _DEPARTURES_KEY: Final = "departures from groups"
 """The key of a connection attribute that records which consumer groups the client has left.
 
-For each group, the attribute stores the value of `HeldPops.departures` at that time, and the topics
-that the client still subscribes to.
+For each group, the attribute stores the value of `HeldPops.departures` when the client left, and
+the topics that the client still subscribes to.
 """
 
 
@@ -70,7 +70,7 @@ class HeldPops:
         self.polls.resume_for_group(connection.id, group, kept_topics)
 
     def has_left(self, connection: Connection, request: PopMessage, since: int) -> bool:
-        """Check whether the pop's consumer has left since `departures` had the value `since`."""
+        """Check whether the consumer has left. `since` is an earlier value of `departures`."""
         if since == self.departures:
             return False
         departure = connection.attributes.get(_DEPARTURES_KEY, {}).get(request.consumer_group)
@@ -125,7 +125,7 @@ class HeldPops:
         self.ending = False
 
     def arrived(self, topic: str, queue_id: int) -> None:
-        """Wake the pops that are waiting on a queue that has received messages.
+        """Wake the pops waiting on this queue, which has received new messages.
 
         This has no effect unless `busy` is true.
         """
@@ -142,7 +142,7 @@ class HeldPops:
 
 
 def _retry_wait_key(group: str, topic: str) -> str:
-    """Return the key on which a pop waits for retries and for ordered queues to be unblocked.
+    """Return the key that wakes a pop when a retry arrives or an ordered queue is unblocked.
 
     The key covers both the current and the legacy name of the retry topic. Another consumer group
     may have the same key. This is harmless, and only causes an unnecessary search.

@@ -2,8 +2,9 @@
 
 The consumer chooses the time by setting `invisibleTime` in each pop request. Our client requests 1
 to 300 s, with a default of 60 s (see `dledger_py.client.client`). The broker accepts 1 ms to 12
-hours, and also accepts 0 when the time is changed. The deadline is the leader's timestamp for the
-pop plus the invisible time, and it is part of the replicated state (see `state.pops`).
+hours, and also accepts 0 in a request to change the invisible time. The invisible time is added to
+the leader's timestamp for the pop. The resulting deadline is part of the replicated state (see
+`state.pops`).
 
 The invisible time ends early if the consumer acknowledges the message, sets a new time for it
 (`AckHandler.change`), or leaves the consumer group (see `owners`). If the time expires before the

@@ -1,4 +1,4 @@
-"""Tracks the owner of each popped message, so that it can be released when its consumer leaves.
+"""Tracks which consumer popped each message, and releases the message if that consumer leaves.
 
 - If the consumer unregisters, its messages are released immediately, because a consumer finishes or
   abandons its work before it unregisters.
@@ -38,7 +38,7 @@ from dledger_py.broker.state.pops import Handle, PopKey
 from dledger_py.remoting.router import Connection
 
 POPS_PER_ENTRY_MAX: Final = 1_000
-"""The maximum number of pops per log entry. A full entry has at most about 200 KB."""
+"""The maximum number of pops per log entry. A full entry is at most about 200 KB."""
 
 PRUNE_THRESHOLD: Final = 64  # Finished pops are pruned once a consumer has this many.
 
@@ -75,7 +75,7 @@ class PopOwners:
 
     def record_pops(self, connection: Connection, group: str, pops: Iterable[OwnedPop]) -> None:
         """Record that a connection has popped messages."""
-        if CLOSE_CALLBACK_KEY not in connection.attributes:  # No client sends heartbeats on it.
+        if CLOSE_CALLBACK_KEY not in connection.attributes:  # It carries no heartbeats.
             return
         owned = self._owned.setdefault((connection.id, group), _OwnedPops(PRUNE_THRESHOLD))
         owned.pops += pops
@@ -90,7 +90,7 @@ class PopOwners:
             self.release(owned.pops)
 
     def closed(self, connection: Connection) -> None:
-        """Schedule the release of the messages of a connection that has closed.
+        """Schedule a closed connection's messages for release.
 
         This must be called before the connection's clients are removed from the client table.
         """

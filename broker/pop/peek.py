@@ -1,8 +1,8 @@
 """Handlers for read-only queries about pops.
 
-They report whether a pop would find messages, which messages it would get, and how many pops are
-waiting. Any member can respond, using the state that it has applied. No messages are claimed, and
-filters are ignored.
+These queries report whether a pop would find messages, which messages it would get, and how many
+pops are waiting. Any member can answer them from its local state. No messages are
+claimed, and filters are ignored.
 
 Source: docs/development/protocol/transactions-delays-pop.md; NotificationProcessor.java,
 PeekMessageProcessor.java, PollingInfoProcessor.java.
@@ -80,7 +80,7 @@ class PeekHandler:
 
     @handles(PollingInfo)
     def polling(self, request: PollingInfo, context: RequestContext) -> Response[PollingInfoReply]:
-        """Return the number of pops that are suspended on this member only."""
+        """Return the number of suspended pops. Pops on other members are not counted."""
         polls = self.broker.held_pops.polls
         count = polls.count(request.consumer_group, request.topic, request.queue_id)
         return Response(PollingInfoReply(polling_num=count))

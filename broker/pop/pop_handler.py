@@ -1,9 +1,9 @@
 """The pop handler, which leases messages from any queue of a topic to one consumer in a group.
 
 The lease lasts for the invisible time that the consumer requests (see `invisible_time`). Only the
-leader hands out messages. It selects them (see `selection`) and responds once the log records that
-they are claimed, so no later leader can give them to another consumer. If the response is lost, the
-messages are redelivered when their invisible time expires.
+leader hands out messages. It selects them (see `selection`) and responds once the claim is
+committed to the log, so no later leader can give them to another consumer. If the response is lost,
+the messages are redelivered when their invisible time expires.
 
 A pop that finds no messages is suspended until a message arrives or the client's timeout expires.
 Followers also suspend pops, and forward a pop to the leader when a message appears to be available.
@@ -54,9 +54,8 @@ LOST_RACES_MAX: Final = 16
 CLAIMS_MAX: Final = 1_024
 """The maximum number of queues in one proposed pop.
 
-A pop covers this many queues only if it merely advances the offset in most of them, because
-messages were trimmed or did not match the filter. A topic can have 65,536 queues, which is too many
-for one log entry.
+A pop reaches this limit only when it skips trimmed or non-matching messages in many queues. A topic
+can have 65,536 queues, which is too many for one log entry.
 """
 
 SEARCH_MS_MAX: Final = 10
@@ -67,7 +66,7 @@ thousands of queues, or with hundreds of queues and a filter that rarely matches
 EMPTY_SEARCHES_MAX: Final = 10_000
 """The maximum size of `PopHandler._empty_searches`.
 
-When that cache is full, it is cleared, and the suspended pops search once more.
+A full cache is cleared, which makes each suspended pop repeat its search.
 """
 
 
@@ -257,8 +256,8 @@ class PopHandler:
     def _try_claim(self, pop: _Pop) -> _EmptyResult | None:
         """Search for messages and claim them.
 
-        Return None if the pop needs no further action from the caller, because it will either get a
-        response or continue on its own.
+        Return None if the caller has nothing more to do, because a response or a further search has
+        already been arranged.
         """
         search = pop.search or _Search(
             self.pop_queues.queries(pop.request, pop.message_filter), self._messages_total()
@@ -287,8 +286,8 @@ class PopHandler:
                 parts.append(part)
                 messages_left -= len(part.chosen)
                 bytes_left -= part.size
-                # Return previously failed messages on their own. If they fail again, the consumer
-                # stops and would not process the messages from other queues.
+                # Return previously failed messages in a separate response. If they failed again,
+                # the consumer would stop before reaching the messages from other queues.
                 is_alone = part.follows_failure or (pop.request.one_queue and part.chosen)
                 if is_alone or messages_left <= 0 or bytes_left <= 0 or len(parts) >= CLAIMS_MAX:
                     break
@@ -405,7 +404,7 @@ class PopHandler:
             )
 
     def _skip_unmatched(self, pop: _Pop) -> None:
-        """Propose to advance the consumer group past messages that did not match the filter."""
+        """Propose a skip past the messages that did not match the filter."""
         skips = map(
             self.pop_queues.selection.skipped,
             self.pop_queues.queries(pop.request, pop.message_filter),
@@ -417,7 +416,7 @@ class PopHandler:
     # --- reading ---------------------------------------------------------------------------------
 
     def _read_then_search(self, pop: _Pop, query: QueueQuery) -> None:
-        """Read the records that the filter needs from disk, and then search again."""
+        """Fetch uncached records from disk for the filter, and then search again."""
         self.broker.cold_reads.submit(
             self.pop_queues.selection.reader_for(query),
             lambda _read: self._search_again(pop),

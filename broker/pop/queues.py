@@ -1,4 +1,4 @@
-"""Validates pop requests and lists the queues that they search."""
+"""Validates pop requests and determines which queues to search."""
 
 import math
 import random
@@ -42,8 +42,8 @@ MESSAGES_MAX: Final = 32
 
 
 COUNTED_QUEUES_MAX: Final = 4_096
-"""The maximum number of queues whose remaining messages are counted for a response. Counting this
-many takes a few milliseconds, and a topic can have 65,536 queues.
+"""The maximum number of queues to examine when counting the remaining messages. Examining this many
+takes a few milliseconds, and a topic can have 65,536 queues.
 """
 
 ATTEMPT_ID_MAX: Final = 256
@@ -56,8 +56,8 @@ This ensures that neither topic starves the other.
 """
 
 REMEMBERED_WARNINGS_MAX: Final = 10_000
-"""The maximum number of (consumer group, topic) pairs to remember after logging a warning. Beyond
-this limit, warnings may be repeated.
+"""How many logged warnings to remember, one per (consumer group, topic) pair. Beyond this limit,
+warnings may be repeated.
 """
 
 
@@ -119,7 +119,7 @@ class PopQueues:
         group = consuming_group(self.broker.state, request.consumer_group)
         retry_topic = names.pop_retry_topic_name(request.consumer_group, request.topic)
         if not names.is_retry_topic(request.topic) and len(retry_topic) > DERIVED_TOPIC_LENGTH_MAX:
-            # Only a dead-letter topic can have a name that is long enough to cause this.
+            # Only dead-letter topics have names long enough to exceed the limit.
             raise InvalidParameter(
                 "cannot pop this topic because the name of its retry topic would be too long: "
                 f"{retry_topic!r:.60}…"
@@ -208,7 +208,7 @@ class PopQueues:
     def _unconsumed_queue_ids(self, group: str, topic: str) -> Iterator[int]:
         """Yield the ids of the queues with unconsumed messages, starting at a random queue.
 
-        Messages in flight count as unconsumed, because the group's offset stays at the first of
+        Messages in flight count as unconsumed, because the group's offset does not advance past
         them.
         """
         broker = self.broker

@@ -1,7 +1,7 @@
 """Redelivers popped messages that were not acknowledged within their invisible time.
 
 The leader reads these messages and proposes to move them to the retry topic,
-`%RETRY%<group>+<topic>`. Messages that have been retried too often go to the consumer group's
+`%RETRY%<group>+<topic>`. Messages that have been retried too many times go to the consumer group's
 dead-letter topic instead. Messages from one queue that are due at the same time share a log entry,
 and each queue has at most one entry in flight.
 
@@ -11,7 +11,7 @@ Invariants:
   entry, and the task proposes the remaining messages again.
 
 See also: `state.pops` explains why a message is never both acknowledged and redelivered.
-`retention` calls `first_needed_position` so that it does not trim messages that are in flight.
+`retention` calls `first_needed_position` to avoid trimming messages that are in flight.
 
 Source: PopReviveService.java.
 """
@@ -58,11 +58,11 @@ MESSAGES_MAX: Final = 256
 
 BYTES_MAX: Final = 256 * 1024
 """The maximum size of the messages in one log entry. A single pop never exceeds this size unless it
-consists of one larger message.
+consists of one oversized message.
 """
 
 PAUSE_MS: Final = 100
-"""How long to wait before checking a queue again after its entry was declined."""
+"""How long to wait before rechecking a queue whose redelivery was declined."""
 
 LONG_PAUSE_MS: Final = 5_000
 """How long to wait before retrying after a problem that an operator must fix.
@@ -255,7 +255,8 @@ class Redelivery(Scheduler[PopKey]):
         broker.proposer.submit(encode_redelivery(due_messages, messages), complete, on_error)
 
     def _ensure_topics(self, topics: set[str], group: str, now_ms: int) -> bool:
-        """Propose any missing topics, so that they are created before the messages are stored.
+        """Propose the creation of any missing topics, so that they exist before the messages
+        arrive.
 
         Return False if a topic cannot be created or has no queues.
         """
@@ -280,8 +281,7 @@ class Redelivery(Scheduler[PopKey]):
         return True
 
     def _finish(self, key: PopKey, *, pause_ms: int = 0) -> None:
-        """Mark the queue's work as complete, and reschedule it after the queues that are already
-        due.
+        """Finish this queue's turn, and reschedule it behind the queues that are already due.
         """
         self.finish(key, not_before_ms=self.broker.now_ms() + pause_ms)
 

@@ -3,11 +3,11 @@
 Invariants:
 - Every response has all four numeric fields, because the Java clients unbox them without a null
   check.
-- For each queue, the header lists the offsets of its messages in the body, once each and in
-  ascending order.
-- A retry carries the topic that the client requested and has its handle in a property, so clients
-  do not need to know about the retry topic. Its offset and id are those of the record in the retry
-  topic.
+- The header lists the offset of every message in the body exactly once. The offsets of each queue
+  are in ascending order.
+- A retried message is labelled with the requested topic and carries its handle in a property, so
+  clients do not need to know about the retry topic. The message's offset and id still refer to the
+  record in the retry topic.
 
 Source: docs/development/protocol/transactions-delays-pop.md; PopMessageProcessor.java.
 """

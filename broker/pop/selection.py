@@ -1,18 +1,17 @@
 """Selects the messages for a pop. The state machine then decides whether the pop gets them.
 
-A consumer group's next offset advances when a pop is applied, but the following pop does not have
-to wait for that. A *cursor* predicts what the next offset will be once all proposals are applied.
-The prediction can be wrong, for example because another leader wrote to the log first or an
-operator reset the group. In that case the state machine declines the pop, the cursor is dropped,
-and the pop selects again. A lost or incorrect cursor therefore costs time, but never loses a
-message.
+A consumer group's next offset advances when a pop is applied, but the following pop can be proposed
+sooner. A *cursor* predicts what the next offset will be once all proposals are applied. The
+prediction can be wrong, for example because another leader wrote to the log first or an operator
+reset the group. In that case the state machine declines the pop, the cursor is dropped, and the
+selection is repeated. A lost or incorrect cursor therefore costs time, but never loses a message.
 
 Messages that do not match the filter are skipped. Skipping advances the consumer group's offset
-just as a pop does. However, a skip is not proposed immediately. It is proposed together with the
-next match, after a long run of skipped messages, or when a suspended pop finishes.
+just as a pop does. However, a skip is not proposed until a message matches, many messages have been
+skipped, or a suspended pop finishes.
 
-See also: `state.pops` defines which messages can be claimed. `pop_handler` does the waiting,
-reading and responding.
+See also: `state.pops` defines which messages can be claimed. `pop_handler` suspends pops, reads the
+messages and sends the response.
 """
 
 from collections.abc import Callable, Sequence
@@ -39,10 +38,10 @@ Pulls read fewer entries, because the broker does not remember how far a pull ha
 """
 
 SKIPPED_MESSAGES_MAX: Final = 2_000
-"""The number of consecutive non-matching messages after which the skip is proposed."""
+"""A skip is proposed after this many consecutive non-matching messages."""
 
 FILTERING_MS_MAX: Final = 5
-"""The maximum time per queue to spend evaluating an SQL92 expression on the event loop."""
+"""How long an SQL92 filter may run on the event loop for each queue."""
 
 RECHECK_MS: Final = 200
 """How long to wait before rechecking a queue that has proposals in flight."""
@@ -103,7 +102,7 @@ class Cursor:
     """The expected progress of a consumer group in a queue."""
 
     next_offset: int
-    """The offset from which the group will continue. It is valid while proposals are in flight."""
+    """The group's predicted next offset. It is valid only while proposals are in flight."""
     in_flight: int = 0
     scanned_to: int = 0
     """No message before this offset matches `message_filter`."""
@@ -165,7 +164,7 @@ class PopSelection:
         return self._next_offset(query.key, query.init_mode) != end
 
     def reader_for(self, query: QueueQuery) -> Callable[[], object]:
-        """Return a function that reads the records for which `select` raised `BlockingIOError`.
+        """Return a function that reads the records that `select` could not read without blocking.
 
         Run it in a worker thread before calling `select` again.
         """
@@ -211,7 +210,7 @@ class PopSelection:
             del self._cursors[part.key]
 
     def forget(self) -> None:
-        """Drop all cursors, because another member is or has been the leader."""
+        """Drop all cursors after a leader change."""
         self._cursors.clear()
 
     def _next_offset(self, key: PopKey, init_mode: int) -> int:
@@ -341,7 +340,7 @@ class PopSelection:
     def _select_released(
         self, query: QueueQuery, queue: PopQueue, limit: int, bytes_max: int
     ) -> SelectedMessages | QueueBlocked | None:
-        """Select messages from an earlier ordered pop that can be popped again."""
+        """Select previously popped ordered messages that are available again."""
         broker = self.broker
         until_ms = self._blocked_until_ms(query, queue)
         if self._is_in_flight(query.key):
