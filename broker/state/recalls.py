@@ -141,9 +141,7 @@ def row_to_primitives(row: Row) -> Primitives:
 
 
 def split_into_sections(rows: Iterable[Row]) -> Iterator[Primitives]:
-    """Convert rows to primitives, and group them into sections of about `SECTION_RECALLS_MAX`
-    recalls.
-    """
+    """Yield sections of about `SECTION_RECALLS_MAX` recalls each, without splitting any row."""
     part: list[Primitives] = []
     size = 0
     for row in rows:
