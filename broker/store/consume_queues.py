@@ -95,8 +95,8 @@ class ConsumeQueues:
     _flushes: int = field(default=0, init=False)
     _checkpoint: QueueCheckpoint | None = field(default=None, init=False)
     _trimmed: dict[tuple[str, int], int] = field(factory=dict, init=False)
-    """The new first offsets of queues that were trimmed past a file boundary. It covers the trims
-    since the last checkpoint started.
+    """The new first offsets of queues that were trimmed past a file boundary. Only trims since the
+    start of the last checkpoint are included.
     """
     _trimmed_before_checkpoint: dict[tuple[str, int], int] = field(factory=dict, init=False)
     """Like `_trimmed`, but for the queues trimmed before the current checkpoint started."""
