@@ -1,9 +1,9 @@
 """Turns each part of a filter expression into a function of the message properties.
 
 A condition evaluates to True, False or None (null), and can be compared like any other value.
-Operands are evaluated from left to right until the result is known, so an error in a later operand
-has no effect. Expressions that RocketMQ rejects are also rejected here, and the error gives the
-line and column.
+Operands are evaluated from left to right until the result is known, so errors in the remaining
+operands are never raised. Expressions that RocketMQ rejects are also rejected here, and the error
+gives the line and column.
 
 Invariants: Parts are immutable, so any thread may evaluate them. An expression is nested at most
 `DEPTH_MAX` levels deep, so evaluation cannot exhaust the stack. It has at most `PARTS_MAX` parts. A
@@ -161,7 +161,7 @@ class ExpressionBuilder:
         return _literal(children[0], None, is_condition=True)
 
     def negative(self, children: list[Any]) -> Part:
-        """Negate a number. Other operands yield null, including properties, which are strings."""
+        """Negate a number. Any other operand, including a property, yields null."""
         token, part = children
         inner = part.evaluate
         if isinstance(part.value, bool | str | None):
@@ -359,8 +359,8 @@ def _membership(part: Part, texts: Sequence[str], *, expected: bool) -> Evaluate
 def _search(part: Part, kind: str, text: str, *, expected: bool) -> Evaluate:
     """Build a CONTAINS, STARTSWITH or ENDSWITH condition.
 
-    Even with NOT, the result is false if the value is null or not a string, or if the search string
-    is empty.
+    The result is false if the value is null, the value is not a string, or the search string is
+    empty. This applies even with NOT.
     """
     inner, needle, search = part.evaluate, _unquoted(text), _STRING_OPERATORS[kind]
     if not needle:

@@ -3,7 +3,8 @@
 Invariants: Parsing takes time proportional to the length of the text, and does not recurse for
 nested parts. Keywords are case-insensitive and reserved everywhere. The entire text must be a
 single expression. In contrast, RocketMQ's parser stops at the end of the first expression and
-ignores the rest, so a mistake there silently changes which messages a consumer receives.
+ignores the rest, so a mistake in the ignored text silently changes which messages a consumer
+receives.
 
 The parser library is imported when the first expression is parsed, because importing it takes
 longer than starting a broker.

@@ -2,7 +2,7 @@
 
 Invariants: Compiling raises no exception other than `FilterError`, and `LENGTH_MAX` bounds the time
 it takes. Matching never raises. The results for recently used expressions are cached, up to a total
-of `CACHE_CHARACTERS_MAX` characters. Identical expressions therefore share a filter and an invalid
+of `CACHE_CHARACTERS_MAX` characters. Identical expressions therefore share a filter, and an invalid
 expression is not parsed repeatedly. Only one thread may compile, but any thread may match.
 
 Source: docs/development/protocol/consuming.md, SqlFilter.java and ConsumerFilterManager.java.

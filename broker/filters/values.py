@@ -36,9 +36,10 @@ class Incomparable(Exception):
     """
 
 
-# A digit must not be able to match two adjacent parts of a pattern. Otherwise, a non-numeric string
-# of up to 32,767 characters would cause excessive backtracking. Java accepts every decimal digit of
-# the Basic Multilingual Plane, whereas \d alone would also accept digits from other planes.
+# A digit must not be able to match two adjacent parts of a pattern. Otherwise, a long non-numeric
+# string (up to 32,767 characters) would cause excessive backtracking. Java accepts every decimal
+# digit of the Basic Multilingual Plane, whereas \d alone would also accept digits from other
+# planes.
 _INTEGER: Final = re.compile(r"([+-]?)(?=\d)0*(?!0)((?:(?![\U00010000-\U0010ffff])\d){0,19})")
 _DECIMAL: Final = re.compile(
     r"([+-]?(?:NaN|Infinity|(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?))[fFdD]?|"
@@ -90,7 +91,7 @@ def parse_double(text: str) -> float:
 
 
 def parse_boolean(text: str) -> bool:
-    """Parse like Java's Boolean.valueOf, for which every string except "true" is false."""
+    """Parse like Java's Boolean.valueOf, which treats every string except "true" as false."""
     return text.lower() == "true"
 
 
@@ -114,7 +115,7 @@ def _rank(number: float) -> int:
 
 
 def compare(left: Any, right: Any) -> int:
-    """Return a negative number if `left < right`, 0 if they are equal, or a positive number.
+    """Return a negative number, 0 or a positive number if `left` is smaller, equal or greater.
 
     Neither value may be null. If the types are unrelated, `left` counts as the smaller value, as in
     Java. For two strings, only equality is meaningful.
