@@ -48,7 +48,7 @@ class Durations:
     _previous: dict[int, int] = field(factory=dict)
 
     def add(self, started_ms: int, count: int = 1) -> None:
-        """Record that `count` operations that started at `began_ms` have just completed."""
+        """Record that `count` operations that started at `started_ms` have just completed."""
         now_ms = self.monotonic_ms()
         duration_ms = now_ms - started_ms
         self.longest_ms = max(self.longest_ms, duration_ms)
@@ -81,7 +81,7 @@ class Durations:
         return 0
 
     def _recent_counts(self) -> dict[int, int]:
-        """Return the counts of the last full minute, or of the current minute if that was empty."""
+        """Return the counts for the last full minute or, if there are none, the current minute."""
         self._rotate(self.monotonic_ms())
         return self._previous or self._current
 

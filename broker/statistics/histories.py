@@ -2,7 +2,7 @@
 
 The counts are stored in slots of ten seconds, ten minutes and one hour. A slot exists only if it
 had traffic, and a topic or group is removed after a day without traffic. The counts cover only this
-member, start when the process starts, and lag by up to one slot.
+member's traffic since startup, and lag by up to one slot.
 """
 
 from collections.abc import Iterator

@@ -2,8 +2,8 @@
 
 The meters for individual topics and consumer groups cover only ten seconds, and are dropped after
 being idle for that long. Their memory use therefore depends on the number of active topics and
-groups rather than on the total number. They also feed the counts for the last minute, hour and day
-(see `histories`).
+groups rather than on the total number. These meters also feed the counts for the last minute, hour
+and day (see `histories`).
 """
 
 from collections import deque
@@ -55,7 +55,7 @@ class Meter:
         self._samples.append((now_s, self.total))
 
     def per_second(self, window_s: int) -> float:
-        """Return the mean rate over the last `window_s` seconds, or 0.0 without two samples."""
+        """Return the mean rate over the last `window_s` seconds, or 0.0 until two samples exist."""
         if len(self._samples) < 2:
             return 0.0
         end_s, end = self._samples[-1]
@@ -106,7 +106,7 @@ class Tally(Generic[KeyT]):
                 meter.added_to_totals = meter.total
 
     def sample_steps(self, now_s: int) -> Iterator[None]:
-        """Sample every meter, yielding after each, and update the histories once per slot."""
+        """Sample the meters, yielding after each one. Update the histories once per slot."""
         new_slot = now_s // HISTORY_UPDATE_S != self._now_s // HISTORY_UPDATE_S
         self._now_s = now_s
         for key in tuple(self.meters):
@@ -164,7 +164,7 @@ class Rates:
     committed_by_topic: Tally[str] = field(factory=Tally)
     rolled_back_by_topic: Tally[str] = field(factory=Tally)
     sizes: Histogram = field(factory=lambda: Histogram(SIZE_BUCKETS_BYTES))
-    """A histogram of body sizes. Messages that are stored together count with their mean size."""
+    """A histogram of body sizes. Messages stored together are each counted at their mean size."""
     stored_baselines: DailyBaselines = field(factory=DailyBaselines)
     delivered_baselines: DailyBaselines = field(factory=DailyBaselines)
     expired_unread_by_group: Tally[tuple[str, str]] = field(factory=Tally)
@@ -225,7 +225,7 @@ class Rates:
     def set_date(self, day: tuple[int, ...]) -> None:
         """Set the broker's local date, and record the current totals if the date has changed.
 
-        Tools use these baselines to show the traffic of today and yesterday.
+        Tools use these baselines to show today's and yesterday's traffic.
         """
         if self._day and day != self._day:
             for baselines, meter in (
