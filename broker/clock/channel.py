@@ -5,7 +5,7 @@ The channel uses the frames of `ledger.peer_frames`. The request is the array [1
 majority and 0 otherwise. Times are in nanoseconds since 1970.
 
 The peer port is used because it is reachable whenever a leader can be elected, and because it opens
-before the client port does.
+before the client port.
 """
 
 from typing import Final

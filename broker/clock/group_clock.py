@@ -4,9 +4,9 @@ The group time is the machine's uptime plus an offset, so setting the wall clock
 The offset changes only in `synchronise`, and only by as much as is needed to agree with the wall
 clocks of a majority.
 
-For example, if a majority reports that it is at least 10:00, and a majority reports that it is at
-most 10:02, then any time between the two is acceptable and the clock is not adjusted. When all
-three members respond, both bounds are the median of their clocks.
+For example, suppose that a majority of the clocks read 10:00 or later, and a majority read 10:02 or
+earlier. Any group time in that range is acceptable, and is not adjusted. When all three members
+respond, both bounds are the median of their clocks.
 
 Invariants:
 - Once a member has synchronised with a majority, a minority of wrong clocks cannot move its time
@@ -27,11 +27,11 @@ NS_PER_MS: Final = 1_000_000
 
 SKEW_MAX_MS: Final = 5_000
 """The largest acceptable difference between a wall clock and the group time. The value is far above
-the error of NTP, and well below the 30 s safety margin of a queue lock.
+typical NTP error, and well below the 30 s safety margin of a queue lock.
 """
 
 GROUP_STEP_DELAY_MS: Final = 3_000
-"""How long a large difference from the majority must persist before the clock is stepped. A single
+"""How long a large skew from the majority must persist before the clock is stepped. A single
 round of readings is not enough, because two members may briefly be wrong at once.
 """
 
@@ -53,7 +53,7 @@ class ClockReading:
 
     wall_min_ns: int
     wall_max_ns: int
-    """The lower and upper bounds of the wall clock. They differ by the time it took to read it."""
+    """The lower and upper bounds of the wall clock. The gap is the time taken to read it."""
     agreed_ns: int | None = None
     """The member's group time, or None if the member has not yet synchronised with a majority."""
 
@@ -117,7 +117,7 @@ class GroupClock:
 
         Code that deletes data by age uses this limit instead of `age_ms`. The margin has two parts:
         the amount by which the group time is ahead of the majority's wall clocks, and the
-        unconfirmed steps that occurred within that period.
+        unconfirmed steps that occurred in the last `age_ms`.
         """
         now_ms = self.now_ms()
         if self._majority_offset_ns is None:
@@ -129,7 +129,7 @@ class GroupClock:
         return limit_ms
 
     def clamp_timestamp(self, timestamp_ms: int) -> int:
-        """Return the timestamp, replacing a future one with the time of the last clock correction.
+        """Return the timestamp or, if it is in the future, the time of the last clock correction.
 
         A timestamp can be in the future only if it was taken before the clock was corrected. A task
         scheduled from such a timestamp would be delayed by the full size of the correction, and
@@ -151,8 +151,8 @@ class GroupClock:
         lower_ns = sorted(reading.wall_min_ns for reading in readings)[-quorum]
         upper_ns = sorted(reading.wall_max_ns for reading in readings)[quorum - 1]
         self._majority_offset_ns = lower_ns
-        # If the clock was initialised without a majority, entries may already have timestamps from
-        # it, so the step does not count as confirmed.
+        # If the clock was initialised without a majority, it may already have been used to
+        # timestamp entries, so the step does not count as confirmed.
         confirmed = voters > 1 and (self.agreed or not self.initialised)
         target_ns = _clamp(self._offset_ns, lower_ns, upper_ns)
         if voters > 1 and not self.agreed:
@@ -170,7 +170,7 @@ class GroupClock:
         return step_ms
 
     def initialise_without_majority(self) -> None:
-        """Initialise the clock from the local wall clock, or from the restored time if later.
+        """Initialise the clock from the local wall clock, or the restored time if that is later.
 
         No data expires by age until the clocks of a majority have been read.
         """
@@ -214,8 +214,8 @@ class GroupClock:
         if self.initialised:
             return self._offset_ns
         # The wall clocks disagree. Using the slower one ensures that no message is delivered early.
-        # But messages timestamped by a slow clock would expire early, so use that clock only if it
-        # is consistent with the restored time.
+        # But messages timestamped by a slow clock would expire early, so use the slower clock only
+        # if it is consistent with the restored time.
         is_plausible = self._restored and lower_ns >= self._offset_ns - _SKEW_MAX_NS
         return lower_ns if is_plausible else upper_ns
 
