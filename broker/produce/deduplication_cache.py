@@ -49,14 +49,14 @@ _SIZE_MASK: Final = (1 << _SIZE_BITS) - 1
 _STEP_ENTRIES: Final = 64  # log entries in the first loading step
 _STEP_ENTRIES_MAX: Final = 4096
 _STEP_BYTES: Final = 4 * 1024 * 1024  # the target size of a loading step
-_STEP_BYTES_MAX: Final = 2 * _STEP_BYTES  # A larger step is repeated with fewer entries.
+_STEP_BYTES_MAX: Final = 2 * _STEP_BYTES  # A larger step is retried with fewer entries.
 
 _GAP_MAX_MS: Final = 5_000  # A longer gap between two entries may be a clock adjustment.
 
 LOAD_ENTRIES_MAX: Final = 20_000
 LOAD_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The limits on loading. A new leader serves no clients while it loads, which takes at most a few
-tenths of a second if this part of the log is in the page cache. A busy broker group writes this
+"""The limits on loading. A new leader serves no clients until loading is complete. That takes at
+most a few tenths of a second if the entries are in the page cache. A busy broker group writes this
 many entries in about ten seconds.
 """
 
@@ -82,7 +82,7 @@ class DeduplicationCache:
     count: int
     """The minimum number of recent messages to keep."""
     enabled: bool = field(default=False, init=False)
-    """Whether the cache is enabled, so that applied entries are added to it."""
+    """Whether applied entries are being added to the cache."""
     oldest_position: int = field(default=0, init=False)
     """Messages before this log position are too old to be used for deduplication."""
     _newest: dict[int, int] = field(factory=dict, init=False)
@@ -94,7 +94,7 @@ class DeduplicationCache:
     _third: dict[int, int] = field(factory=dict, init=False)
     _oldest: dict[int, int] = field(factory=dict, init=False)
     _slots: bytearray = field(factory=partial(bytearray, _SLOTS), init=False)
-    """A filter that shows with a single lookup that most messages are new. It is indexed by the low
+    """A filter that identifies most new messages with a single lookup. It is indexed by the low
     bits of an identity. Each slot contains the generation of the newest table that has an identity
     with those bits.
     """
@@ -108,7 +108,7 @@ class DeduplicationCache:
         return len(self._newest) + len(self._second) + len(self._third) + len(self._oldest)
 
     def __contains__(self, identity: int) -> bool:
-        """Check whether a message with this identity may exist."""
+        """Check whether the cache may contain this identity."""
         if self._unread is not None:
             self.read_entry()
         return self._slots[identity & _SLOT_MASK] > self._generation - _TABLES and (

@@ -1,7 +1,7 @@
 """Enables the deduplication cache on the leader, and loads it from the log when a term starts.
 
 Only the leader checks for duplicates, so only the leader maintains the cache. A new leader reads
-the tail of its log before it serves clients. That costs a few tenths of a second per leader change,
+the tail of its log before it serves clients. This costs a few tenths of a second per leader change,
 whereas maintaining the cache everywhere would cost every member a few microseconds per message.
 Before a planned handover, the successor loads its cache while the old leader is still serving (see
 `prepare`).
@@ -14,9 +14,9 @@ Invariants:
 - Requests wait until the loaded entries have been merged into the cache.
 - If the cache is stopped during loading, the loaded data is discarded.
 - A message's age is measured on this member's clock, because leaders' clocks may differ or be
-  adjusted. It is measured from when the message was stored or from the start of the term, whichever
-  is later. The loader samples the end position of the log `SAMPLES_PER_WINDOW` times per
-  deduplication window. Messages before the oldest sample have expired.
+  adjusted. The age counts from the message's arrival or the start of the term, whichever is later.
+  The loader samples the end position of the log `SAMPLES_PER_WINDOW` times per deduplication
+  window. Messages before the oldest sample have expired.
 
 See also: `deduplication_cache` describes the cache's contents, and `duplicate_lookup` queries it.
 """
@@ -49,8 +49,8 @@ PREPARE_TIMEOUT_S = 10.0
 """How long a member keeps a preloaded cache if the expected leadership transfer does not happen."""
 
 POLL_INTERVAL_S = 0.005
-"""How often to check whether the applied entries have been written to the log files. They have
-usually been written already.
+"""How often to check whether the applied entries have been written to the log files. Usually the
+first check succeeds.
 """
 
 
@@ -60,7 +60,7 @@ class DeduplicationLoader:
 
     cache: DeduplicationCache
     age_max_ms: int
-    """The deduplication window: how long after a message is stored its duplicates are detected. If
+    """The deduplication window: how long duplicates are detected after the original is stored. If
     the leader does not change, the window can be up to an eighth longer.
     """
     ledger: Ledger
@@ -68,7 +68,7 @@ class DeduplicationLoader:
     on_loaded: Callable[[], None]
     """Called when the cache is fully loaded, so that this member can start serving as leader."""
     _loaded: trio.Event = field(factory=trio.Event, init=False)
-    """An event that is set once the cache is loaded. It is replaced when the cache starts or stops.
+    """Set once the cache is loaded. A new event is created whenever the cache starts or stops.
     """
     _term: int | None = field(default=None, init=False)
     """The term in which this member is the leader, or None if it is not the leader."""
@@ -80,7 +80,7 @@ class DeduplicationLoader:
     _end_positions: deque[int] = field(
         factory=lambda: deque(maxlen=SAMPLES_PER_WINDOW + 1), init=False
     )
-    """The end positions of the log that were sampled in this term."""
+    """The samples of the log's end position taken during this term."""
 
     @property
     def loaded(self) -> bool:

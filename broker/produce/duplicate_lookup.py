@@ -1,9 +1,9 @@
 """Detects messages that a producer resends, and gives them the same response as the original.
 
 A client that gets no response resends its message, although the original may already be stored or
-in flight. Before a leader serves clients, it applies every entry from earlier leaders, and it
-tracks its own proposals. It therefore needs to check only two local structures: the deduplication
-cache and the pending messages in the put batch.
+in flight. A leader applies all entries from earlier terms before it serves clients, and keeps track
+of its own proposals. It therefore needs to check only two local structures: the deduplication cache
+and the pending messages in the put batch.
 
 Invariants:
 
@@ -16,8 +16,8 @@ Invariants:
 - A half message is a duplicate only while the original is pending. Otherwise, its producer would
   continue a transaction that has already ended.
 - If the original was recalled, the resent message is stored as a new message.
-- Messages that were removed by retention or by deleting their topic are not found, even if the
-  topic has been re-created.
+- The lookup ignores messages that were removed by retention or by a topic deletion, even if the
+  topic has since been re-created.
 
 See also: `deduplication_cache` locates stored messages, and `put_batch` tracks pending messages.
 """
@@ -89,10 +89,10 @@ class IncomingSend(Protocol):
         """The messages to store."""
 
     def store(self, identity: int) -> None:
-        """Store the messages, which are new, under this identity (0 means no identity)."""
+        """Store the messages as new, under this identity (0 means no identity)."""
 
     def respond_as_duplicate(self, replies: Sequence[MessageReply], original: Original) -> None:
-        """Respond with the outcome of the original messages, because these are duplicates."""
+        """Respond to a duplicate send with the outcome of the original."""
 
     def failed(self, error: Exception) -> None:
         """Fail the send, because the lookup could not be completed."""
@@ -148,7 +148,7 @@ class DuplicateLookup:
     def look_up(
         self, identity: int, send: IncomingSend, *, skip: PayloadLocation | None = None
     ) -> None:
-        """Check whether the send is a duplicate, and call one of its methods now or later.
+        """Check for a duplicate, and report the result through `send`, possibly after returning.
 
         `skip` is an entry that is already known not to contain the original.
         """
@@ -186,7 +186,7 @@ class DuplicateLookup:
             on_read(candidates)
 
     def _join_pending(self, identity: int, pending: Sequence[Message], send: IncomingSend) -> None:
-        """Make the send wait for the pending messages if it duplicates them, or else store it."""
+        """If the send duplicates the pending messages, wait for them. Otherwise, store it."""
         originals = [decode_record(message[3]) for message in pending]
         if not _are_same(originals, send.messages):
             send.store(0)
@@ -207,7 +207,7 @@ class DuplicateLookup:
         *,
         nowait: bool = False,
     ) -> list[Candidate]:
-        """Return the records in an entry that have this identity, newest first.
+        """Search an entry for records with this identity, and return them newest first.
 
         Each candidate includes the records that follow it, up to the number of messages in the
         send. This method blocks unless `nowait` is set.

@@ -1,8 +1,8 @@
 """The fast path for batch sends, which encodes a batch without creating an object per message.
 
-It handles batches in which every message has ASCII properties and uses no feature other than a tag.
-For any other batch, including a malformed one, the fast path has no side effects. The whole batch
-then goes through `MessageEncoder`, which encodes it or rejects it with a reason.
+The fast path handles batches in which every message has ASCII properties and uses no feature other
+than a tag. For any other batch, including a malformed one, the fast path has no side effects. The
+whole batch then goes through `MessageEncoder`, which encodes it or rejects it with a reason.
 """
 
 import re
@@ -56,7 +56,7 @@ def fast_batch(
 ) -> list[Message] | None:
     """Encode a batch for a topic whose filter type is `SINGLE_TAG`.
 
-    Return None if the batch is empty or too large, or if the fast path cannot handle all its
+    Return None if the batch is empty or too large, or if the fast path cannot handle one of its
     messages.
     """
     if compiled := native.compiled:

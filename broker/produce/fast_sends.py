@@ -11,12 +11,12 @@ also accepts batches, and sends with long field names (code 10, which the Go cli
 Invariants:
 
 - The fast path stores the same bytes and sends the same response as `SendHandler.send` would.
-- It has no side effects when it falls back to `SendHandler`, because it performs all its checks
-  before it stores anything.
-- It leaves all possible duplicates to `SendHandler`, because they must be compared with the log.
-- It runs before the access-control guard. When access control is enabled, it accepts only sends
-  with a valid signature from a user who may publish. It does not cache the guard's decisions
-  between calls.
+- Falling back to `SendHandler` has no side effects, because all checks are performed before
+  anything is stored.
+- Potential duplicates are always left to `SendHandler`, because they must be compared with the log.
+- The fast path runs before the access-control guard. When access control is enabled, it accepts
+  only sends with a valid signature from a user who may publish. It does not cache the guard's
+  decisions between calls.
 """
 
 from collections.abc import Callable, Container

@@ -1,8 +1,8 @@
 """Functions that encode half messages and the records derived from them.
 
-A producer's half message is stored in the half topic, with the transaction bits of its sysFlag
-cleared and its destination topic in its properties. As in RocketMQ, a commit stores a second record
-for consumers, which has the same properties plus the number of checks.
+A producer's half message is stored in the half topic. The transaction bits of its sysFlag are
+cleared, and its destination topic is recorded in its properties. As in RocketMQ, a commit stores a
+second record for consumers. That record has the same properties, plus the number of checks.
 
 See also: `half_messages` proposes the verdicts, and `check_back` decides when to query producers.
 
@@ -46,8 +46,8 @@ def is_half(properties: Mapping[str, str], *, is_retry: bool) -> bool:
     A retry that a consumer sends back is still marked as a half message, but it has already been
     committed.
 
-    **Raises** `IllegalMessage` if the producer group is missing, because the transaction could then
-    never be ended.
+    **Raises** `IllegalMessage` if the producer group is missing, because such a transaction could
+    never be resolved.
     """
     if not is_marked_as_half(properties) or is_retry:
         return False
@@ -68,7 +68,7 @@ def added_properties(topic: str, queue_id: int, unique_id: str) -> str:
 
 
 def immunity_ms(properties: Mapping[str, str], timeout_ms: int) -> int:
-    """Return the time in ms that must pass after storing a half message before it is checked."""
+    """Return the delay, in ms, between storing a half message and its first check."""
     text = properties.get(props.CHECK_IMMUNITY_TIME_S, "")
     if not (text.isascii() and text.isdecimal() and len(text) <= _IMMUNITY_DIGITS_MAX):
         return timeout_ms

@@ -55,7 +55,7 @@ the handle of an earlier delivery, and the broker adds the others again.
 """
 
 DELAY_BYTES_MAX: Final = 64
-"""The space to reserve for the properties that are added when a delayed half message is committed.
+"""The space reserved in a delayed half message for the properties that its commit adds.
 """
 
 
@@ -77,7 +77,7 @@ class EncodedMessages:
     unique_id: str
     messages: Sequence[Message]
     recall_handle: str | None = None
-    """The handle with which the producer can recall a message that has an explicit delivery time.
+    """The recall handle, if the message has an explicit delivery time.
     """
 
 
@@ -108,7 +108,7 @@ class MessageEncoder:
         return self._encode_single(request, target, body, born_host)
 
     def recall_handle(self, topic: str, deliver_ms: int, unique_id: str) -> str:
-        """Return the handle with which a producer can recall a timed message."""
+        """Return the handle that a producer uses to recall a timed message."""
         return RecallHandle(
             topic=topic,
             broker_name=self.broker.config.broker_name,
@@ -333,8 +333,8 @@ class MessageEncoder:
 def _is_resent(topic: str, properties: Mapping[str, str]) -> bool:
     """Check whether a consumer or an operator is resending a stored message.
 
-    Such a message has already been accepted once, so it is not rejected for the size of its
-    properties.
+    Such a message has already been accepted once, so oversized properties do not cause it to be
+    rejected.
     """
     return (
         names.is_retry_topic(topic)
@@ -364,6 +364,6 @@ def _tag_code(properties: dict[str, str]) -> int:
 
 
 def _without_keys(text: str, keys: Collection[str]) -> str:
-    """Return the encoded properties without those in `keys`."""
+    """Remove `keys` from the encoded properties, and return the result."""
     pairs = (piece for piece in text.split("\x02") if piece)
     return "".join(f"{piece}\x02" for piece in pairs if piece.partition("\x01")[0] not in keys)

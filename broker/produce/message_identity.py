@@ -32,7 +32,7 @@ _NAME_BYTES: Final = len(_UNIQUE_ID)
 _body_crc: Final[Callable[[bytes | bytearray, int], tuple[int]]] = Struct(">8xI").unpack_from
 
 STAGING_TOPICS: Final = frozenset({*DELAY_TOPICS, names.HALF_TOPIC})
-"""The topics whose messages are destined for another topic, which is named in their properties."""
+"""The topics that hold messages temporarily. Each message names its destination in a property."""
 
 _Bytes = TypeVar("_Bytes", bytes, bytearray)
 
@@ -91,15 +91,15 @@ class IdentityReader:
     """Computes the identities of many records in bulk.
 
     Most unique ids have the same length as the previous one, and are the same distance from the end
-    of their record. The reader therefore slices them all out in one expression, and searches each
-    record only if that fails.
+    of their record. The reader therefore extracts all the ids with fixed slices, and searches the
+    individual records only if that fails.
     """
 
     _id_to_end: int = field(default=0, init=False)
-    """The number of bytes from the start of the last unique id property to the end of its record.
+    """How far the most recently seen unique id property starts from the end of its record.
     """
     _id_bytes: int = field(default=0, init=False)
-    """The length of the last unique id property."""
+    """The length of the most recently seen unique id property."""
 
     def stored(
         self, topic: str, places: list[tuple[int, int]], payload: bytes, position: int
@@ -137,7 +137,7 @@ class IdentityReader:
     def _search(
         self, topic: str, places: list[tuple[int, int]], payload: bytes, position: int
     ) -> list[int]:
-        """Return identities like `stored`, but search each record for its unique id."""
+        """Like `stored`, but search each record for its unique id."""
         identities = []
         for at, size in places:
             start = at - position
@@ -180,7 +180,7 @@ def scattered_identities(
 
 
 def _hash_of_id(unique_id: bytes | bytearray) -> int:
-    """Return the hash of the id string, given the whole property as it is encoded in a record."""
+    """Extract the id from an encoded unique id property, and return its hash."""
     return hash(unique_id[_NAME_BYTES:].rstrip(_END).decode("latin-1"))
 
 

@@ -1,10 +1,10 @@
-"""The put batch, which combines the messages sent in one event-loop iteration into one log entry.
+"""The put batch, which collects one event-loop iteration's messages in a single log entry.
 
 Handlers add messages to the batch, which is proposed as one `PutMessages` command at the end of the
 iteration. Once the entry has been applied, each send receives the offsets and log positions of its
 messages.
 
-Pending messages can be looked up by identity, so that a duplicate can wait for the same reply
+Pending messages can be looked up by identity, so that a duplicate can share the original's reply
 instead of being stored (see `duplicate_lookup`).
 
 See also: `proposing.pipeline` explains how many entries can be in flight, and why.
@@ -41,7 +41,7 @@ class FastResponder(Protocol):
         """Respond to sends whose entry was applied. `replies` covers the whole entry."""
 
     def failed(self, sends: Sequence[FastSend], error: Exception) -> None:
-        """Respond to sends whose entry was not applied or has an unknown outcome."""
+        """Respond to sends whose entry failed or has an unknown outcome."""
 
 
 @define(eq=False)
@@ -147,7 +147,7 @@ class PutBatch:
         )
 
     def join(self, identity: int, completed: Completed, failed: Failed) -> None:
-        """Register callbacks for the reply to the pending messages with this identity."""
+        """Register callbacks to run when the pending send with this identity completes."""
         self._duplicates.setdefault(identity, []).append((completed, failed))
 
     def propose_if_due(self) -> None:

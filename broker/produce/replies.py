@@ -1,15 +1,15 @@
 """Request-reply messaging: pushes a consumer's reply to the producer that is waiting for it.
 
-A request is an ordinary message that has its sender's client id in a property. The consumer sends
-the reply, with that id, to `<cluster>_REPLY_TOPIC` on any broker in the cluster. The broker finds
-the requester among its producers and pushes the reply to it.
+A request is an ordinary message that has its sender's client id in a property. The consumer copies
+that id into its reply, and sends the reply to `<cluster>_REPLY_TOPIC` on any broker in the cluster.
+The broker finds the requester among its producers and pushes the reply to it.
 
 Invariants:
 
 - Success means that the requester has received the reply. The reply is not stored. RocketMQ stores
   replies by default, but no client reads the stored copy, and a late reply is useless.
-- The leader has no special role. Any member can push a reply to a client that it knows. If it does
-  not know the client, it forwards the reply to the other members.
+- The leader has no special role. Any member can push a reply to one of its own clients. If the
+  client is unknown, the member forwards the reply to the other members.
 
 Source: docs/development/protocol/transactions-delays-pop.md; ReplyMessageProcessor.java.
 """
@@ -43,9 +43,9 @@ from dledger_py.remoting.wire.message import unpack_host
 _PLACEHOLDER_MESSAGE_ID: Final = "0"  # Java clients fail if a response has no message id.
 
 RECONNECT_TIMEOUT_S: Final = 1.0
-"""How long to wait for a requester to reconnect if the member that it was connected to is
-unreachable. A member that is shutting down closes its idle connections within half a second, and
-the requester then reconnects to the stable address.
+"""How long to wait for a requester to reconnect after its member becomes unreachable. A member that
+is shutting down closes its idle connections within half a second, and the requester then reconnects
+to the stable address.
 """
 
 POLL_INTERVAL_S: Final = 0.02

@@ -63,8 +63,8 @@ def pop_retry_topic_for(
 def _uses_pop(broker: BrokerContext, group: GroupConfig, topic: str, *, was_popped: bool) -> bool:
     """Check whether the consumer group consumes this topic in pop mode.
 
-    The result is based on the configured request mode, and then on the connected consumers. If no
-    consumer is connected, it is true if the dead letter was originally popped.
+    The configured request mode is checked first, followed by the connected consumers. If no
+    consumer is connected, return whether the dead letter was originally popped.
     """
     state = broker.state
     mode = state.request_modes.get(topic, group.name)

@@ -1,4 +1,4 @@
-"""The send handler, which stores single messages and batches and responds with their offsets.
+"""The send handler, which stores messages or batches and responds with their offsets.
 
 The handler checks the topic (`topic_checks`), encodes the messages (`message_encoding`), checks for
 a duplicate (`duplicate_lookup`), and adds the messages to the put batch for this event-loop
@@ -39,9 +39,9 @@ from dledger_py.remoting.wire import message as records
 _REPLY: Final = send_reply_template(REGION, trace_on=True)
 
 RESENT_BODY_BYTES_MAX: Final = MESSAGE_BYTES_LIMIT + 64 * 1024
-"""The body size limit for a message that a consumer sends back to its retry topic. It does not
-depend on the configured limit, which may have been higher when the message was first stored. Java
-consumers also compress the body again, which makes an incompressible body slightly larger.
+"""The body size limit for a message that a consumer sends back to its retry topic. This is
+independent of the configured limit, which may have been higher when the message was first stored.
+Java consumers also compress the body again, which makes an incompressible body slightly larger.
 """
 
 
@@ -193,7 +193,7 @@ def _success_response(
     unique_id: str,
     recall_handle: str | None,
 ) -> Response[Any]:
-    """Build the response to a successful send, using a template because every send needs one.
+    """Build the response to a successful send. This is a hot path, so it uses a template.
 
     `transactionId` is set to the unique id, because Java clients read the unique id from that
     field.

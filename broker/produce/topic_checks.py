@@ -47,7 +47,7 @@ class SendTarget:
     topic: TopicConfig
     queue_id: int
     creations: tuple[Creation, ...] = ()
-    """The commands to propose before the message, to create a missing topic or consumer group."""
+    """The commands that create a missing topic or consumer group. They precede the message."""
 
 
 @define(eq=False)
@@ -97,7 +97,7 @@ class TopicChecks:
         self.broker.proposer.submit(encode_command(creation), completed, completed)
 
     def _topic_from_template(self, request: SendMessage) -> TopicConfig:
-        """Return the topic to create from the template that the request names.
+        """Return the settings for a new topic, based on the template named in the request.
 
         **Raises** `TopicNotFound` if the topic may not be created automatically.
         """
@@ -128,10 +128,10 @@ class TopicChecks:
     def _retry_target(self, request: SendMessage, context: RequestContext) -> SendTarget:
         """Return the target of a message that a consumer sends directly to its group's retry topic.
 
-        The message goes to the dead-letter topic if it has been retried too often. It also goes
-        there if the consumer group consumes in order, because such consumers retry locally and send
-        back only the messages that they give up on. A dead letter that an operator resends goes to
-        the retry topic that its consumer group reads.
+        The message goes to the dead-letter topic if it has been retried too many times. It also
+        goes there if the consumer group consumes in order, because such consumers retry locally and
+        send back only the messages that they give up on. A dead letter that an operator resends
+        goes to the retry topic that its consumer group reads.
         """
         broker = self.broker
         group_name = request.topic.removeprefix(names.RETRY_PREFIX)

@@ -1,7 +1,7 @@
 """Rejects messages whose properties request a feature that this broker does not support.
 
-If the broker stored such a message, the send would succeed although the requested feature had no
-effect.
+If the broker stored such a message, the send would succeed and the feature would be silently
+ignored.
 
 Source: RocketMQ's MessageConst.java, SendMessageProcessor.java and MultiDispatch.java.
 """
