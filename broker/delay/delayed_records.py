@@ -24,7 +24,7 @@ PACKED: Final = "__PACKED_PROPERTIES_BYTES"
 
 DESTINATION: Final = frozenset({props.REAL_TOPIC, props.REAL_QUEUE_ID, props.TIMER_OUT_MS})
 """The properties that specify where and when a delayed message is delivered. The broker sets them,
-and removes any values that the message arrived with.
+and discards any values that the sender supplied.
 """
 
 _DELIVERY_PROPERTIES: Final = DESTINATION | {props.RETRY_TOPIC}
@@ -62,7 +62,7 @@ def delayed_record_content(
 
 
 def unpacked(record: Record, properties: Mapping[str, str]) -> Record:
-    """Return the original message of a possibly packed record, given its decoded properties."""
+    """Unpack the record if it is packed. `properties` contains its decoded properties."""
     # A producer could also set `PACKED`, but its record would then have other properties too.
     if PACKED not in properties or properties.keys() - _DELIVERY_PROPERTIES != {PACKED}:
         return record

@@ -15,9 +15,8 @@ Invariants:
 - This task keeps no essential state, so a new leader derives everything from the replicated state.
   If a move is declined or its outcome is unknown, the task computes a new move instead of repeating
   the old one.
-- Messages with an explicit delivery time are delivered in the order of those times, however slow
-  the log or the disk is. A queue is not processed while another queue still has earlier messages to
-  read or move.
+- Messages with explicit delivery times are delivered in time order, even if the log or the disk is
+  slow. A queue is not processed while another queue still has earlier messages to read or move.
 
 See also: `state.moves` explains why no message is moved twice. `retention` calls
 `first_needed_position` to keep delayed messages in the log.
@@ -86,7 +85,7 @@ class _DueRange:
 
 @define(eq=False)
 class Deliveries(Scheduler[Queue]):
-    """Schedules each delay queue for the due time of its first message."""
+    """Schedules each delay queue to be processed when its first message is due."""
 
     delivered: int = field(default=0, init=False)
     rescheduled: int = field(default=0, init=False)
@@ -137,8 +136,8 @@ class Deliveries(Scheduler[Queue]):
     def may_start(self) -> bool:
         """Check whether the next queue may be processed.
 
-        It may not be processed during a pause, or while another queue with a move in flight has an
-        earlier message.
+        The queue must wait during a pause. It must also wait if another queue has a move in flight
+        and contains an earlier message.
         """
         if not super().may_start() or self._pause_left_ms():
             return False
@@ -169,7 +168,7 @@ class Deliveries(Scheduler[Queue]):
         return self._corrected_due_ms(queue, due_ms)
 
     def _corrected_due_ms(self, queue: Queue, due_ms: int) -> int:
-        """Return the due time, moved earlier if it was computed by a clock that was ahead."""
+        """Return the due time, correcting it if it came from a clock that was ahead."""
         wait_ms = longest_wait_ms(*queue)
         return self.broker.clock.clamp_timestamp(due_ms - wait_ms) + wait_ms
 
@@ -322,7 +321,7 @@ class _MoveBuilder:
         )
 
     def _properties_with_delay_times(self, record: Record) -> str:
-        """Return the properties with the start and end times of the last delay added."""
+        """Add the start and end times of the last delay to the properties, and return them."""
         text = props.append(
             record.properties, props.TIMER_ENQUEUE_MS, str(record.store_timestamp_ms)
         )

@@ -1,9 +1,9 @@
 """The recall handler, which lets a producer cancel a timed message before it is delivered.
 
 The broker responds once the recall is in the log, so no later leader will deliver the message. Like
-RocketMQ, the broker does not check that the message exists. It checks only that delivery has not
-yet reached the message's delivery time. Recalls are enabled here, whereas RocketMQ disables them by
-default.
+RocketMQ, the broker does not check that the message exists. It checks only that messages scheduled
+for that time have not been delivered yet. Recalls are enabled here, whereas RocketMQ disables them
+by default.
 
 Source: docs/development/protocol/transactions-delays-pop.md; RecallMessageProcessor.java.
 """

@@ -1,6 +1,6 @@
-"""Parses the delay that a message requests as a delay level, a duration or a delivery time.
+"""Parses a message's requested delay, which is a delay level, a duration or a delivery time.
 
-The first of these properties that is set determines the delay:
+The following properties specify the delay, in order of precedence:
 
 - `DELAY` is a delay level.
 - `TIMER_DELAY_SEC` and `TIMER_DELAY_MS` are durations from the current time.
@@ -55,7 +55,7 @@ class Delay:
     added: Mapping[str, str]
     """The properties to add to the message to record the requested delay."""
     deliver_ms: int | None
-    """The explicit delivery time, if any. Only a message that has one can be recalled."""
+    """The explicit delivery time, if any. A message without one cannot be recalled."""
 
 
 def parse_delay(
@@ -109,8 +109,8 @@ def custom_level_delay_ms(level: int, levels_ms: Sequence[int]) -> int:
     """Return a level's delay in milliseconds if it differs from RocketMQ's default, or else 0.
 
     All messages in a level's queue must have the same delay, on every member and across restarts.
-    If an operator has changed a level's delay, messages with that level therefore wait in the timer
-    wheel instead.
+    Therefore, if an operator has changed a level's delay, messages with that level wait in the
+    timer wheel instead.
     """
     delay_ms = levels_ms[level - 1]
     return 0 if delay_ms in LEVELS_MS[level - 1 : level] else delay_ms
@@ -119,7 +119,7 @@ def custom_level_delay_ms(level: int, levels_ms: Sequence[int]) -> int:
 def parse_delay_for_topic(
     topic: str, properties: Mapping[str, str], now_ms: int, levels_ms: Sequence[int] = LEVELS_MS
 ) -> Delay | None:
-    """Return the delay like `parse_delay`, taking the destination topic into account.
+    """Like `parse_delay`, but take the destination topic into account.
 
     Dead letters are never delayed, and retries are delayed only by delay levels.
 
@@ -134,7 +134,7 @@ def parse_delay_for_topic(
 
 
 def convert_start_deliver_time(properties: dict[str, str]) -> bool:
-    """Convert the delivery time property that Alibaba Cloud's clients set to RocketMQ's form.
+    """Convert Alibaba Cloud's delivery time property to its RocketMQ equivalent.
 
     Return whether the properties were changed.
     """
@@ -153,7 +153,7 @@ def parse_delay_level(properties: Mapping[str, str]) -> int:
 
 @frozen(kw_only=True)
 class RecallHandle:
-    """The token with which a producer can recall a timed message."""
+    """The token that a producer uses to recall a timed message."""
 
     topic: str
     broker_name: str
