@@ -1,19 +1,19 @@
 """The check-back task, which asks producers for the outcome of their unfinished transactions.
 
-While this member is the leader, it scans for due half messages once per second. A half message
+On the leader, the task scans once per second for half messages that are due. A half message
 first becomes due when it is older than both `timeout_ms` and any immunity time that its producer
-requested (CHECK_IMMUNITY_TIME_IN_SECONDS). After that, it becomes due at increasing intervals. Each
-check goes to one connected client in the producer group, rotating among the clients. If no client
-is connected, the check is postponed and does not count.
+requested (CHECK_IMMUNITY_TIME_IN_SECONDS). After that, it becomes due at increasing intervals.
+Checks are sent to the connected clients of the producer group in rotation. If no client is
+connected, the check is postponed and does not count.
 
-A half message expires if it has been checked too often or is too old. It is then copied to the
+A half message expires if it has been checked too many times or is too old. It is then copied to the
 topic for expired half messages and is no longer pending. A half message is rolled back if its topic
 has been deleted.
 
 Invariants:
 
 - Each check is recorded in the log before it is sent, so a half message is checked at most
-  `checks_max` times, however often the leader changes.
+  `checks_max` times, even across leader changes.
 - Unlike in RocketMQ, a check does not store the half message again, so all checks refer to the same
   log position.
 - No checks are sent while the disk is nearly full, because the producer's response would be
@@ -94,7 +94,7 @@ class CheckTimes:
         return self.interval_ms * min(factor, BACKOFF_FACTOR_MAX)
 
     def due_ms(self, half: PendingHalfMessage, immunity_ms: int) -> int:
-        """Return when the half message is next due, on the clock that timestamped it."""
+        """Return the half message's next due time, according to the clock that timestamped it."""
         due_ms = half.stamped_ms + immunity_ms
         if half.checks:
             due_ms = half.checked_ms + self.pause_ms(half.checks)
@@ -265,7 +265,7 @@ class CheckBack(SupervisedTask):
         broker.flush()
 
     def _producers(self, metadata: _HalfMetadata) -> tuple[ConnectedClient, ...]:
-        """Return the connected clients in the producer group that may publish to the topic.
+        """Return the producer group's connected clients that have permission to publish.
 
         Permissions matter because any client can claim a producer group, and a check reveals the
         message.

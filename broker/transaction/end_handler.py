@@ -1,4 +1,4 @@
-"""The handler with which a producer commits or rolls back a half message.
+"""Handles a producer's request to commit or roll back a half message.
 
 The producer's decision (its *verdict*) takes effect once it is in the log. For a commit, the same
 entry stores the message in its topic. Producers do not wait for the response. If a verdict is lost,
@@ -65,7 +65,7 @@ class EndTransactionHandler:
         """
         broker = self.broker
         if request.commit_or_rollback == UNKNOWN:
-            return Response()  # The outcome is not known yet, so it will be checked later.
+            return Response()  # The outcome is unknown, so the broker checks back later.
         verdict = VERDICTS.get(request.commit_or_rollback)
         if verdict is None:
             raise InvalidParameter(
@@ -162,7 +162,7 @@ class EndTransactionHandler:
     def _reject_if_late(
         self, request: EndTransaction, record: Record, properties: Mapping[str, str]
     ) -> None:
-        """Reject a verdict that arrives after the check immunity time that the producer requested.
+        """Reject a verdict if the producer's requested check immunity time has elapsed.
 
         As in RocketMQ, the producer must end the transaction within that time or wait for a
         transaction check.
@@ -182,7 +182,7 @@ class EndTransactionHandler:
     def _committed_message(
         self, record: Record, half: PendingHalfMessage, position: int, properties: Mapping[str, str]
     ) -> Message:
-        """Return the committed message, addressed to its topic or, if delayed, to a delay queue.
+        """Return the committed message, addressed to its topic or to a delay queue.
 
         **Raises** `Refused` if the topic was deleted or has no writable queues.
         """

@@ -2,9 +2,9 @@
 
 Invariants:
 
-- A verdict is proposed only for a pending half message, and only one is in flight at a time. If
-  another verdict arrives in the meantime, it receives the same response if it is identical, and is
-  rejected otherwise.
+- A verdict is proposed only for a pending half message, and only one is in flight at a time. An
+  identical verdict that arrives in the meantime receives the same response. A conflicting verdict
+  is rejected.
 - At most `HALF_MESSAGES_MAX` half messages are pending or about to be stored.
 
 This state is not needed after a leader change, because a new leader has applied all earlier

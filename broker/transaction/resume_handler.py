@@ -1,8 +1,8 @@
-"""The handler with which an operator resumes an expired half message (RESUME_CHECK_HALF_MESSAGE).
+"""Handles an operator's request to resume an expired half message (RESUME_CHECK_HALF_MESSAGE).
 
-The copy in the topic for expired half messages is stored as a new half message, and the broker
-checks it with its producer. The copy is not removed, so resuming it twice creates two half
-messages.
+The broker keeps a copy of each expired half message in a separate topic. This handler stores that
+copy as a new half message, so that the broker asks the producer for the outcome again. The copy is
+not removed, so resuming it twice creates two half messages.
 
 Source: docs/development/protocol/requests.md; AdminBrokerProcessor.java.
 """
