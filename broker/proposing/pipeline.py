@@ -2,9 +2,10 @@
 
 Each entry combines the requests from one event-loop iteration. There is no linger timer. Instead,
 while `ENTRIES_IN_FLIGHT_MAX` entries are in flight, new requests accumulate until one of those
-entries completes. They are then combined into one larger entry, so the speed of the disk determines
-the batch size. The overhead of an entry is the same whether it contains one message or sixty. Large
-entries therefore give a busy broker its throughput, and an idle broker adds no delay.
+entries completes. The requests are then combined into one larger entry, so the speed of the disk
+determines the batch size. The overhead of an entry is the same whether it contains one message or
+sixty. A busy broker therefore achieves high throughput with large entries, while an idle broker
+adds no delay.
 
 See also: `produce.put_batch` batches messages, `pop.batch` batches pops and acknowledgements, and
 `consume.offset_commits` batches consumer offsets.

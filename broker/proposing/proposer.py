@@ -1,4 +1,4 @@
-"""The broker's only way to add entries to the replicated log.
+"""The proposer, through which the broker adds all its entries to the replicated log.
 
 Frequent operations are batched first (see `pipeline`), and their batches call `Proposer.submit`.
 Rare operations, such as an operator's changes, pass a single command to `Proposer.propose`. The
@@ -53,7 +53,9 @@ class Proposer:
     _ledger: Ledger
     _registrar: Registrar
     messages: MessageBatch = field(init=False)
-    """The batch of messages from producers. It refers to the proposer, so it is set later."""
+    """The batch of messages from producers. It is set after construction, because it needs the
+    proposer.
+    """
 
     def submit(
         self,
@@ -89,9 +91,9 @@ class Proposer:
         applied: Callable[[Reply], None] = _ignore,
         failed: Callable[[Exception], None] = _ignore,
     ) -> None:
-        """Propose a command after the messages that were accepted before it.
+        """Propose any batched messages, followed by this command.
 
-        The callbacks are those of `submit`, except that a declined command counts as failed.
+        The callbacks work as in `submit`, except that a declined command counts as a failure.
         """
         self.messages.propose()
 
@@ -108,9 +110,10 @@ class Proposer:
     def propose_and_respond(
         self, commands: Sequence[Command], context: RequestContext
     ) -> Response[Any] | DeferredResponse[Any]:
-        """Propose the commands of a request, and respond when all of them are finished.
+        """Propose the commands of a request, and respond when all of them have completed.
 
-        If any command fails, the response is the first error. The others may have been applied.
+        If any command fails, the response is the first error. The other commands may still have
+        been applied.
         """
         if not commands:
             return Response()
