@@ -75,7 +75,7 @@ class PopOwners:
 
     def record_pops(self, connection: Connection, group: str, pops: Iterable[OwnedPop]) -> None:
         """Record that a connection has popped messages."""
-        if CLOSE_CALLBACK_KEY not in connection.attributes:  # It carries no heartbeats.
+        if CLOSE_CALLBACK_KEY not in connection.attributes:  # The client sends no heartbeats.
             return
         owned = self._owned.setdefault((connection.id, group), _OwnedPops(PRUNE_THRESHOLD))
         owned.pops += pops

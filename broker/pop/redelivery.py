@@ -255,8 +255,7 @@ class Redelivery(Scheduler[PopKey]):
         broker.proposer.submit(encode_redelivery(due_messages, messages), complete, on_error)
 
     def _ensure_topics(self, topics: set[str], group: str, now_ms: int) -> bool:
-        """Propose the creation of any missing topics, so that they exist before the messages
-        arrive.
+        """Propose the creation of any missing topics before the messages are stored.
 
         Return False if a topic cannot be created or has no queues.
         """
@@ -281,8 +280,7 @@ class Redelivery(Scheduler[PopKey]):
         return True
 
     def _finish(self, key: PopKey, *, pause_ms: int = 0) -> None:
-        """Finish this queue's turn, and reschedule it behind the queues that are already due.
-        """
+        """Finish this queue's turn, and reschedule it behind the queues that are already due."""
         self.finish(key, not_before_ms=self.broker.now_ms() + pause_ms)
 
     def _copy(
