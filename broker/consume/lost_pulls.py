@@ -105,8 +105,7 @@ class LostPulls(SupervisedTask):
             self._nursery.start_soon(_restart, context.connection, group, consumer)
 
     def is_left_out(self, connection: Connection, group: str) -> bool:
-        """Check whether this connection should be sent the placeholder consumer list.
-        """
+        """Check whether this connection should be sent the placeholder consumer list."""
         consumer: _Consumer | None = connection.attributes.get(_CONSUMERS_KEY, {}).get(group)
         return consumer is not None and consumer.is_left_out
 
