@@ -210,8 +210,8 @@ class Broker:
     def _cleanup_on_exit(self) -> Iterator[None]:
         """Close the consume queues on exit.
 
-        If a reader found corruption in the log, also delete the segment summaries, so that the next
-        startup checks the whole log.
+        If a reader found corruption in the log, also delete the segment summaries. This forces a
+        check of the whole log at the next startup.
         """
         context = self.context
         try:
@@ -243,7 +243,7 @@ class Broker:
         self._role_changed()
 
     def _check_readiness(self) -> None:
-        """Re-evaluate the role when a readiness condition is met (`BrokerContext.view`)."""
+        """Re-evaluate the role when a readiness condition in `BrokerContext.view` is met."""
         self._role_changed()
         self.context.flush()
 
@@ -281,7 +281,7 @@ class Broker:
         self._leading_changed()
 
     def _leading_changed(self) -> None:
-        """Start or stop the leader's work after a role change, or at either end of a handover."""
+        """Start or stop the leader's work when the role changes or a handover starts or ends."""
         context = self.context
         leads = context.leadership.leads
         if leads != self._was_leading:
@@ -296,7 +296,7 @@ class Broker:
 
     def _settings_changed(self, config: BrokerConfig) -> None:
         if self.context.leadership.leads:
-            # Creates the template for automatically created topics.
+            # This creates the template for automatically created topics.
             create_standard_tables(self.context)
 
 

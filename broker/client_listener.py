@@ -35,7 +35,7 @@ from dledger_py.remoting.wire.frame import Frame
 log = structlog.get_logger()
 
 DRAIN_STEP_S: Final = 0.25
-"""The duration of each of the first two steps. Their sum is less than any client's retry delay."""
+"""The duration of each of the first two steps. The total is less than any client's retry delay."""
 
 OUTSTANDING_REQUESTS_TIMEOUT_S: Final = 1.0  # The time limit for the third step.
 IDLE_CHECK_INTERVAL_S: Final = (
@@ -43,10 +43,10 @@ IDLE_CHECK_INTERVAL_S: Final = (
 )
 
 ISOLATION_DRAIN_TIMES_S: Final = (2, 6, 15, 30)
-"""The times at which an isolated member drains its clients, in seconds since it lost contact.
+"""When an isolated member drains its clients, in seconds after losing contact with its group.
 
-The member drains several times, because some load balancers are slow to notice that its probes
-fail. It eventually stops draining, because it may be the only member left.
+The member drains several times, because some load balancers are slow to notice failing probes. It
+eventually stops draining, because it may be the only member left.
 """
 
 GO_AWAY_VERSION: Final = 477
@@ -69,7 +69,7 @@ _LONG_POLL_CODES: Final = frozenset(
 class ClientListener:
     """Listens for clients once this member has caught up with its broker group.
 
-    A member that listened earlier could wrongly tell consumers that their topics do not exist. If
+    A member that has not caught up could wrongly tell consumers that their topics do not exist. If
     no majority is reachable, the member starts listening anyway after `join_wait_ms`, so that
     consumers can read the messages in its log.
     """
@@ -106,7 +106,7 @@ class ClientListener:
     async def _drain_when_isolated(self) -> None:
         """Drain clients while this member is cut off from its group.
 
-        Not every load balancer drops the connections of a member whose probes fail.
+        Some load balancers keep existing connections open even after a member's probes fail.
         """
         broker, isolated_s = self.broker, 0
         while True:

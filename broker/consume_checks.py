@@ -28,7 +28,7 @@ from dledger_py.remoting.commands.heartbeats import (
 MessageFilter = frozenset[int] | SqlFilter | None
 """A set of tag hashes, an SQL92 expression, or None to match all messages."""
 
-_CACHED_LENGTH_MAX: Final = 1024  # Longer expressions are not cached; one can be megabytes long.
+_CACHED_LENGTH_MAX: Final = 1024  # Longer ones, possibly megabytes, are not cached.
 
 
 def consuming_group(state: ReplicatedState, name: str) -> GroupConfig | None:
@@ -47,10 +47,10 @@ def consuming_group(state: ReplicatedState, name: str) -> GroupConfig | None:
 
 
 def check_readable(state: ReplicatedState, name: str, queue_id: int | None, *, verb: str) -> None:
-    """Check that a queue of a topic may be read. A `queue_id` of None means any queue.
+    """Check that a queue is readable. A `queue_id` of None means any queue of the topic.
 
-    **Raises** TopicNotFound or QueueNotFound if it does not exist, and NotPermitted if the topic is
-    not readable.
+    **Raises** TopicNotFound or QueueNotFound if the topic or queue does not exist, and NotPermitted
+    if the topic is not readable.
     """
     topic = state.topics.get(name)
     if topic is None:

@@ -203,7 +203,7 @@ class BrokerContext:
         return evolve(view, ready=False)
 
     def has_caught_up(self) -> bool:
-        """Check whether this member has applied all entries committed before it started."""
+        """Check whether this member has applied all entries that were committed before startup."""
         return self.ledger.current
 
     def other_members(self) -> list[str]:
@@ -216,7 +216,7 @@ class BrokerContext:
         return self.config.members.get(node) or self.ledger.members.contact_of(node)
 
     def applied_index_and_position(self) -> tuple[int, int]:
-        """Return the index of the last applied entry and the log position after it."""
+        """Return the index of the last applied entry and the log position where that entry ends."""
         return self.ledger.applied_index, self.ledger.committed_position
 
     def propose_batched(self) -> None:
@@ -245,7 +245,8 @@ class BrokerContext:
         except FailStop:
             raise
         except Exception:
-            # As in the server, the client has received an error and other requests continue.
+            # The client has already received an error. Continue with other requests, as the server
+            # does.
             log.exception("broker.handler_failed", code=frame.code)
         else:
             assert pending_handler is None, "writes have no async handlers"

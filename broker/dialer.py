@@ -22,7 +22,7 @@ class Dialer:
     def open_as_server(
         self, host: str, port: int, *, ip: str | None = None
     ) -> AbstractAsyncContextManager[Connection]:
-        """Open a connection for this broker's own requests, which have every permission.
+        """Open a connection for this broker's own requests, which are sent with full permissions.
 
         `ip` selects one of the host's addresses. The server's certificate must still be valid for
         `host`.

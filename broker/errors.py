@@ -24,10 +24,10 @@ class NoLeader(Refused):
 
 
 class OutcomeUnknown(Refused):
-    """Leadership was lost while the entry was being replicated, so it may have been stored.
+    """Leadership was lost during replication, so the entry may or may not have been stored.
 
-    The protocol has no response code for an unknown outcome. This error uses SYSTEM_ERROR, after
-    which every client retries, and explains the situation in its remark.
+    The protocol has no response code for an unknown outcome. This error uses SYSTEM_ERROR, which
+    makes every client retry. The remark explains what happened.
     """
 
     code = ResponseCode.SYSTEM_ERROR
@@ -203,7 +203,7 @@ class SubscriptionOutdated(Refused):
 
 
 class NotOnline(Refused):
-    """The consumer group has no consumer that is connected to this member."""
+    """No consumer in the group is connected to this member."""
 
     code = ResponseCode.CONSUMER_NOT_ONLINE
 
@@ -222,7 +222,7 @@ class ConnectionClosing(Refused):
 
 
 CLIENT_UNKNOWN = "__clientUnknown"
-"""The response field that tells another member that this member does not know the client."""
+"""The response field with which one member tells another that it does not know the client."""
 
 
 class ClientUnknown(Refused):
@@ -283,7 +283,7 @@ class NothingFound(Refused):
 
 
 class HandleOutdated(NothingFound):
-    """The message has been acknowledged or moved, or is in flight with another receipt handle."""
+    """The message was acknowledged or moved, or it is in flight under another receipt handle."""
 
     def __init__(self, topic: str, queue_id: int, offset: int) -> None:
         super().__init__(

@@ -1,6 +1,6 @@
 """The file format of consume queues.
 
-As in RocketMQ's `ConsumeQueue.java`, each entry has 20 bytes and is called a *unit*.
+As in RocketMQ's `ConsumeQueue.java`, each entry is 20 bytes long and is called a *unit*.
 
 Invariants: positions and offsets are never negative, but are stored as signed integers, as in Java.
 The layout never changes. The files have no checksum, because they are derived from the log and can
@@ -25,7 +25,7 @@ UNIT_TAGS_CODE = struct.Struct(">12xq")
 assert UNIT_TAGS_CODE.size == UNIT.size
 
 UNITS_PER_FILE = 300_000
-"""The number of units per file. This gives 6,000,000 bytes, which is RocketMQ's default."""
+"""The number of units per file. A full file is 6,000,000 bytes, as is the default in RocketMQ."""
 
 FILE_BYTES = UNITS_PER_FILE * UNIT.size
 

@@ -1,7 +1,7 @@
 """Builds a member's request routes.
 
-Each handler serves a set of related request codes. RocketMQ codes that this broker does not support
-are rejected with an explanation.
+Each handler serves a set of related request codes. Requests with unsupported RocketMQ codes are
+rejected with an explanation.
 """
 
 from dledger_py.broker.admin.cleanup import CleanupHandler

@@ -1,8 +1,8 @@
 """Checks stored messages against the permissions of their original topic before returning them.
 
-The guard checks the topic in the request. That is sufficient for an ordinary topic, so its messages
-are not inspected. This module checks each message individually if the topic contains messages from
-other topics (`original_topics`), or if the request identifies a message by its log position.
+The guard checks the topic named in the request. That check is sufficient for an ordinary topic.
+This module checks individual messages in two cases: when the topic contains messages from other
+topics (`original_topics`), and when the request identifies a message by its log position.
 
 See also: `access.permissions.MESSAGE_RULES` lists the requests that need this check, and
 docs/decisions/original-topic-permissions.md explains the design.
@@ -34,10 +34,10 @@ from dledger_py.remoting.wire.message import Record, decode_record, decode_recor
 
 
 class RetryWithheld(NotPermitted):
-    """Refused: the group's next retry is from a topic that this consumer may not consume.
+    """The group's next retry message comes from a topic that this user may not consume.
 
     The error text differs from that of a normal access denial, so that consumers keep reading their
-    other topics and retry this one.
+    other topics and try this one again later.
     """
 
     def __init__(self, record: Record, missing_permission: Permission) -> None:
@@ -66,7 +66,7 @@ class MessageAccess:
     def of(
         cls, broker: BrokerContext, context: RequestContext, topic: str, actions: Actions
     ) -> "MessageAccess | None":
-        """Return the access check for a request, or None if it may see every message in `topic`.
+        """Return the access check for a request, or None if the user may see all of `topic`.
 
         **Raises** the same errors as `Guard.admit`.
         """
@@ -76,7 +76,7 @@ class MessageAccess:
         return None if requester is None else cls(broker, context, requester, actions)
 
     def missing(self, record: Record) -> Permission | None:
-        """Return a permission that the user needs for this message but lacks, or else None.
+        """Return a permission that the user lacks for this message, or None if access is allowed.
 
         **Raises** Refused if this member is still loading the policies.
         """
@@ -104,7 +104,7 @@ class MessageAccess:
         if need not in self._decisions:
             try:
                 if not self.requester.may(need):
-                    # This logs the denial, and does not raise an error in permissive mode.
+                    # This call logs the denial. In permissive mode, it does not raise an error.
                     self.broker.guard.require(self.context, need)
             except AccessDenied:
                 self._decisions[need] = False
@@ -114,7 +114,7 @@ class MessageAccess:
 
 
 def needs_of_record(broker: BrokerContext, record: Record, actions: Actions) -> list[Permission]:
-    """Return the permissions that a message needs beyond those of the topic that stores it."""
+    """Return the extra permissions needed to access a message, beyond those for its own topic."""
     return _needs(sorted(OriginalTopics(broker).of_record(record)), actions)
 
 

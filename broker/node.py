@@ -60,9 +60,10 @@ log = structlog.get_logger()
 
 REOPENINGS_MAX: Final = 5
 REOPENING_WINDOW_S: Final = 600
-"""The period within which a process may reopen its ledgers for repair `REOPENINGS_MAX` times.
+"""The time window in which a process may reopen its ledgers up to `REOPENINGS_MAX` times.
 
-If more attempts are needed, reopening is evidently not fixing the problem, and the process exits.
+Ledgers are reopened to repair them. If the limit is exceeded, the repair is evidently not working,
+and the process exits.
 """
 
 
@@ -135,7 +136,7 @@ class Node:
 
 @define(eq=False)
 class _Member:
-    """Runs a member as an actor. It reports ready immediately, so groups start concurrently."""
+    """Runs a member as an actor that reports readiness immediately, so groups start in parallel."""
 
     broker: Broker
 
@@ -220,8 +221,8 @@ async def serve(config: BrokerConfig) -> None:
 
     async with trio.open_nursery() as nursery:
         # Keep the metrics and gRPC ports open during a graceful shutdown. A load balancer drops a
-        # member's client connections if the probe port is closed. It also keeps sending gRPC
-        # clients here until the probes have failed.
+        # member's client connections if the probe port is closed. The load balancer also keeps
+        # sending gRPC clients here until the probes fail.
         shielded_nursery = await nursery.start(_keep_nursery)
         shielded_nursery.cancel_scope.shield = True
         try:
@@ -243,7 +244,7 @@ async def _keep_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
 
 
 async def _start_proxy(config: BrokerConfig, nursery: trio.Nursery) -> None:
-    """Start the gRPC proxy outside the node, because it is a client of the whole cluster."""
+    """Start the gRPC proxy. It runs outside the node, as a client of the whole cluster."""
     if (proxy := config.proxy_config()) is None:
         return
     if reason := proxy_settings_error(config):

@@ -28,7 +28,8 @@ UNKNOWN: Final = "*"
 TRACE_BYTES_MAX: Final = 1 << 20  # After decompression. Clients send at most 128,000 bytes.
 
 LARGE_PROPERTIES_BYTES: Final = props.PROPERTIES_SIZE_MAX - 1024
-"""The size above which a copy's properties may have been too large to include `RETRY_TOPIC`."""
+"""If a copy's properties exceed this size, `RETRY_TOPIC` may have been dropped for lack of space.
+"""
 
 _STAGING_TOPICS: Final = frozenset(
     {names.SCHEDULE_TOPIC, names.TIMER_TOPIC, names.HALF_TOPIC, names.CHECKS_EXHAUSTED_TOPIC}
@@ -68,10 +69,10 @@ def retried_topic(record: Record) -> str:
 
 
 def origin_digest(record: Record) -> int:
-    """Return the value for the otherwise unused `prepared_offset` field of a copy of a message.
+    """Return the value to store in the otherwise unused `prepared_offset` field of a message copy.
 
-    If the properties may have no room for `RETRY_TOPIC`, the value is a hash of the original
-    topic's name. Otherwise it is 0.
+    The value is a hash of the original topic's name if `RETRY_TOPIC` might not fit in the
+    properties. Otherwise it is 0.
     """
     if len(record.properties.encode()) <= LARGE_PROPERTIES_BYTES:
         return 0

@@ -1,7 +1,7 @@
 """Copies stored messages to other queues.
 
-A retry, a delayed message that is due and a committed half message are each stored as a new record
-with the content of an earlier one.
+When a message is retried, becomes due after a delay, or is committed in a transaction, its content
+is copied into a new record.
 
 Invariant: every stored message can be copied. If there is not enough room for all properties, some
 of the properties added by brokers are dropped. The producer's properties are always kept.
@@ -100,8 +100,8 @@ def copy_record(
 ) -> bytes:
     """Encode a copy of a record for another queue.
 
-    Its offsets are filled in when it is stored. Arguments that are None default to the record's
-    values.
+    The offsets are filled in when the copy is stored. Arguments that are None default to the values
+    in the original record.
     """
     return encode_record(
         queue_id=queue_id,

@@ -19,7 +19,7 @@ def known_topic(state: ReplicatedState, name: str) -> TopicConfig:
 
 
 def known_queue(state: ReplicatedState, name: str, queue_id: int) -> TopicConfig:
-    """Return a topic's settings, after checking that it has the queue.
+    """Check that a topic has the given queue, and return the topic's settings.
 
     **Raises** TopicNotFound or QueueNotFound if the topic or the queue does not exist.
     """
@@ -47,7 +47,7 @@ def client_host(context: RequestContext) -> bytes:
 
 
 def destination_of(record: Record) -> str:
-    """Return the topic whose permissions apply to a message, even if it is in a system topic."""
+    """Return the topic whose permissions apply to a message, even one in a system topic."""
     if names.producers_may_send(record.topic):
         return record.topic
     return props.find(record.properties, props.REAL_TOPIC) or record.topic

@@ -20,13 +20,13 @@ from dledger_py.ledger.config import split_address
 from dledger_py.runtime.host import Socket
 
 LEADERLESS_TIMEOUT_S: Final = 2.0
-"""How long the group may be without a leader before every member accepts connections.
+"""How long the group may be without a leader before all members start accepting connections.
 
-Clients can then read messages, and their writes fail instead of timing out. This period is longer
-than an election and shorter than a client's timeout.
+After that, clients can read messages, and their writes fail instead of timing out. This period is
+longer than an election and shorter than a client's timeout.
 """
 
-# The pause between attempts while the member is stopping or has no free file descriptors.
+# The retry interval while the member is stopping or has no free file descriptors.
 PAUSE_S: Final = 0.1
 
 

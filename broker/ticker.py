@@ -14,8 +14,8 @@ from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 
-TICK_S: Final = 0.025  # The maximum delay for a batched offset commit or an expired long poll.
-# The number of meters to sample before yielding to the event loop, which takes up to 2 ms.
+TICK_S: Final = 0.025  # The longest that an offset commit or long poll timeout is delayed.
+# The number of meters to sample before yielding to the event loop. One batch takes up to 2 ms.
 METERS_PER_SLICE: Final = 250
 # How often to check for expired clients, as in RocketMQ. Clients expire after 120 s.
 CLIENT_CHECK_INTERVAL_S: Final = 10

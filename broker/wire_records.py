@@ -16,7 +16,7 @@ from dledger_py.remoting.commands.json_bodies import encode_body
 
 
 def version_on_wire(version: TableVersion, term: int) -> wire_topics.DataVersion:
-    """Convert a table's version. It includes the term, which fences a deposed leader."""
+    """Convert a table's version to its wire form. The term fences off a deposed leader."""
     return wire_topics.DataVersion(
         state_version=term, timestamp=version.timestamp_ms, counter=version.counter
     )

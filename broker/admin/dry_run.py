@@ -1,4 +1,4 @@
-"""Checks whether changes to topics and consumer groups would be accepted, without making them.
+"""Validates changes to topics and consumer groups without applying them.
 
 The commands are applied to a scratch copy of the affected topics and groups, so the state machine's
 own rules validate them. `dledger import` runs this check before it changes anything.
@@ -54,7 +54,7 @@ def dry_run_groups(state: Tables, puts: Sequence[PutGroup], pending_creations: i
 
 @contextmanager
 def errors_prefixed_with(noun: str, name: str) -> Iterator[None]:
-    """Prefix any `Refused` error raised in the block with the name of the topic or group."""
+    """Add the topic or group name to the message of any `Refused` error raised in the block."""
     try:
         yield
     except Refused as refusal:

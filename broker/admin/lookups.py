@@ -1,6 +1,6 @@
 """Looks up individual messages by key, unique id or log position.
 
-Any member can respond, using the entries that it has applied.
+Any member can serve these requests from its local state.
 
 Source: docs/development/protocol/consuming.md; QueryMessageProcessor.java.
 """
@@ -53,9 +53,9 @@ class LookupHandler:
         self.broker.guard.require(context, on_topic(request.topic, LOOK_UP))
         access = MessageAccess.of(self.broker, context, request.topic, LOOK_UP)
         unique = request.by_unique_key or request.index_type == BY_UNIQUE_KEY
-        # Java's tools derive an open-ended time range from the timestamp inside the unique id. That
-        # timestamp comes from the producer's clock, which may be wrong, so ignore the start of the
-        # range.
+        # Java's tools derive an open-ended time range from the timestamp embedded in the unique id.
+        # That timestamp comes from the producer's clock, which may be wrong, so ignore the start of
+        # the range.
         is_derived = unique and request.end_timestamp == NUMBER_MAX
         query = KeyQuery(
             topic=request.topic,
@@ -83,7 +83,7 @@ class LookupHandler:
 
     @handles(ViewMessage)
     async def view(self, request: ViewMessage, context: RequestContext) -> Response[None]:
-        """Return the message at a log position, such as the one in an offset message id."""
+        """Return the message at a log position. Offset message ids contain such a position."""
         broker = self.broker
         record = await record_at(
             broker.log_reader,

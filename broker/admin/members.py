@@ -18,7 +18,7 @@ from dledger_py.remoting.commands.operations import (
 )
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 
-_NODE: Final = re.compile(r"[a-z][0-9]{1,6}")  # The broker id is derived from the number.
+_NODE: Final = re.compile(r"[a-z][0-9]{1,6}")  # The digits determine the broker id.
 
 
 @define(eq=False)
@@ -35,7 +35,7 @@ class MemberHandler:
     async def transfer_leadership(
         self, request: TransferLeadership, context: RequestContext
     ) -> Response[Any]:
-        """Transfer leadership to another member, and wait until it has become the leader."""
+        """Transfer leadership to another member, and wait for the transfer to complete."""
         node = request.transferee_id
         nodes = self.broker.ledger.members.names
         if node not in nodes:

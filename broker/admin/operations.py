@@ -81,7 +81,7 @@ class StatusHandler:
 
     @handles(GetAllProducers)
     def all_producers(self, request: GetAllProducers, context: RequestContext) -> Response[None]:
-        """Return all connected producers, by producer group."""
+        """Return all connected producers, keyed by producer group."""
         broker = self.broker
         monotonic_to_wall_ms = broker.now_ms() - broker.monotonic_ms()
         table = {

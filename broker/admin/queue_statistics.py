@@ -1,6 +1,6 @@
 """Handles requests for offsets, message ages, consumer lag and consume queue entries.
 
-Any member can respond, using the entries that it has applied. Every member also knows the connected
+Any member can serve these requests from its local state. Every member also knows the connected
 clients, because clients send heartbeats to all members.
 
 Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java, ConsumerOffsetManager.java.
@@ -109,7 +109,7 @@ class QueueStatisticsHandler:
 
     @handles(GetDelayOffsets)
     def delay_offsets(self, request: GetDelayOffsets, context: RequestContext) -> Response[None]:
-        """Return the offset up to which each delay level has been delivered."""
+        """Return the current delivery offset of each delay level."""
         table = {
             level: self.broker.state.moves.cursor(names.SCHEDULE_TOPIC, level - 1)
             for level in range(1, len(LEVELS_MS) + 1)
@@ -149,8 +149,8 @@ class QueueStatisticsHandler:
     ) -> Response[None]:
         """For each queue, return the lowest committed offset across all consumer groups.
 
-        If `compare_group` is behind all of these groups in a queue, the result for that queue is
-        `INT64_MAX`.
+        The result is `INT64_MAX` for any queue in which `compare_group` is behind all of these
+        groups.
         """
         topic, offsets = request.topic, self.broker.state.offsets
         compared_offsets = dict(offsets.of_topic(request.compare_group, topic))

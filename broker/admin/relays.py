@@ -46,7 +46,7 @@ from dledger_py.remoting.wire.message import (
 
 # The maximum number of consumers that one status request may query.
 QUERIED_CONSUMERS_MAX: Final = 256
-# The limit on the total size of their responses. It is half the maximum frame size.
+# The maximum total size of the consumers' responses, which is half the maximum frame size.
 TABLE_BYTES_MAX: Final = 8 * 1024 * 1024
 
 
@@ -130,7 +130,7 @@ class RelayHandler:
         return Response(body=encode_body(ConsumerStatus(consumer_table=table)))
 
     def _check_recipient(self, client: ConnectedClient, group: str, record: Record) -> None:
-        """**Raises** AccessDenied unless the consumer is allowed to consume the message."""
+        """Check that the consumer may consume the message. **Raises** AccessDenied if not."""
         broker = self.broker
         topic_permission = on_consumed_topic(destination_of(record), group)
         for need in (topic_permission, *needs_of_record(broker, record, SUB)):

@@ -25,7 +25,7 @@ from dledger_py.remoting.router import RequestContext, Response, handles
 SPEED_WINDOW_S: Final = 10
 
 EPOCHS_MAX: Final = 200
-"""The number of recent terms that are reported. Each one needs a disk read."""
+"""The maximum number of recent terms to report. Each term requires a disk read."""
 
 
 @define(eq=False)
@@ -38,7 +38,7 @@ class ReplicationStatusHandler:
     async def status(
         self, request: GetReplicationStatus, context: RequestContext
     ) -> Response[None]:
-        """Return the followers' status if this member is the leader, or else its own status."""
+        """Return the followers' status on the leader, or this member's own status on a follower."""
         broker = self.broker
         view, statistics = broker.ledger.view, broker.ledger.statistics()
         if view.role != "leader" or statistics is None:
@@ -125,5 +125,5 @@ class ReplicationStatusHandler:
         )
 
     def _speed(self) -> int:
-        """Return the log's growth in bytes/s. An up-to-date follower receives at this rate."""
+        """Return the log's growth in bytes/s, which equals a caught-up follower's transfer rate."""
         return round(self.broker.rates.logged_bytes.per_second(SPEED_WINDOW_S))

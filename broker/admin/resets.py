@@ -42,7 +42,7 @@ QUEUES_PER_SLICE: Final = 32  # Queues searched before yielding to other request
 OFFSETS_PER_ENTRY_MAX: Final = 16_384
 """The maximum number of copied offsets in one log entry.
 
-With names of the maximum length, such an entry has 7 MB. A consumer group can have far more
+With maximum-length names, a full entry is 7 MB. A consumer group can have far more
 offsets, in which case the copy needs several entries.
 """
 
@@ -283,4 +283,4 @@ class ResetHandler:
 
 
 def _no_op() -> None:
-    """Do nothing. Submitting this as a read lets other requests run before the search continues."""
+    """Do nothing. The search submits this as a dummy read in order to yield to other requests."""

@@ -165,7 +165,7 @@ class RuntimeTable:
         }
 
     def _pops(self) -> dict[str, str]:
-        """Return the numbers of unacknowledged pops, suspended requests and redeliveries.
+        """Return counts of unacknowledged pops, suspended requests and redeliveries.
 
         RocketMQ does not have these keys.
         """
@@ -202,7 +202,7 @@ class RuntimeTable:
             "putMessageAverageSize": f"{totals.bytes / max(1, totals.messages):.1f}",
             "forwardedTimes": str(broker.leadership.statistics().forwarded),
         }
-        # As in RocketMQ, these totals count from the start of the process.
+        # As in RocketMQ, these totals are cumulative since the process started.
         for kind, meter, baselines in (
             ("Put", rates.put, rates.stored_baselines),
             ("Get", rates.delivered, rates.delivered_baselines),
@@ -214,7 +214,7 @@ class RuntimeTable:
 
 
 def format_disk_usage(usage: shutil._ntuple_diskusage) -> str:
-    """Format the used fraction of the disk space that is available to the broker."""
+    """Format the disk usage as a fraction of the space that the broker can use."""
     return f"{usage.used / max(1, usage.used + usage.free):.4f}"
 
 

@@ -53,7 +53,7 @@ class SettingsHandler:
         """Change settings on every member of the broker group.
 
         **Raises** NotPermitted or InvalidParameter if the change is rejected, in which case no
-        member has changed. **Raises** Refused if it could not be saved on every member.
+        member has changed. **Raises** Refused if any member failed to save the change.
         """
         changes = decode_settings(context.frame.body)
         if not changes:
@@ -89,5 +89,5 @@ class SettingsHandler:
         if failures:
             raise Refused(
                 "the settings were changed, but not on all members of the group: "
-                f"{'; '.join(sorted(failures))}. Repeat the request when all members are available"
+                f"{'; '.join(sorted(failures))}. Retry the request when all members are available"
             )

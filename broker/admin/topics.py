@@ -159,7 +159,7 @@ class TopicHandler:
             raise InvalidParameter(f"The topic[{name}] is conflict with system topic.")
 
     def _changes(self, attributes: str) -> tuple[Change, ...]:
-        """Parse changes to a topic's attributes. **Raises** Refused if one is not accepted."""
+        """Parse changes to a topic's attributes. **Raises** Refused if any change is rejected."""
         try:
             changes = parse_changes(attributes)
         except InvalidAttributes as error:
@@ -180,7 +180,7 @@ class TopicHandler:
 
 
 def _as_text(attributes: Mapping[str, str]) -> str:
-    """Format attributes as CreateTopic does: `+key=value` to set one, and `-key` to remove one."""
+    """Format attributes for CreateTopic: `+key=value` sets an attribute, and `-key` removes it."""
     return ",".join(
         key if key.startswith("-") else f"{key}={value}" for key, value in attributes.items()
     )

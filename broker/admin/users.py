@@ -103,7 +103,7 @@ class UserHandler:
 
     @handles(GetUserTable)
     def table(self, request: GetUserTable, context: RequestContext) -> Response[UserTableReply]:
-        """Return the users and their encrypted secrets, or no users if there is no cluster key."""
+        """Return the users and their encrypted secrets. Without a cluster key, return none."""
         broker = self.broker
         if broker.guard.keys and broker.guard.caller(context).name != SERVER_USER:
             raise NotPermitted("only servers may read the table of users")
@@ -171,7 +171,7 @@ class UserHandler:
 
     @contextmanager
     def _checked_request(self, context: RequestContext) -> Iterator[User]:
-        """Yield the authorised caller, and convert ValueError in the block to InvalidParameter."""
+        """Yield the authorised caller. Convert any ValueError in the block to InvalidParameter."""
         caller = self.broker.guard.caller(context)
         if (size := len(context.frame.body)) > BODY_BYTES_MAX:
             raise InvalidParameter(

@@ -1,13 +1,13 @@
 """Makes admin responses cover the whole broker group when it is behind a load balancer.
 
-Tools assume that the address with broker id 0 belongs to the leader. They expect to read a setting
-back immediately after changing it, and they expect the statistics from that address to include all
-messages. A stable address can reach any member. A follower therefore forwards reads to the leader,
-and every member adds the other members' statistics to its own.
+Tools assume that the address with broker id 0 belongs to the leader. They expect a changed setting
+to be visible immediately, and they expect the statistics from that address to include all messages.
+A stable address can reach any member. A follower therefore forwards reads to the leader, and every
+member adds the other members' statistics to its own.
 
 Invariants:
 - A member that does not respond in time is omitted. If there is no leader, a member responds from
-  the entries that it has applied, as it does without a stable address.
+  its local state, as it does without a stable address.
 - A request that another member has forwarded is served from this member's own state.
 - Requests about a single member (runtime table, settings, replication) are not affected.
 """

@@ -1,4 +1,4 @@
-"""Relays requests to clients, such as reply messages and requests from operators.
+"""Relays reply messages, operator requests and similar requests to clients.
 
 A request is sent by the member that the client is connected to. Consumers send heartbeats to every
 member. However, a producer that waits for a reply sends heartbeats only to the leader in its route,
@@ -7,8 +7,8 @@ all other members concurrently, and uses the first response from a member that k
 request from another member is never forwarded again.
 
 Invariants:
-- A client that does not respond delays only its caller, by at most `CLIENT_TIMEOUT_S`. The number
-  and total size of the requests in flight are limited, and so is the number per client (see
+- An unresponsive client delays only the caller, and by no more than `CLIENT_TIMEOUT_S`. The number
+  and total size of in-flight requests are limited. There is also a limit per client (see
   `Connection.request`).
 - Nothing is stored, and the broker never retries. If two members know the client and one response
   is lost, a caller that retries may reach the client twice.
@@ -47,7 +47,7 @@ class ClientCalls:
 
     @contextmanager
     def track_in_flight(self, size_bytes: int) -> Iterator[None]:
-        """Count a request and its bytes as in flight. **Raises** TooManyCalls at the limits."""
+        """Count a request and its bytes as in flight. **Raises** TooManyCalls if over a limit."""
         if (
             self._in_flight >= IN_FLIGHT_MAX
             or self._in_flight_bytes + size_bytes > IN_FLIGHT_BYTES_MAX
@@ -66,7 +66,8 @@ class ClientCalls:
     ) -> Frame:
         """Send a request to a client and return its response, whatever the response code.
 
-        **Raises** ClientSilent on a timeout, and ClientGone if the client cannot be reached.
+        **Raises** ClientTimedOut on a timeout, and ClientUnreachable if the client cannot be
+        reached.
         """
         responded = trio.Event()
         response: Frame | None = None
@@ -93,7 +94,7 @@ class ClientCalls:
     async def forward_to_members(self, context: RequestContext) -> Response[Any] | None:
         """Forward a request to the other members, in case one of them knows the client.
 
-        Return that member's response, or None if no member knows the client.
+        Return the response of the member that knows the client, or None if there is no such member.
         """
         if FORWARDED_BY in context.frame.fields:
             return None

@@ -6,9 +6,9 @@ address, the members share the heartbeats; see `sharing`.) A client is removed w
 when its connection closes (Go clients never unregister), or when it has sent no heartbeat for two
 minutes.
 
-A consumer group's subscriptions come from the latest heartbeat of any of its consumers. Consumers
-that disagree therefore overwrite each other's subscriptions, and the group misses messages. The
-`subscriptions` module detects such differences.
+A consumer group's subscriptions come from the latest heartbeat of any of its consumers. If
+consumers have different subscriptions, they therefore overwrite each other's, and the group misses
+messages. The `subscriptions` module detects such differences.
 
 Two clients can have the same id, for example in containers with the same address and process id.
 Both are then assigned the same queues, and their messages are consumed twice. A client that has
@@ -53,15 +53,15 @@ DISCONNECTED_BYTES_MAX: Final = SUBSCRIPTION_BYTES_MAX // 4
 """The memory limit for the subscriptions of groups whose consumers have all disconnected."""
 
 OVERLAP_MS: Final = 1_000
-"""The minimum overlap between two connections with one client id that indicates two clients.
+"""How long two connections with the same client id must overlap to count as two clients.
 
 Each connection must carry a heartbeat at least this long after the other was opened. The margin is
 needed because a heartbeat sent just before a connection was abandoned may be read slightly later.
 """
 
 CLOSE_CALLBACK_KEY: Final = "client table watches"
-"""The key of a connection attribute. It is set once the connection has a close callback that
-updates the client table.
+"""The connection attribute that is set once the client table has registered its close callback on
+that connection.
 """
 
 _TAG_BYTES: Final = 100  # Memory per tag: a string, its hash, and references to them.
@@ -105,7 +105,7 @@ class ClientIdConflict:
     """The client that sent the current heartbeat."""
     other: ConnectedClient
     is_new: bool
-    """Whether the conflict has not been reported before."""
+    """True if the conflict has not been reported yet."""
 
     @property
     def remark(self) -> str:
@@ -127,7 +127,7 @@ class HeartbeatChanges:
     disagreements: tuple[Disagreement, ...] = ()
     """The subscription conflicts that have persisted and have not been reported before."""
     limit_error: str = ""
-    """The reason why part of the heartbeat was not recorded, or an empty string."""
+    """Why part of the heartbeat was not recorded, or an empty string if all of it was."""
 
 
 @define(eq=False)
@@ -253,7 +253,7 @@ class ConsumerGroup:
         return True
 
     def _remove_current(self, client_id: str) -> bool:
-        """Remove a client id's current connection, and return True if it has no other."""
+        """Remove a client id's current connection, and return True if it was the last one."""
         del self.clients[client_id]
         others = self._others.pop(client_id, None)
         if not others:
@@ -281,9 +281,9 @@ class ConsumerGroup:
     def _newer(self, old: SubscriptionData | None, new: SubscriptionData) -> SubscriptionData:
         """Choose between the stored subscription and the one in a new heartbeat.
 
-        Versions are timestamps from the clients' clocks, so a higher version wins only while some
-        consumer still uses its filter. Otherwise, a subscription from a client with a fast clock
-        could never be replaced.
+        Versions are timestamps from the clients' clocks. The subscription with the higher version
+        wins only while some consumer still uses it. Otherwise, a subscription from a client with a
+        fast clock could never be replaced.
         """
         if old is None or old.sub_version < new.sub_version:
             return new
@@ -545,7 +545,7 @@ class ClientTable:
         return [group.name for group in self._consumers.values() if topic in group.subscriptions]
 
     def pulled(self, group: str, topic: str, queue_id: int, next_offset: int) -> None:
-        """Record the offset up to which messages were delivered, for the progress statistics."""
+        """Record a group's delivery offset in a queue. The progress statistics report it."""
         consumer_group = self._consumers.get(group)
         if consumer_group is not None:
             consumer_group.pulled[topic, queue_id] = next_offset
@@ -579,10 +579,10 @@ def _filters(subscriptions: dict[str, SubscriptionData]) -> dict[str, tuple[str,
 def has_left(group: ConsumerGroup | None, topic: str) -> bool:
     """Check whether a consumer group has unsubscribed from `topic`.
 
-    This is the case if its connected consumers subscribe only to other topics. The result is False
-    if no consumer is connected (`group` is None), and for the group's own retry topics. Messages in
-    such a topic do not count as lag (AdminBrokerProcessor.java,
-    getTopicsForCollectingConsumeStats).
+    A group has unsubscribed if its connected consumers subscribe only to other topics. The result
+    is always False if no consumer is connected (`group` is None) or if `topic` is one of the
+    group's retry topics. Messages in an unsubscribed topic do not count as lag
+    (AdminBrokerProcessor.java, getTopicsForCollectingConsumeStats).
     """
     if group is None or not group.subscriptions or topic in group.subscriptions:
         return False

@@ -16,7 +16,7 @@ from dledger_py.broker.state.groups import GroupConfig
 GROUPS_PER_ENTRY_MAX: Final = 1_000
 """The maximum number of consumer groups that one log entry creates.
 
-With names of the maximum length, such an entry has 250 kB. An entry creates either all of its
+With maximum-length names, a full entry is 250 kB. An entry creates either all of its
 groups or none. A heartbeat may list 100,000 groups (`client_table`), which is too many for one
 entry.
 """

@@ -1,4 +1,4 @@
-"""Notifies consumers that their group has changed, so that they rebalance its queues."""
+"""Notifies consumers that their group has changed, so that they rebalance."""
 
 from collections.abc import Iterable
 
@@ -9,7 +9,7 @@ from dledger_py.remoting.commands.heartbeats import MessageModel
 
 
 def notify_consumers(broker: BrokerContext, groups: Iterable[ConsumerGroup]) -> None:
-    """Notify the groups' consumers that are connected to this member. Other members do the same."""
+    """Notify the groups' locally connected consumers. Each member notifies its own."""
     for group in groups:
         settings = broker.state.groups.get(group.name)
         if group.message_model is MessageModel.BROADCASTING or (

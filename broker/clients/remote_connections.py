@@ -113,7 +113,7 @@ class RemoteConnection:
         self._close_callbacks.append(callback)
 
     def mark_authenticated(self) -> None:
-        """Do nothing. The client's own member enforces the limits on unauthenticated clients."""
+        """Do nothing. The member that holds the real connection enforces authentication limits."""
 
 
 def _ignore(_response: Frame | None) -> None:

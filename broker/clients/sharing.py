@@ -49,11 +49,11 @@ from dledger_py.remoting.wire.schema import Decode, request_variants
 log = structlog.get_logger()
 
 LONG_POLL_WAIT_S: Final = 1.0  # How long a poll waits for a change.
-POLL_TIMEOUT_S: Final = 2.5  # After this, the member is considered unreachable.
+POLL_TIMEOUT_S: Final = 2.5  # A member that takes longer is considered unreachable.
 POLL_PAUSE_S: Final = 0.01  # The pause between polls, so that one response covers many heartbeats.
 RECONNECT_DELAY_S: Final = 0.2
-# The pause after a member rejects a poll because it is starting, is stopping or runs an earlier
-# release.
+# The pause after a rejected poll. A member rejects polls if it is starting, stopping or running an
+# earlier release.
 REFUSED_PAUSE_S: Final = 1.0
 CHECK_INTERVAL_S: Final = 1.0  # How often to check for new members and expired entries.
 
@@ -249,7 +249,7 @@ class ClientSharing(SupervisedTask):
         polled_members.discard(member)
 
     async def _poll(self, member: str) -> None:
-        """Copy a member's clients until the connection fails, and then raise the failure."""
+        """Copy a member's clients until the connection fails. The error propagates."""
         address = self.broker.client_address_of(member)
         if address is None:
             return

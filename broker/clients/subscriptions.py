@@ -22,7 +22,7 @@ from dledger_py.remoting.commands.heartbeats import (
 )
 
 REPORT_DELAY_MS: Final = 60_000
-"""How long a difference must last to be reported.
+"""How long a difference must persist before it is reported.
 
 Two heartbeat intervals are long enough for one consumer to be replaced by another.
 """
@@ -30,7 +30,7 @@ Two heartbeat intervals are long enough for one consumer to be replaced by anoth
 TOPIC_BYTES: Final = 200  # Memory per topic and expression, excluding their characters.
 
 NOT_SUBSCRIBED: Final = ""
-"""The expression shown for a consumer that lacks a subscription that other consumers have."""
+"""The placeholder expression for a consumer that does not subscribe to the topic."""
 
 TopicFilters = Mapping[str, str]
 """A consumer's normalised expression for each topic."""
@@ -43,7 +43,7 @@ class Disagreement:
     group: str
     topic: str
     expressions: Mapping[str, tuple[str, ...]]
-    """The client ids for each expression, all sorted. `NOT_SUBSCRIBED` means no subscription."""
+    """The sorted client ids for each expression. `NOT_SUBSCRIBED` means no subscription."""
 
 
 @define(eq=False)

@@ -83,12 +83,12 @@ class HeartbeatHandler:
     ) -> Response[HeartbeatReply] | DeferredResponse[HeartbeatReply]:
         """Register the client with its groups and subscriptions.
 
-        The leader responds once the consumer groups and their retry topics exist and the name
-        servers know about them, because clients request those routes immediately.
+        The leader does not respond until the consumer groups exist and their retry topics are
+        registered with the name servers. Clients request the routes of those topics immediately.
 
-        As in RocketMQ, a consumer group is ignored if its name is invalid or only an operator may
-        create it. The consumer then gets an error when it pulls. A consumer group that needs an
-        unsupported feature is also ignored, and the response gives the reason.
+        As in RocketMQ, a consumer group is ignored if its name is invalid or if it cannot be
+        created automatically. The consumer then gets an error when it pulls. A consumer group that
+        needs an unsupported feature is also ignored, and the response gives the reason.
 
         **Raises** `Refused` if the heartbeat exceeds a size limit. Nothing is recorded in that
         case.
@@ -203,7 +203,7 @@ class HeartbeatHandler:
 
     @handles(GetConsumerIds)
     def consumer_ids(self, request: GetConsumerIds, context: RequestContext) -> Response[Any]:
-        """Return the ids of a group's consumers, which clients use to divide up the queues."""
+        """Return a group's consumer ids. Clients use them to divide up the queues."""
         if self.broker.lost_pulls.is_left_out(context.connection, request.consumer_group):
             return Response(
                 body=encode_body(ConsumerIds(consumer_id_list=(PLACEHOLDER_CONSUMER_ID,)))
@@ -226,7 +226,7 @@ class HeartbeatHandler:
         ensure_groups(self.broker, (group.name for group in consumers))
 
     def expire(self) -> None:
-        """Remove clients that have not sent a heartbeat for too long."""
+        """Remove clients whose heartbeats have timed out."""
         notify_consumers(self.broker, self.broker.client_table.expire(self.broker.monotonic_ms()))
         self.pop_owners.release_expired()
 

@@ -15,9 +15,9 @@ BODY_BYTES_MAX: Final = 1024 * 1024
 4,000 topics. Decoding a body of this size takes 10 ms.
 """
 
-CLIENT_ID_LENGTH_MAX: Final = 255  # As for RocketMQ's names. Java ids have about 40 characters.
+CLIENT_ID_LENGTH_MAX: Final = 255  # RocketMQ's name limit. Java ids are about 40 characters.
 GROUP_LENGTH_MAX: Final = 255  # for producer groups; `Validators.CHARACTER_MAX_LENGTH`
-EXPRESSION_LENGTH_MAX: Final = 32_767  # The limit for properties, so no tag can be longer.
+EXPRESSION_LENGTH_MAX: Final = 32_767  # No tag can exceed the property size limit.
 SUBSCRIPTIONS_MAX: Final = 1_000  # topics per consumer group
 
 QUOTED_CHARACTERS_MAX: Final = 32  # characters of an overlong name to quote in the error

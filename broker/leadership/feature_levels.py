@@ -2,9 +2,9 @@
 
 If the group's level is below the highest level that this release supports, the leader queries the
 other members for their highest levels. A release that predates feature levels rejects the query,
-and is assumed to support only the first level. The level is not raised while any member fails to
-respond. That member might run an old release, which would stop at the first entry that it does not
-understand.
+and is assumed to support only the initial level. The level is not raised as long as any member is
+unresponsive. That member might run an old release, which would stop at the first entry that it does
+not understand.
 
 See also: `state.feature_level` lists the features of each level.
 """
@@ -30,7 +30,7 @@ QUERY_INTERVAL_S: Final = 1.0
 """The interval between rounds of queries, and the timeout for each query."""
 
 INITIAL_INTERVAL_S: Final = 0.1
-"""The shorter interval for the first rounds, because a new group's members start one by one."""
+"""The interval for the first rounds. It is shorter because members start one by one."""
 
 INITIAL_ROUNDS: Final = 20
 
@@ -81,7 +81,7 @@ class FeatureLevelUpgrader(SupervisedTask):
             log.info("feature_level.raised", to_level=level)
 
     async def _highest_level_of(self, member: str) -> int:
-        """Return the highest level that a member supports, or the first level if it is unknown."""
+        """Return the highest level that a member supports, or the initial level if unknown."""
         address = self.broker.client_address_of(member)
         if address is None:
             return FIRST

@@ -20,7 +20,7 @@ from dledger_py.remoting.router import DeferredResponse, RequestContext
 
 @define(eq=False, kw_only=True)
 class ForwardedWrite:
-    """A request for the leader that this member has not responded to yet."""
+    """A write that must be forwarded to the leader and has not been answered yet."""
 
     context: RequestContext
     deferred: DeferredResponse[Any]

@@ -1,11 +1,11 @@
-"""Transfers leadership as the first step of a graceful shutdown, which avoids an election.
+"""Avoids an election by transferring leadership at the start of a graceful shutdown.
 
 The supervisor starts this task last and therefore stops it first, while all other components are
 still running. A process that is the leader of several broker groups transfers leadership in all of
 them concurrently.
 
-From this step on, the member's health probes fail. If it is behind a load balancer, the member
-keeps serving for another `drain_ms`, so that no new connection arrives at a closed port.
+The member's health probes start failing at this point. A member behind a load balancer keeps
+serving for another `drain_ms`, so that no new connection arrives at a closed port.
 
 See also: `client_listener` performs the next step, which closes client connections.
 """

@@ -2,7 +2,7 @@
 
 Clients cache a route for up to 30 seconds, so they keep sending to the old address after the leader
 changes. A follower forwards such a request to the leader unchanged, and returns the leader's
-response. If there is no leader, the request waits for at most `forward_wait_ms`, and is then
+response. If there is no leader, the request waits up to `forward_wait_ms` and is then
 rejected with a code that makes every client retry. A member that cannot reach any other member
 rejects the request immediately, so that clients can try another member without delay.
 
@@ -11,8 +11,9 @@ Invariants:
   again.
 - A request is sent a second time only if the first leader definitely did not execute it. Either the
   request was never written to the connection, or the leader responded with SERVICE_NOT_AVAILABLE,
-  which members use only for definite rejections. The exception is a send that the next leader would
-  deduplicate, because Go's client and ordered sends do not retry by themselves.
+  which members use only for definite rejections. As an exception, a send is also repeated if the
+  next leader would deduplicate it. This helps the Go client and ordered sends, which are not
+  retried automatically.
 - During a handover, writes wait for the next leader, as they do during an election.
 - The writes on one connection keep their order (`forwarding_order`).
 - If the outcome of a request is unknown, the client is told so promptly. A deposed leader has
@@ -63,7 +64,7 @@ PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
 # This equals the server's memory limit for incomplete frames.
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 RESPONSE_TIMEOUT_S: Final = 3.0  # Measured from arrival. It equals the clients' send timeout.
-# How long to wait for a deposed leader, which responds to all pending requests immediately.
+# How long to wait for a deposed leader. It normally answers all pending requests immediately.
 DEPOSED_GRACE_S: Final = 0.05
 DIAL_TIMEOUT_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
 RECONNECT_DELAY_S: Final = (
@@ -79,7 +80,7 @@ DRAIN_POLL_INTERVAL_S: Final = 0.001
 
 @frozen(kw_only=True)
 class LeadershipStatistics:
-    """The numbers of requests that are pending, or were forwarded or rejected since startup."""
+    """How many requests are pending, and how many have been forwarded or rejected since startup."""
 
     forwarded: int
     refused: int
@@ -87,7 +88,7 @@ class LeadershipStatistics:
 
 
 class LocalMember(Protocol):
-    """The interface of `BrokerContext` for its components, which cannot import that class."""
+    """The parts of `BrokerContext` that are used by components that cannot import it."""
 
     @property
     def ledger(self) -> Ledger: ...
@@ -161,9 +162,9 @@ class Leadership:
         return write.deferred
 
     def serve_waiting(self) -> None:
-        """Handle the writes that were waiting for a leader, after this member has been elected.
+        """Handle the queued writes once this member has been elected.
 
-        They are handled before any newer writes.
+        These writes were waiting for a leader, so they are handled before any newer ones.
         """
         for order in list(self._orders.values()):
             for write in order.unsent():
@@ -175,8 +176,8 @@ class Leadership:
     async def ask(self, member: str, context: RequestContext, timeout_s: float) -> Frame | None:
         """Forward a request to a specific member, leader or not, and return its response.
 
-        Return None if the member is unreachable or does not respond in time. It may still have
-        executed the request in that case.
+        Return None if the member is unreachable or does not respond in time. In that case, the
+        member may still have executed the request.
         """
         if self._nursery is None:
             return None

@@ -10,10 +10,10 @@ following conditions have been true throughout a waiting period:
 
 The waiting period is short in a new group, and is `FAILURE_PAUSE_S` after the preferred member has
 lost leadership. It quadruples whenever a transfer fails or the preferred member soon loses
-leadership again. A member with a bad disk, which still looks healthy to the leader, is therefore
-tried less and less often. The period is reset once the preferred member has been the leader for
-`BACKOFF_RESET_S`. (DLedger has no back-off, so it repeatedly transfers leadership to a faulty
-preferred member; see DLedger's issue 287.)
+leadership again. A member with a bad disk may still look healthy to the leader, but this back-off
+makes transfers to it increasingly rare. The period is reset once the preferred member has been the
+leader for `BACKOFF_RESET_S`. (DLedger has no back-off, so it repeatedly transfers leadership to a
+faulty preferred member; see DLedger's issue 287.)
 
 The leader does not know whether another member will reject leadership because its disk is nearly
 full. Such a transfer fails and blocks writes for an election timeout, which is why the waiting
@@ -44,7 +44,7 @@ INITIAL_PAUSE_S: Final = 1.0
 """The waiting period if the preferred member has not lost leadership before."""
 
 FAILURE_PAUSE_S: Final = 5.0
-"""The waiting period after the preferred member's first failure, enough for a few elections."""
+"""The waiting period after the preferred member's first failure. It spans a few elections."""
 
 PAUSE_FACTOR: Final = 4
 """The factor by which the waiting period grows after each further failure."""
@@ -56,10 +56,10 @@ PAUSE_MAX_S: Final = 600.0
 """The longest waiting period. Each failed transfer blocks writes for an election timeout."""
 
 BACKOFF_RESET_S: Final = 600.0
-"""How long the preferred member must stay the leader for its failures to be forgotten."""
+"""How long the preferred member must remain the leader before the back-off is reset."""
 
 LAG_ENTRIES_MAX: Final = 256
-"""How many entries the preferred member may lag behind the commit index.
+"""The maximum lag of the preferred member behind the commit index, in entries.
 
 A leadership transfer must replicate these entries first.
 """
@@ -139,7 +139,7 @@ def can_take_over(statistics: LedgerStatistics, preferred: str, *, silence_ticks
 
 @define(eq=False)
 class PreferredLeader(SupervisedTask):
-    """Transfers leadership to the preferred member. It runs on all other members."""
+    """Transfers leadership to the preferred member. This task runs on all other members."""
 
     broker: BrokerContext
     clocks: ClockMonitor
@@ -149,7 +149,7 @@ class PreferredLeader(SupervisedTask):
         self.policy = HandoverPolicy(self.broker.config.preferred_leader)
 
     def role_changed(self) -> None:
-        """Update the policy, because the leader may change more often than this task polls."""
+        """Update the policy immediately, because polling alone could miss a leader change."""
         self.policy.update(self._observe(), trio.current_time())
 
     async def work(self) -> None:

@@ -1,7 +1,7 @@
 """Runs work when it is due, while this member is the leader.
 
 Invariants: a scheduler keeps only information that it can derive from the replicated state, so a
-new leader continues where the old one stopped. Each key has at most one piece of work in flight.
+new leader continues where the old one stopped. At most one operation per key is in flight.
 
 See also: the subclasses for delayed messages (`delay.deliveries`) and for popped messages whose
 invisible time expires (`pop.redelivery`). Transaction checks use only `DueList`.
@@ -18,7 +18,7 @@ from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 
 IN_FLIGHT_MAX: Final = 8
-"""The maximum number of keys per scheduler with work in flight. Each one needs a log entry."""
+"""The maximum number of in-flight operations per scheduler. Each one needs a log entry."""
 
 SLEEP_MAX_S: Final = 1.0
 """The longest sleep between checks. Due times are in group time, which may be adjusted."""
@@ -111,7 +111,7 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
                 self.schedule(key)
 
     def schedule(self, key: KeyT, not_before_ms: int = 0) -> None:
-        """Schedule a key, or move it forward if its work is due earlier than before."""
+        """Schedule a key, or reschedule it if its work is now due earlier."""
         if key in self._in_flight or not self.broker.leadership.leads:
             return
         due_ms = self.due_ms(key)

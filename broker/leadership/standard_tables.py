@@ -1,4 +1,4 @@
-"""Creates the topics and groups that every broker has, when a member becomes the leader."""
+"""Creates the standard topics and groups when a member becomes the leader."""
 
 from attrs import evolve
 

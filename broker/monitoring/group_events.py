@@ -1,9 +1,9 @@
 """Reports events when the leader changes or a member goes down or recovers.
 
-The old leader may already have stopped after a handover, so the new leader detects the handover
-from its own role changes. Only the target of a handover moves directly from follower to candidate
-in the next term. Before a normal election, a member first loses contact with the leader and
-requests pre-votes in the current term.
+The old leader may stop right after a handover, so the new leader infers the handover from its own
+role changes. Only the target of a handover moves directly from follower to candidate in the next
+term. Before a normal election, a member first loses contact with the leader and requests pre-votes
+in the current term.
 """
 
 from collections.abc import Mapping

@@ -26,10 +26,10 @@ OTHER: Final = "(other)"
 """The label for all names beyond `metrics.names_max`. It is not a valid topic or group name."""
 
 CACHE_MS_PER_QUEUE: Final = 0.1
-"""How long the results of a survey are cached, in milliseconds for each queue that it covered.
+"""How long the results of a survey are cached, in milliseconds per queue surveyed.
 
-This is about twenty times the time needed to measure a queue, which limits the share of event loop
-time that surveys use.
+This is about twenty times the time needed to measure a queue, so surveys use only a small share of
+the event loop's time.
 """
 
 EVENTS_MAX: Final = 20
@@ -40,7 +40,7 @@ class QueueBacklog(NamedTuple):
     """A queue with unconsumed messages. Sorting puts the longest-stalled queue first."""
 
     since_ms: int
-    """The monotonic time at which `committed_offset` was first seen with its current value."""
+    """The monotonic time at which the current `committed_offset` was first observed."""
     committed_offset: int
     next_offset: int
     """The offset of the first message that has not been delivered."""

@@ -29,7 +29,7 @@ CHECK_INTERVAL_S: Final = 1.0
 # During the first checks, followers that have never responded are not reported as down, because
 # they may still be starting.
 STARTUP_CHECKS: Final = 10
-# The number of lag surveys per `metrics.consumer_stuck_s`. Scrapes can trigger more.
+# The number of lag surveys in each `metrics.consumer_stuck_s` period. Scrapes can trigger more.
 SURVEYS_PER_STUCK_PERIOD: Final = 5
 FAILURE_PAUSE_S: Final = 60.0
 SCRAPE_STEP_TIMEOUT_S: Final = 2.0
@@ -74,7 +74,7 @@ class BrokerMonitor(SupervisedTask):
         return readiness.why_not_ready(self._broker, ledger)
 
     def serves_as_leader(self) -> bool:
-        """Check whether a load balancer that follows the leader should route clients here."""
+        """Check whether a load balancer that targets the leader should route clients here."""
         return self._running and self._broker.leadership.leads and not self._broker.stopping
 
     async def collect(self, samples: Samples) -> None:

@@ -1,4 +1,4 @@
-"""Evaluates the health of a broker group from one member's local state, without any requests."""
+"""Evaluates the health of a broker group using only this member's local state."""
 
 from attrs import evolve
 
@@ -43,7 +43,7 @@ def findings(broker: BrokerContext, ledger: LedgerStatistics) -> tuple[Finding, 
 
 
 def followers_up(broker: BrokerContext, ledger: LedgerStatistics) -> dict[str, bool]:
-    """Return, for each follower, whether it is connected and has responded recently.
+    """Report whether each follower is connected and has responded recently.
 
     The result is empty unless this member is the leader.
     """

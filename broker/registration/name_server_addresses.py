@@ -18,9 +18,9 @@ from dledger_py.runtime.addresses import is_ip, join_address
 
 log = structlog.get_logger()
 
-# The interval between DNS lookups. A new name server has no routes until the next lookup finds it.
+# The interval between DNS lookups. A new name server gets no routes until a lookup finds it.
 RESOLVE_INTERVAL_S: Final = 5.0
-# The shorter interval that is used while a lookup fails or an address is unreachable.
+# The shorter interval used while lookups are failing or an address is unreachable.
 RESOLVE_RETRY_INTERVAL_S: Final = 0.5
 
 
@@ -94,7 +94,8 @@ class NameServerName:
     def is_alternative(self, address: NameServerAddress) -> bool:
         """Check whether this is an IPv6 address of a name that also has IPv4 addresses.
 
-        Servers often do not listen on such an address, for example with `localhost`.
+        Servers often do not listen on the IPv6 address of such a name. `localhost` is a common
+        example.
         """
         return address.is_ipv6 and not all(other.is_ipv6 for other in self.addresses)
 

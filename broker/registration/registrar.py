@@ -1,4 +1,4 @@
-"""Registers this member, and its group's topics and users, with the name servers.
+"""Registers this member with the name servers, along with its group's topics and users.
 
 Each name server has its own task and a persistent connection. A name server removes a broker as
 soon as its connection closes, so even a leader that is killed disappears from the routes. A
@@ -10,7 +10,7 @@ The leader registers as id 0, and each follower under its own id. The term is se
 `stateVersion`. A name server keeps the highest version, so a deposed leader cannot reclaim id 0.
 
 The registration also contains the ids of the group's data directories. This project's name servers
-use these ids to detect two different broker groups with the same name, and reject the second group
+use these ids to detect two different broker groups with the same name. They reject the second group
 while the first is registered. If the group has a stable address, the name servers give clients that
 address instead of the members' addresses.
 
@@ -52,13 +52,13 @@ RECONNECT_DELAY_S: Final = 0.2  # Five connection attempts per second while a na
 # Requests are made on behalf of a consumer, which times out after three seconds.
 REQUEST_TIMEOUT_S: Final = 1.0
 PROPAGATION_TIMEOUT_S: Final = 1.0
-"""How long to delay the response to a topic creation until the name servers know the topic.
+"""How long a topic creation request waits for the name servers to learn about the topic.
 
 Clients time out after three seconds.
 """
 # The retry interval after a rejection, or while the data directory ids are unknown.
 RETRY_INTERVAL_S: Final = 1.0
-EXPIRY_PERIODS: Final = 4  # Registration periods after which a name server removes a silent broker.
+EXPIRY_PERIODS: Final = 4  # A name server removes a broker after this many missed registrations.
 
 
 @frozen(kw_only=True)
@@ -70,7 +70,7 @@ class RegistrarStatistics:
     with_routes: int
     """The number of name servers whose routes include this member, even if they are out of date."""
     known_by: tuple[str, ...]
-    """The `namesrv` entries with at least one name server that has this member in its routes."""
+    """The `namesrv` entries for which at least one name server has a route to this member."""
 
 
 @frozen
@@ -269,8 +269,8 @@ class Registrar:
         self, name_server: NameServerAddress, connection: Connection
     ) -> None:
         if name_server in self._refused:
-            # The name server may have restarted. Let the members that it accepted before register
-            # first.
+            # The name server may have restarted. Give priority to the members that it had already
+            # accepted.
             await trio.sleep(RETRY_INTERVAL_S)
         sent_users: list[User] | None = None
         updates = TopicUpdates(self.topics, self.config.register_period_s)
@@ -327,8 +327,8 @@ class Registrar:
             ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
             ResponseCode.NO_PERMISSION,
         )
-        # A name server in permissive mode logs the problem if its cluster key differs. Ignore its
-        # rejection, so that the routes stay registered.
+        # A name server in permissive mode may have a different cluster key, and logs the mismatch
+        # itself. Ignore its rejection, so that the routes stay registered.
         await connection.call(request, msgspec.json.encode(users), accept=accept)
 
     async def _register(

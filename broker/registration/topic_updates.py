@@ -6,8 +6,8 @@ the next registration on that connection is partial. Apache's name servers and e
 never confirm this. They always receive the whole table, because with
 `deleteTopicWithBrokerRegistration` they would delete every topic that a registration omits.
 
-Invariant: a full registration is sent if the last full one is at least one period old. A name
-server that has lost a route therefore recovers it, however often topics change.
+Invariant: a full registration is sent if the last full one is at least one period old. This ensures
+that a name server recovers a lost route, no matter how often topics change.
 
 See also: `docs/decisions/partial-registrations.md`.
 """

@@ -1,14 +1,15 @@
 """Trims the oldest messages from the log. The leader decides, and all members apply the decision.
 
-The leader periodically checks the age and size of its log. Entries may be deleted, in whole segment
-files, if they are older than `retention_hours` or make the log larger than `retention_bytes`. The
-decision is an ordinary log entry (`TrimLog`) that gives the new first offset of each queue. Each
-member deletes the entries as soon as it has a snapshot that does not need them (`Ledger.trim`).
+The leader periodically checks the age and size of its log. Entries may be deleted if they are older
+than `retention_hours` or if the log is larger than `retention_bytes`. Only whole segment files are
+deleted. The decision is an ordinary log entry (`TrimLog`) that gives the new first offset of each
+queue. Each member deletes the entries as soon as it has a snapshot that does not need them
+(`Ledger.trim`).
 
 Invariants:
 - At most `LAGGING_MEMBER_BYTES_MAX` of extra log is kept for a lagging voter or learner. Beyond
-  that, the leader trims entries that the member still needs and logs a warning. The member receives
-  a copy of the log and the state when it returns.
+  that, the leader trims entries that the member still needs and logs a warning. When the member
+  reconnects, it receives a copy of the log and the state.
 - A delayed message is retained until it is copied to the end of the log, which happens at least
   twice a day. A half message is retained until its transaction ends, which takes at most
   `transaction_hours_max`. A popped message is retained until it is acknowledged or redelivered.
@@ -45,7 +46,7 @@ CHECK_INTERVAL_S: Final = 10.0
 """The interval between checks, as in RocketMQ."""
 
 LAGGING_MEMBER_BYTES_MAX: Final = 1 << 30
-"""How far the log may grow beyond its retention limits for the sake of a lagging member."""
+"""How far the log may grow beyond its retention limits to let a lagging member catch up."""
 
 QUEUES_MAX: Final = 100
 """The number of queues per `TrimLog` command. Each needs a binary search on the event loop."""
@@ -77,7 +78,7 @@ def choose_trim_point(
     limits: RetentionLimits,
     now_ms: int,
 ) -> End | None:
-    """Return the latest boundary up to which the log may be trimmed, or None if there is none.
+    """Return the latest boundary at which the log may be trimmed, or None if nothing has expired.
 
     `timestamps` maps a boundary's index to the timestamp of the first entry after that boundary. It
     contains only the boundaries that have been looked up. All entries before a boundary are older
@@ -100,9 +101,9 @@ def choose_trim_point(
 def last_safe_boundary(
     boundaries: tuple[End, ...], trim_point: End, needed_index: int
 ) -> End | None:
-    """Return the latest boundary at which trimming keeps every entry that a member still needs.
+    """Return the latest boundary that preserves all entries that members still need.
 
-    The result is not later than `trim_point`, and is None if there is no such boundary.
+    The boundary is at or before `trim_point`. The result is None if there is no such boundary.
     `needed_index` is the index of the last entry on the member that is furthest behind.
     """
     candidates = [
@@ -208,7 +209,7 @@ class Retention(SupervisedTask):
 
     @property
     def limits(self) -> RetentionLimits:
-        """The limits according to the current settings."""
+        """The currently configured retention limits."""
         config = self.broker.config
         age_ms = config.retention_hours * 3_600_000
         return RetentionLimits(

@@ -1,7 +1,7 @@
 """Reports the messages that retention deletes before a consumer group has consumed them.
 
-The leader counts them before it proposes a trim, because applying the trim advances the offsets of
-pop consumers. It reports them once the trim is committed.
+The leader counts these messages before it proposes a trim, because applying the trim advances the
+offsets of pop consumers. The losses are reported once the trim is committed.
 """
 
 from collections import Counter, defaultdict
@@ -40,7 +40,7 @@ class UnreadLosses:
         return readers
 
     def count(self, readers: Readers, starts: Iterable[QueueStart]) -> Losses:
-        """Count the messages that consumer groups lose if the queues start at these offsets."""
+        """Count the messages that consumer groups would lose if the queues started at `starts`."""
         state, losses = self.broker.state, Losses()
         for topic, queue_id, first_kept in starts:
             first_stored = state.queues.min_offset(topic, queue_id)

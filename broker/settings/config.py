@@ -452,7 +452,7 @@ class BrokerConfig:
         return self.stable_address or self.advertised
 
     def listen_addresses(self) -> tuple[tuple[str, int], ...]:
-        """Return the addresses to listen on for clients: `listen` and, with `vip`, its port - 2."""
+        """Return the addresses to listen on for clients: `listen`, and the VIP port if enabled."""
         host, port = split_address(self.listen, of="listen")
         vip = vip_port(port) if self.vip else None
         return ((host, port),) if vip is None else ((host, port), (host, vip))
@@ -501,7 +501,7 @@ class BrokerConfig:
 
     @property
     def delay_levels_ms(self) -> tuple[int, ...]:
-        """The duration of each delay level, level 1 first."""
+        """The duration of each delay level, starting with level 1."""
         return delay_levels.parse_levels(self.delay_levels)
 
     @property

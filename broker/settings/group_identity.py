@@ -1,11 +1,11 @@
 """Checks that a data directory belongs to the configured broker group.
 
-A member whose settings list only itself creates a single-member group. If several such members are
-later configured as one group, their logs differ, and the elected leader would overwrite messages
-that the others have acknowledged. To prevent this, each data directory records the initial members
-of its group in `founders.json`. If that file is missing, the check reads the log instead: the log
-contains a configuration entry if the group was created with several members or a member was added
-later.
+A member whose settings list no other members creates a single-member group. If several such members
+were later configured as one group, their logs would differ, and the elected leader would overwrite
+messages that the others have acknowledged. To prevent this, each data directory records the initial
+members of its group in `founders.json`. If that file is missing, the check reads the log instead.
+The log contains a configuration entry if the group was created with several members or a member was
+added later.
 
 See also: docs/operations/members.md describes how to add members.
 """

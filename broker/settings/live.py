@@ -71,7 +71,7 @@ HINTS: Final[Mapping[str, str]] = {
     "brokerRole": "the members of a broker group elect their leader",
     "flushDiskType": "the durability of an acknowledged message must not vary over time",
 }
-"""Advice for settings that `settings.apache` does not explain."""
+"""Advice for the settings that `settings.apache` has no explanation for."""
 
 
 def _advice_for(name: str) -> str:
@@ -90,7 +90,7 @@ def _advice_for(name: str) -> str:
 
 @define(eq=False, kw_only=True)
 class LiveSettings:
-    """The settings that are currently in effect. Only one task at a time may call `change`."""
+    """The settings that are currently in effect. Calls to `change` must not overlap."""
 
     start: BrokerConfig
     """The configuration from the file, the environment and the command line."""

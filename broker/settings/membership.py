@@ -8,8 +8,8 @@ Only `members`, the client address of each member, is required. For a node whose
 - `ledger.listen` is this node's entry in `ledger.peers`. If `listen` is configured, `ledger.listen`
   is that address with its port increased by 1.
 
-Several broker groups in one process share a peer listener, on the port after the node's lowest
-client port. Explicit settings override derived ones and must be consistent with each other. This
+Several broker groups in one process share a peer listener, whose port is the node's lowest client
+port plus 1. Explicit settings override derived ones and must be consistent with each other. This
 module does no I/O: hosts are compared as strings and never resolved.
 
 See also: `start_checks` has the checks that depend on the machine, such as whether a port is free.
@@ -27,7 +27,7 @@ from dledger_py.ledger.config import split_address
 
 LISTEN: Final = "127.0.0.1:10911"  # The default for a single member.
 VIP_PORT_DISTANCE: Final = 2
-"""How far RocketMQ's VIP port is below the client port. Old clients and dashboards use it."""
+"""The client port minus this value is the VIP port, which old clients and dashboards use."""
 PEER_PORT_DISTANCE: Final = 1  # RocketMQ also replicates on 10912 when it serves clients on 10911.
 PORT_MAX: Final = 65535
 ANY_ADDRESS: Final = frozenset({"", "0.0.0.0", "::", "*"})
@@ -117,7 +117,7 @@ def resolve(
 
 
 def is_node_name(name: str) -> bool:
-    """Check whether `name` is a valid node name. Its number determines the broker id."""
+    """Check whether `name` is a valid node name: a letter followed by a number."""
     return _NODE.fullmatch(name) is not None
 
 
@@ -239,8 +239,8 @@ def _check_peers(
     members = {name for group in groups for name in group.members}
     if len(peers) > 1 and not members:
         raise ValueError(
-            "members is empty, but must list the client address of each of the peers "
-            f"{', '.join(peers)}, for example {EXAMPLE}"
+            "members is empty, but must list a client address for each peer "
+            f"({', '.join(peers)}); example: {EXAMPLE}"
         )
     if node not in peers:
         raise ValueError(

@@ -13,8 +13,8 @@ from dledger_py.broker.state.topics import QUEUES_MAX
 NAME_BYTES_MAX: Final = 64
 """The maximum length of a cluster or broker group name, in UTF-8 bytes.
 
-Log files store names of up to this length. These names also appear in some topic names, after a
-prefix of 29 bytes, and a topic name is limited to 127 bytes.
+Log files store names of up to this length. Some topic names also consist of a 29-byte prefix
+followed by such a name, and topic names are limited to 127 bytes.
 """
 
 FORBIDDEN_IN_NAMES: Final = frozenset("/\\:;,\"'`<>")
@@ -63,11 +63,11 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
     "ledger.scrub_max_bytes_per_s": (0, TERABYTE),
     "ledger.fetch_max_bytes_per_s": (64 << 10, TERABYTE),
 }
-"""The minimum and maximum of each numeric setting. A value outside them is often a unit mix-up."""
+"""The valid range of each numeric setting. An out-of-range value often has the wrong unit."""
 
 
 def check_range(setting: str, value: int) -> None:
-    """**Raises** ValueError if `value` is outside the range of the setting."""
+    """Raise ValueError if `value` is outside the setting's valid range."""
     minimum, maximum = RANGES[setting]
     if not minimum <= value <= maximum:
         raise ValueError(f"{setting} = {value}: must be between {minimum} and {maximum}")
@@ -113,7 +113,7 @@ def check_identity(setting: str, name: str, *, example: str) -> None:
 
 
 def check_topic(setting: str, topic: str) -> None:
-    """**Raises** ValueError if `topic` is not a valid topic name."""
+    """Raise ValueError if `topic` is not a valid topic name."""
     error = names.topic_name_error(topic)
     if error:
         raise ValueError(f"{setting}: {error}")

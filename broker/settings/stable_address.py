@@ -6,7 +6,7 @@ from dledger_py.broker.settings.membership import ANY_ADDRESS, normalise_address
 
 
 def check_stable_address(address: str, member_addresses: Iterable[str]) -> None:
-    """Check the stable address of one broker group, which may be empty.
+    """Check the stable address of one broker group. An empty address is valid.
 
     **Raises** ValueError if clients cannot connect to it, or if it is the address of a member.
     """
@@ -27,7 +27,7 @@ def check_stable_address(address: str, member_addresses: Iterable[str]) -> None:
 
 
 def check_distinct(addresses_by_group: Mapping[str, str]) -> None:
-    """**Raises** ValueError if two broker groups have the same stable address."""
+    """Raise ValueError if two broker groups have the same stable address."""
     owners: dict[tuple[str, int], str] = {}
     for group, address in addresses_by_group.items():
         if not address:

@@ -44,7 +44,7 @@ METRICS_PORT: Final = 5557  # The same default as in RocketMQ.
 
 
 async def wait_for_names(config: BrokerConfig) -> None:
-    """Wait until the host names that this process advertises or listens on can be used."""
+    """Wait until this process can resolve the host names that it advertises or listens on."""
     groups = config.by_group()
     async with open_name_waiter(partial(open_metrics_port, config)) as names:
         for group in groups:
@@ -93,7 +93,7 @@ def check_start(config: BrokerConfig) -> None:
 
 
 def proxy_settings_error(config: BrokerConfig) -> str | None:
-    """Return the reason why the gRPC port cannot be opened with these settings, if there is one."""
+    """Return an error message if these settings prevent opening the gRPC port, or None."""
     if config.tls.mode == "enforcing" and not config.tls.connect:
         return (
             "the proxy connects to this broker as a client, and the broker enforces TLS; set "
@@ -186,7 +186,7 @@ def _check_node(config: BrokerConfig) -> None:
 
 
 def _other_node_here(config: BrokerConfig) -> str | None:
-    """Return the member whose address belongs to this machine, unless it is `config.node`."""
+    """Return the member that has this machine's address, or None if that is `config.node`."""
     own_host = _advertised(config).host
     if is_local_host(own_host):
         return None
@@ -229,7 +229,7 @@ def _warn_if_loopback_advertised(config: BrokerConfig) -> None:
 
 
 def _warn_if_two_members(config: BrokerConfig) -> None:
-    """Warn if the broker group has two members, because it cannot tolerate any failure."""
+    """Warn if the broker group has two members. Such a group cannot tolerate any failure."""
     if len(config.ledger.peers) == 2 and not config.ledger.join:
         log.warning(
             "broker.no_failure_tolerated",
