@@ -15,7 +15,7 @@ from dledger_py.runtime.logs import check_level
 from dledger_py.runtime.settings import setting
 
 EXPIRY_SCAN_MS_MAX: Final = 120_000
-"""The upper limit for `expiry_scan_ms`, which equals the time after which a broker expires."""
+"""The upper limit for `expiry_scan_ms`. It equals a broker's default expiry time."""
 
 
 @frozen(kw_only=True)

@@ -85,7 +85,7 @@ This is 1.5 times the interval at which brokers register.
 _IS_TOOL = "is_tool"
 """The connection attribute that marks the client as an admin tool.
 
-It is set when the client lists all brokers or topics, which producers never do.
+It is set when the client lists all brokers or topics. Producers never send those requests.
 """
 
 
@@ -191,7 +191,7 @@ class RegistrationHandler:
         return b"" if orders is None else encode_body(KeyValueTable(table=orders))
 
     def _remove_when_closed(self, connection: Connection) -> None:
-        """Arrange to remove the members that register over this connection when it closes."""
+        """Remove this connection's registered members when the connection closes."""
         if connection.attributes.setdefault("brokers", False):
             return
         connection.attributes["brokers"] = True

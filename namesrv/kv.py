@@ -1,8 +1,8 @@
 """The name server's configuration entries, which are stored by namespace and key.
 
 Brokers and tools use the namespace ORDER_TOPIC_CONFIG, in which the key is a topic and the value
-looks like `broker-a:4;broker-b:4`. Other namespaces have no special meaning. The serialised form is
-that of RocketMQ's `kvConfig.json`. This module does no I/O.
+looks like `broker-a:4;broker-b:4`. Other namespaces have no special meaning. Entries are serialised
+in the format of RocketMQ's `kvConfig.json`. This module does no I/O.
 
 Source: RocketMQ `namesrv/kvconfig/KVConfigManager.java`.
 """

@@ -19,7 +19,7 @@ LOOPBACK_PREFIX: Final = "127.0.0.1:"
 
 
 def check_advertised_host(advertised_host: str) -> None:
-    """**Raises** ValueError unless `advertised_host` is empty, `AUTO` or a valid host."""
+    """Raise ValueError unless `advertised_host` is empty, `AUTO` or a valid host."""
     try:
         valid = not ip_address(advertised_host).is_unspecified
     except ValueError:

@@ -104,7 +104,7 @@ class PolicySettings:
 
     @handles(UpdateNamesrvConfig)
     def change(self, request: UpdateNamesrvConfig, context: RequestContext) -> Response[None]:
-        """Change settings. **Raises** Refused, without changing any, if one cannot be applied."""
+        """Change settings atomically. **Raises** Refused if any change cannot be applied."""
         changed = dict(self.changed)
         updates = decode_settings(context.frame.body)
         for name, text in updates.items():

@@ -30,9 +30,9 @@ class RegistrationOrigin:
     name and broker name. A group is therefore identified by the ids of its members' data
     directories.
 
-    A lagging member may report an outdated set of ids. However, directories are replaced and
-    members are moved one at a time, so the sets that any two members report always overlap. A copy
-    of a group has the same directory ids, but its members have different addresses.
+    A lagging member may report an outdated set of ids. However, only one member at a time is moved
+    or has its directory replaced, so the sets reported by any two members always overlap. A copy of
+    a group has the same directory ids, but its members have different addresses.
     """
 
     cluster: str
@@ -97,7 +97,7 @@ class Registration:
     zone_name: str | None = None
     origin: RegistrationOrigin | None = None
     stable_address: str | None = None
-    """The address at which clients reach the broker group, whichever member is the leader."""
+    """The address at which clients reach the broker group, regardless of its current leader."""
     body: RegisterBody = RegisterBody()
 
     @property
@@ -106,7 +106,7 @@ class Registration:
 
     @property
     def is_partial(self) -> bool:
-        """Whether this contains only the topics that changed since the member last registered."""
+        """Whether the registration contains only the topics that changed since the last one."""
         return self.body.changed_topics is not None
 
     @property
@@ -178,7 +178,7 @@ class RemovedMember:
 
 @frozen(kw_only=True)
 class RouteStatistics:
-    """The numbers of registered clusters, broker groups, members and topics."""
+    """Counts of registered clusters, broker groups, members and topics."""
 
     clusters: int
     groups: int

@@ -14,13 +14,12 @@ Invariants:
 - While a broker group has a live member, no other group can register with the same broker name.
   This applies only to members that identify their group (`RegistrationOrigin`), which RocketMQ's
   brokers do not.
-- A topic exists as long as a registered group has it. By default, a topic is not removed when it is
-  missing from a later registration.
+- A topic exists as long as a registered group hosts it. By default, a topic is not removed when it
+  is missing from a later registration.
 - A partial registration results in the same routes as a full one would (`can_update`).
 - A member is removed when the connection over which it registered is closed.
-- Routes show a group as a single broker at its stable address only if all its members have
-  registered a stable address. The reason is that only such members share their client registrations
-  with each other.
+- Routes show a group as a single broker at its stable address only if every member has registered a
+  stable address. Only such members share their client registrations with each other.
 
 See also: `remoting.commands` for the wire format, `kv` for configuration entries, and `handlers`
 for requests.
@@ -69,10 +68,11 @@ For comparison, RocketMQ's name server remains usable up to about 50,000 topics.
 """
 
 LEADERLESS_SCANS: Final = 2
-"""The number of consecutive expiry scans without a leader after which routes show no master.
+"""How many consecutive expiry scans must find no leader before routes show no master.
 
 Until then, routes still show the stable address as the master's address, because clients cache a
-route for 30 s and an election is much shorter. Afterwards, they show it as a slave's address.
+route for 30 s and an election is much shorter. Afterwards, routes show the stable address as a
+slave's address.
 """
 
 SYNC_MEMBER_GROUP_PREFIX = "rmq_sys_SYNC_BROKER_MEMBER_"
@@ -238,7 +238,7 @@ class RouteTable:
         return self._remove(lambda member: member.connection == connection)
 
     def expire(self, *, now_ms: int) -> tuple[RemovedMember, ...]:
-        """Remove the members that have made no contact within their expiry time."""
+        """Remove the members whose registrations have expired."""
         for group in self._groups.values():
             group.leaderless_scans += MASTER_ID not in group.addresses
         return self._remove(lambda member: now_ms - member.last_contact_ms > member.expiry_ms)
@@ -277,7 +277,7 @@ class RouteTable:
         )
 
     def can_have_write_only_name(self, broker_name: str) -> bool:
-        """Check that the group's write-only alias is unused and its followers can forward sends."""
+        """Check whether the group's write-only alias is free and its followers forward sends."""
         group = self._groups[broker_name]
         members = (
             self._members.get((group.cluster, address)) for address in group.addresses.values()
@@ -343,9 +343,10 @@ class RouteTable:
         )
 
     def system_topics(self) -> tuple[tuple[str, ...], str | None]:
-        """Return the system topics, and the address of a broker that can list more of them.
+        """Return the system topics, and the address of a broker that can list additional ones.
 
-        The system topics known here are those named after clusters and broker groups.
+        The name server knows only the system topics that are named after clusters and broker
+        groups.
         """
         names = dict.fromkeys(group.cluster for group in self._groups.values())
         names.update(dict.fromkeys(sorted(self._groups)))
@@ -402,8 +403,8 @@ class RouteTable:
     ) -> None:
         """Reject a broker whose name belongs to another broker group.
 
-        A member that was previously registered at the same address is ignored, because it cannot
-        still be running.
+        An earlier registration from the same address is ignored, because that process cannot still
+        be running.
         """
         name, own_address = registration.broker_name, registration.address
         others = {
@@ -428,7 +429,7 @@ class RouteTable:
     def _check_replaces_no_member(
         self, registration: Registration, others: Mapping[str, RegistrationOrigin]
     ) -> None:
-        """Reject a broker whose group is still unknown if it would replace an existing member."""
+        """Reject a broker that would replace a member but cannot identify its own group yet."""
         group = self._groups.get(registration.broker_name)
         holder = group.addresses.get(registration.broker_id) if group else None
         for address, other in others.items():
@@ -577,7 +578,7 @@ class RouteTable:
         return evolve(group.broker_data(), broker_addrs={shown_id: stable_address})
 
     def _stable_address(self, group: _Group) -> str | None:
-        """Return the group's stable address. If members disagree, the lowest id wins."""
+        """Return the group's stable address. If members disagree, use the lowest id's value."""
         members = (
             self._members.get((group.cluster, address))
             for _, address in sorted(group.addresses.items())

@@ -1,4 +1,4 @@
-"""The users that a name server knows. Brokers register their users as they do their topics.
+"""The users that a name server knows. Brokers register users in the same way as topics.
 
 For each broker group, the name server uses the newest table from a connected member. A group's
 users are therefore removed when all its members have disconnected. However, if no broker at all is

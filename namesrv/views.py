@@ -40,7 +40,7 @@ def in_zone(route: TopicRoute, zone: str) -> TopicRoute:
 
 
 def with_acting_master(broker: BrokerData, queue: QueueData) -> BrokerData:
-    """If a broker group has no master, present its lowest slave id as a read-only master."""
+    """If a broker group has no master, present its lowest-numbered slave as a read-only master."""
     if (
         MASTER_ID in broker.broker_addrs
         or not broker.enable_acting_master

@@ -1,15 +1,16 @@
 """Adds a write-only alias for a broker group to routes. The alias points to a follower.
 
-Apache's producers retry a failed send on another broker name in the route. A topic on a single
-broker group has no other name, so these producers keep sending to a dead leader until they refresh
-the route. Because followers forward sends, the alias lets the retry reach whichever member is the
-leader. This module does no I/O.
+Apache's producers retry a failed send with a different broker name from the route. A topic on a
+single broker group has no other name, so these producers keep sending to a dead leader until they
+refresh the route. Because followers forward sends, the alias lets the retry reach whichever member
+is the leader. This module does no I/O.
 
 Invariants:
 - The alias has as many write queues as the group. A selector that computes `hash % len(queues)`
   therefore maps each key to the same queue id with or without the alias.
-- A route always has two writable names, whichever members are registered. A failure changes only
-  their addresses, so keys keep their queues and the queues that clients have cached stay valid.
+- A route always has two writable names, regardless of which members are registered. A failure
+  changes only the addresses behind those names. Keys therefore map to the same queues, and clients'
+  cached queue lists stay valid.
 - The group's real name comes first, even when sorted, because `mqadmin` reads the first entry.
 
 See also: docs/decisions/write-only-names.md.
@@ -39,9 +40,9 @@ def with_write_only_name(
 ) -> TopicRoute:
     """Add an alias for the route's only writable group, if `can_have_name` allows it.
 
-    The route is returned unchanged if it has several writable groups, because a producer then
-    already has another name to retry on. It is also unchanged if the topic has an
-    ORDER_TOPIC_CONFIG entry, because producers may then use only the names in that entry.
+    The route is returned unchanged if it has several writable groups, because producers can already
+    retry with another name. It is also unchanged if the topic has an ORDER_TOPIC_CONFIG entry,
+    because producers may then use only the names in that entry.
     """
     writable = [queues for queues in route.queue_datas if queues.perm & PERM_WRITE]
     if len(writable) != 1 or route.order_topic_conf or topic.startswith(_INTERNAL_PREFIXES):
