@@ -57,7 +57,7 @@ def resolve_local_address(host: str) -> Address:
 
 
 def resolve_advertised_address(host: str) -> Address:
-    """Return the host's address to put into records and message ids.
+    """Resolve `host` to the address to use in records and message ids.
 
     Behind a NAT, this address does not belong to this machine.
 
@@ -67,7 +67,7 @@ def resolve_advertised_address(host: str) -> Address:
 
 
 def look_up(host: str) -> list[Address]:
-    """Return the addresses of a host, with IPv4 first and local addresses first in each family.
+    """Return a host's addresses, IPv4 first. Within each family, local addresses come first.
 
     **Blocks** on the resolver. **Raises** OSError if the lookup fails.
     """

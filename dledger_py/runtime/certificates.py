@@ -54,7 +54,7 @@ LoadedT = TypeVar("LoadedT", bound=CertificateSource)
 
 
 class WatchedFiles(Generic[LoadedT]):
-    """Holds the object that `load` builds from some files, and reloads it when they change."""
+    """Holds an object that is loaded from files, and reloads it when the files change."""
 
     def __init__(self, files: Sequence[str], load: Callable[[], LoadedT], *, used_for: str) -> None:
         """Create the watcher. `load` must raise ValueError if the files are unusable."""
@@ -68,7 +68,7 @@ class WatchedFiles(Generic[LoadedT]):
         self._check_lock = Lock()
 
     async def watch(self, host: Host) -> None:
-        """Reload changed files and warn about their expiry, until cancelled."""
+        """Reload changed files and warn about expiring certificates. Runs until cancelled."""
         while True:
             self.warn_of_expiry(host.now_ns() / 1e9)
             with trio.move_on_after(CHECK_INTERVAL_S):
@@ -156,7 +156,7 @@ def check_dates(certificate: str) -> None:
 
 
 def is_host_mismatch(certificate: str, host: str) -> bool:
-    """Check whether the file's first certificate is known not to cover this host.
+    """Return True if the file's first certificate definitely does not cover this host.
 
     The host name or IP address is compared with the certificate's subjectAltName.
 

@@ -1,4 +1,4 @@
-"""The TLS settings and contexts of the port that clients connect to.
+"""The TLS settings and SSL contexts for the client port.
 
 Invariants: connections use TLS 1.2 or newer, with forward secrecy and authenticated encryption.
 Renegotiation is disabled. Sessions are not resumed, so every connection is checked against the
@@ -148,7 +148,7 @@ def make_context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
 def _check_mode(key: str) -> None:
     """Raise ValueError if other users have access to the key file.
 
-    A file that root owns may be group-readable, because Kubernetes mounts secrets that way.
+    A file owned by root may be group-readable, because Kubernetes mounts secrets that way.
     """
     status = os.stat(key)
     mode = stat.S_IMODE(status.st_mode)

@@ -62,7 +62,7 @@ def _western(text: str, position: int) -> float:
 
 
 def _cyrillic(text: str, position: int) -> float:
-    """Score a Cyrillic character. Letters appear in words, and capitals at the start of a word."""
+    """Score a Cyrillic character. Letters occur within words, and capitals at the start."""
     neighbours = text[max(position - 1, 0) : position] + text[position + 1 : position + 2]
     is_next_to_ascii = any(character.isascii() and character.isalpha() for character in neighbours)
     if is_next_to_ascii or not "\u0410" <= text[position] <= "\u0451":
@@ -109,6 +109,5 @@ _SCORERS: Final = {
     "cp932": _japanese,
     "cp949": _korean,
 }
-"""For each code page, a function that scores how common the character at a position is, from 0 to
-1.
+"""The scoring function of each code page. It rates a character from 0 (rare) to 1 (common).
 """

@@ -1,7 +1,7 @@
 """Divides a process's file descriptors between client connections and the server's own needs.
 
 Invariants:
-- Client connections, counted over all ports, never use the descriptors that `reserve` has set
+- Client connections, counted across all ports, never use the descriptors that `reserve` has set
   aside. A server can therefore always open its files, connect to its peers and respond to probes.
 - At the limit, a new connection replaces the oldest connection that has not sent a request within
   `FIRST_REQUEST_TIMEOUT_S`. If there is no such connection, the new one is rejected.
@@ -30,7 +30,7 @@ PROCESS_DESCRIPTORS: Final = 96
 pollers, 32 probe connections, the resolver, late imports, and connections to other servers.
 """
 
-CLIENT_SHARE_DIVISOR: Final = 4  # The divisor that guarantees clients a quarter of the limit.
+CLIENT_SHARE_DIVISOR: Final = 4  # Clients always get at least a quarter of the limit.
 FIRST_REQUEST_TIMEOUT_S: Final = (
     1.0  # Enough for a TLS handshake and a request on a long-distance link.
 )
@@ -54,7 +54,7 @@ class ConnectionSlot:
 
 @define(eq=False)
 class ConnectionBudget:
-    """Counts the connections of all client ports of a process."""
+    """Counts a process's client connections across all ports."""
 
     limit: int | None = None
     refused: Counter[str] = field(factory=Counter, init=False)

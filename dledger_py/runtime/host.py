@@ -1,8 +1,8 @@
 """The interface through which a server uses its machine: clocks, randomness, threads and sockets.
 
 A server receives a `Host` when it is created and accesses these resources only through it. A
-simulation can therefore run complete members in one process, with a seed that determines the time
-and the order of events. `RealHost` adds no wrappers: on Linux, its sockets and poller come directly
+simulation can therefore run complete members in one process, with the timing and order of events
+determined by a seed. `RealHost` adds no wrappers: on Linux, its sockets and poller come directly
 from the standard library.
 
 See also: `dledger_py.storage.files` abstracts files, and `dledger_py.client.environment` is the
@@ -96,7 +96,7 @@ class Host(Protocol):
         ...
 
     def now_ns(self) -> int:
-        """Return the wall-clock time, for timestamps. It can jump, so deadlines must not use it."""
+        """Return the wall-clock time. It can jump, so use it for timestamps but not deadlines."""
         ...
 
     def monotonic_s(self) -> float:
@@ -113,7 +113,7 @@ class Host(Protocol):
         ...
 
     def boot_id(self) -> str:
-        """Return the id of the boot that the uptime refers to, or an empty string if unknown."""
+        """Return an id that identifies the current boot, or an empty string if it is unknown."""
         ...
 
     def cpu_ns(self) -> int:
@@ -168,7 +168,7 @@ class Host(Protocol):
     async def wait_writable(self, what: Socket | int) -> None: ...
 
     def notify_closing(self, what: Socket | int) -> None:
-        """Raise ClosedResourceError in the tasks that wait for a socket that is about to close."""
+        """Raise ClosedResourceError in any task waiting on a socket that is about to be closed."""
         ...
 
 
@@ -225,7 +225,8 @@ class RealWorker(Generic[T]):
         self._queue: SimpleQueue[T] = SimpleQueue()
         self._token: trio.lowlevel.TrioToken | None = None
         # This lock is free only while the loop waits in `put_and_wait`. If the worker thread
-        # acquires it before the wait times out, it passes its callback directly to the loop.
+        # acquires the lock before the wait times out, the thread passes its callback directly to
+        # the loop.
         self._awaited = threading.Lock()
         self._awaited.acquire()
         self._awaited_calls: SimpleQueue[Callable[[], object]] = SimpleQueue()

@@ -19,7 +19,7 @@ IPV6_ADDRESSES: Final = Path("/proc/net/if_inet6")
 def own_address() -> str:
     """Return the IPv4 address of the first network interface that connects to other machines.
 
-    If there is none, return a global IPv6 address, and failing that, 127.0.0.1. Bridges for local
+    If there is none, fall back to a global IPv6 address, and then to 127.0.0.1. Bridges for local
     containers and virtual machines are ignored. This function sends no packets and resolves no
     names.
     """

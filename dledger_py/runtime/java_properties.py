@@ -1,8 +1,8 @@
 """Parses Java property files, the format of RocketMQ's server settings.
 
 **Source**: `java.util.Properties.load(Reader)`. In addition, an XML comment at the start of the
-file is skipped. One of RocketMQ's sample files has its licence in such a comment, and Java reads
-its lines as keys.
+file is skipped. One of RocketMQ's sample files starts with a licence in such a comment. Java treats
+the comment's lines as keys.
 """
 
 import re
@@ -41,7 +41,7 @@ def parse_properties(text: str) -> tuple[Property, ...]:
 
 
 def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
-    """Yield each line that has content, joined with its backslash continuation lines."""
+    """Yield the lines that have content, joining those that are continued with a backslash."""
     lines = enumerate(text.split("\n"), 1)
     for number, line in lines:
         line = line.lstrip(BLANKS)

@@ -30,7 +30,7 @@ _ADVICE: Final = (
     (r"/\*", "this comment is not closed; add */"),
     (r"[A-Za-z]", "strings must be in double quotes"),
 )
-"""Pairs of (pattern, advice). The advice applies if the text at the error matches the pattern."""
+"""Pairs of (pattern, advice). The pattern is matched against the text at the error position."""
 
 
 class InvalidJson(ValueError):

@@ -20,7 +20,7 @@ LEVELS = ("debug", "info", "warning", "error")
 
 
 class _Logger(structlog.WriteLogger):
-    """A logger that drops the lines that it cannot write.
+    """A logger that drops a line if the write fails.
 
     A full log disk or a broken pipe must not stop a server.
     """

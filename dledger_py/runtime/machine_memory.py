@@ -13,7 +13,7 @@ ROOT: Final = Path("/")
 
 @cache  # Every server in the process calls this.
 def memory_bytes(root: Path = ROOT) -> int:
-    """Return the smallest of the machine's memory size and the limits of this process."""
+    """Return the machine's memory size or this process's limit, whichever is smaller."""
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     address_space, _ = resource.getrlimit(resource.RLIMIT_AS)
     if address_space != resource.RLIM_INFINITY:
@@ -27,8 +27,8 @@ def memory_bytes(root: Path = ROOT) -> int:
 def _limit_files(root: Path) -> Iterator[Path]:
     """Yield the cgroup v1 and v2 files that may contain a memory limit for this process.
 
-    They cover the process's own cgroup (where systemd's `MemoryMax` applies) and all its ancestors.
-    A container sees its own cgroup as the root.
+    These files cover the process's own cgroup (where systemd's `MemoryMax` applies) and all its
+    ancestors. A container sees its own cgroup as the root.
     """
     top = root / "sys/fs/cgroup"
     yield top / "memory.max"

@@ -52,7 +52,7 @@ def _describe_process(process: Path) -> str | None:
 
 
 def _open_files(process: Path) -> Iterator[str]:
-    """Yield the targets of a process's descriptors, as far as they are readable."""
+    """Yield the targets of a process's descriptors, omitting any that cannot be read."""
     try:
         for link in (process / "fd").iterdir():
             with suppress(FileNotFoundError):

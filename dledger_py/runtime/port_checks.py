@@ -1,8 +1,8 @@
-"""Checks that a server can listen on its addresses, before the server opens its data.
+"""Checks that a server can listen on its addresses before it opens its data directory.
 
-The check waits for host names that do not resolve yet. It then briefly listens on all addresses and
-closes them again. If another process takes a port afterwards, the server gets the error when it
-opens its real listener.
+The check waits for host names that do not resolve yet. It then opens a listening socket on each
+address and closes the sockets again. If another process takes a port afterwards, the server gets
+the error when it opens its real listener.
 """
 
 import errno
@@ -31,7 +31,7 @@ from dledger_py.runtime.owner_lookup import port_owner
 log = structlog.get_logger()
 
 RESOLVE_PAUSE_S: Final = 0.5
-REMINDER_INTERVAL_S: Final = 30.0  # The interval between log lines about the same wait.
+REMINDER_INTERVAL_S: Final = 30.0  # How often to log that the server is still waiting.
 STALE_DNS_TIMEOUT_S: Final = 60.0
 """How long a name may resolve to another machine before that counts as a configuration error.
 
@@ -67,7 +67,7 @@ class NameWaiter:
     """Waits for a server's host names to resolve, which may happen some time after startup."""
 
     reason: str = ""
-    """A sentence that describes the wait. It is empty until a name fails to resolve."""
+    """Describes what the server is waiting for. It is empty until a name fails to resolve."""
 
     async def wait_resolved(self, listen_address: ListenAddress) -> None:
         """Wait, without a timeout, until the name resolves."""
@@ -113,7 +113,8 @@ class NameWaiter:
 def check_listening(addresses: Sequence[ListenAddress]) -> None:
     """Check that all the addresses can be bound at the same time.
 
-    **Blocks** on the resolver if a host is a name. **Raises** CannotListen if one cannot be bound.
+    **Blocks** on the resolver if a host is a name. **Raises** CannotListen if an address cannot be
+    bound.
     """
     with ExitStack() as sockets:
         for listen_address in addresses:

@@ -36,8 +36,8 @@ GC_THRESHOLDS: Final = (10_000, 10, 10)
 """The arguments for `gc.set_threshold`.
 
 The first is the net number of container allocations that triggers a collection of the youngest
-generation (Python's default is 700). The others are the number of collections of one generation
-that trigger a collection of the next older one.
+generation (Python's default is 700). The other two specify how many times a generation is collected
+before the next older generation is collected.
 """
 
 MALLOPT: Final = {-1: 4 << 20, -3: 768 << 10, -8: 1}
@@ -106,10 +106,10 @@ def raise_file_limit() -> int:
 async def return_freed_memory() -> None:
     """Tune glibc to reuse freed buffers, and return free memory to the kernel periodically.
 
-    This function runs until it is cancelled. Without it, glibc keeps freed blocks that lie between
-    blocks in use, which amounts to 25 MB in a broker after a period of load. The change is
-    permanent and affects the whole process, so only standalone programs call it. It does nothing
-    with other C libraries.
+    This function runs until it is cancelled. Without it, glibc retains freed blocks that lie
+    between allocated ones. In a broker, these add up to 25 MB after a period of load. The tuning is
+    permanent and affects the whole process, so only standalone programs call this function. It has
+    no effect with other C libraries.
     """
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "malloc_trim"):
@@ -126,8 +126,8 @@ def freeze_heap() -> None:
 
     No collection is run first, because it would block the event loop for a tenth of a second and
     free little. This function also makes collections less frequent, because reference counting
-    frees nearly everything that an event loop iteration creates. That saves a tenth of a busy
-    broker's CPU time and costs about 6 MB.
+    frees nearly everything that an event loop iteration creates. Collecting less often saves a
+    tenth of a busy broker's CPU time and costs about 6 MB.
     """
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)

@@ -24,14 +24,14 @@ class ProgressReporter:
     def begin(self, what: str, total: int, unit: str = BYTES, *, done: int = 0) -> None:
         """Finish the previous step and start a new one.
 
-        `done` is the amount of the new step that an earlier attempt has already completed.
+        `done` is the amount of work that an earlier attempt at this step has already completed.
         """
 
     def update(self, done: int, total: int | None = None) -> None:
-        """Set the completed amount of the current step, and optionally change its total."""
+        """Set the progress of the current step, and optionally change its total."""
 
     def advance(self, amount: int) -> None:
-        """Add to the completed amount of the current step."""
+        """Advance the current step by `amount`."""
 
     def finish(self) -> None:
         """Mark the current step as successfully completed."""

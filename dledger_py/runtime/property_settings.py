@@ -40,8 +40,8 @@ class KeyMapping:
 
     setting: str
     read: Callable[[str], Any] = str.strip
-    """Converts the string to the value that TOML would give. It raises ValueError, stating the
-    expected form, if the string is invalid.
+    """Converts the string to the equivalent TOML value. If the string is invalid, it raises a
+    ValueError that states the expected form.
     """
 
 
@@ -128,7 +128,7 @@ class PropertyFormat:
         return TranslatedFile(given=tuple(properties.given), notes=tuple(properties.notes))
 
     def hint(self, name: str) -> str:
-        """Return a hint that names the equivalent of a RocketMQ key used in a TOML file."""
+        """Return a hint that names the setting to use if a TOML file contains a RocketMQ key."""
         setting = self.combined.get(name)
         if name in self.key_mappings:
             setting = self.key_mappings[name].setting

@@ -2,10 +2,9 @@
 
 Invariants:
 - At most one lookup per name is in progress, in a thread that does not count against Trio's thread
-  limit. Otherwise, connection attempts that time out would leave so many threads running that disk
-  reads would have to wait.
-- A lookup continues after its caller times out, and the next caller gets the result. A resolver
-  that is slower than the connect timeout therefore delays a connection but does not prevent it.
+  limit. Otherwise, timed-out connection attempts could use up all threads and block disk reads.
+- A lookup continues after its caller times out, and the next caller gets the result. A lookup that
+  takes longer than the connect timeout therefore delays a connection but does not prevent it.
 - During a temporary DNS failure, a name keeps its last known addresses.
 """
 
@@ -27,8 +26,8 @@ _Query = tuple[bytes | None, bytes | str | int | None, int, int, int, int]
 class _Lookup:
     done: trio.Event = field(factory=trio.Event)
     found: list[Any] | None = None
-    """The addresses of the name. Until this lookup completes, they are the previous lookup's
-    result.
+    """The resolved addresses. Until this lookup completes, this field holds the result of the
+    previous lookup.
     """
     error: OSError | None = None
     delivered: bool = False

@@ -13,13 +13,15 @@ Invariants:
 - An unknown key or a value of the wrong type is an error, and the message names its source. Types
   are not converted: `1` is not a boolean, and `"20"` in a file is not a number.
 - An unknown key in the environment only produces a warning, because other programs also set
-  variables with this prefix. Kubernetes does so for every service whose name starts with `dledger`.
-- The file is TOML or is read by a `FileFormat`. `text_files` decodes it.
+  variables with this prefix. Kubernetes, for example, sets some for every service whose name starts
+  with `dledger`.
+- The file is either TOML or in a format that a `FileFormat` can read. It is decoded by
+  `text_files`.
 - The environment and the command line provide only strings. A string setting uses the value as it
   is, a list may be separated by commas, and any other value is parsed as TOML.
 - Constraints between fields belong in the `__attrs_post_init__` of their class. If that method
-  raises ValueError, the error is reported with the source of each setting that it names. If it
-  names no setting, the sources of all settings in the class are reported.
+  raises ValueError, the error is reported with the source of each setting named in its message. If
+  the message names no setting, the sources of all settings in the class are reported.
 - Each component receives only its own part of the tree.
 """
 
@@ -65,8 +67,8 @@ with `dledger`. They are always ignored, so no setting may have such a name.
 """
 
 NAMES_SHOWN_MAX: Final = 20
-"""The maximum number of ignored variables that a note lists. Kubernetes sets fifteen for a service
-with two ports.
+"""The maximum number of ignored variables that a note lists. Kubernetes sets 15 variables for a
+service with two ports.
 """
 
 EXIT_SETTINGS = 78
@@ -110,7 +112,7 @@ class FileSetting:
     value: Any
     """The value in the form that a TOML parser would return."""
     source: str
-    """The location in the file: the key's name there, and its line."""
+    """The original key and its line number in the file."""
 
 
 @frozen(kw_only=True)
@@ -185,7 +187,7 @@ def reload(config: T, overrides: Sequence[str]) -> T:
 
 
 def print_config(loaded: LoadedSettings[Any]) -> str:
-    """Format the settings as TOML that `load` accepts, with the description and source of each."""
+    """Format the settings as loadable TOML, including each setting's description and source."""
     config = loaded.config
     return "\n".join(_print_class(config, type(config)(), (), loaded.origins)).strip() + "\n"
 

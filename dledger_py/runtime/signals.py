@@ -1,7 +1,7 @@
 """Signal handling for server programs.
 
 - SIGTERM and SIGINT shut the server down.
-- SIGHUP reloads the certificates. It shuts the server down only if its terminal has closed.
+- SIGHUP reloads the certificates. If the terminal has closed, it shuts the server down instead.
 - SIGUSR1 and SIGUSR2 are ignored, because log rotation tools send them.
 - SIGQUIT writes the stacks of all threads to standard error, as a JVM does.
 """
@@ -68,7 +68,7 @@ def open_signals() -> Iterator[Signals]:
 
 
 async def wait_reload() -> None:
-    """Wait for the next SIGHUP. In a process that is not a server program, wait forever."""
+    """Wait for the next SIGHUP. Outside a server program, this never returns."""
     await _RELOAD.get(trio.lowlevel.ParkingLot()).park()
 
 

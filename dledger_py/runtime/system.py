@@ -4,9 +4,9 @@ Each function checks whether the call exists, so a test on Linux can exercise th
 removing the call. On Linux, a call that is missing from this Python build is made through the C
 library (`linux_calls`).
 
-Invariant: outside this module, only `dledger_py.cluster` requires Linux, and it reports that
-requirement. The modules that read /proc or /sys (`owner_lookup`, `interfaces`, `machine_memory`)
-also work without them.
+Invariant: outside this module, only `dledger_py.cluster` requires Linux, and it reports an error on
+other systems. The modules that read /proc or /sys (`owner_lookup`, `interfaces`, `machine_memory`)
+also work without these file systems.
 
 See also: `docs/dev.md` describes the differences for users.
 """
@@ -115,7 +115,7 @@ def set_file_limit(hard: int) -> int:
 
 @contextmanager
 def as_private_file(content: bytes) -> Iterator[str]:
-    """Yield the path of a file with this content that only this user can read.
+    """Write `content` to a file that only the current user can read, and yield its path.
 
     On Linux, the file exists only in memory.
     """

@@ -15,7 +15,7 @@ from typing import Final
 from dledger_py.runtime.code_pages import likely_code_pages
 
 FILE_BYTES_MAX: Final = 16 << 20
-"""The size of the largest file that is read as text. A configuration file has a few kilobytes."""
+"""The maximum size of a text file. A typical configuration file is a few kilobytes."""
 
 SHOWN_MAX: Final = 60
 """The maximum number of characters of a line that an error message quotes."""
@@ -104,7 +104,7 @@ def marked_encoding(data: bytes) -> tuple[bytes, str]:
 
 
 def unmarked_encoding(data: bytes) -> str:
-    """Detect the encoding of unmarked text, assuming that it starts with two ASCII characters."""
+    """Detect the encoding of text that has no BOM and starts with two ASCII characters."""
     zeros = tuple(byte == 0 for byte in data[:4])
     return next((encoding for pattern, encoding in _UNMARKED if pattern == zeros), "utf-8")
 

@@ -39,7 +39,7 @@ class LineSplitter:
     def feed(self, data: bytes) -> list[bytes]:
         """Add data and return the lines that it completes. Empty data marks the end of the stream.
 
-        Call `check` after each call.
+        Call `check` afterwards.
         """
         ended = not data
         self._undecoded += data
@@ -61,7 +61,7 @@ class LineSplitter:
         return [line.removeprefix(codecs.BOM_UTF8) for line in lines]
 
     def check(self) -> None:
-        """Raise NotText if a decoding error follows the lines that were returned so far."""
+        """Raise NotText if decoding failed after the last line that was returned."""
         if self._damage:
             raise NotText(
                 f"line {self._count + 1}: the input is {str(self._encoding).upper()}, but damaged"

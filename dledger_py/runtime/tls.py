@@ -1,6 +1,6 @@
 """TLS over a non-blocking socket, with the same methods and exceptions as a plain socket.
 
-The standard library's TLS implementation reads and writes two memory buffers. This module moves
+The standard library's TLS implementation operates on two memory buffers. This module moves
 their contents to and from a socket.
 
 Invariants:
@@ -50,16 +50,16 @@ With this size, less than one record of data remains buffered after the handshak
 """
 
 ENCRYPT_BYTES: Final = 256 << 10
-"""The number of bytes that are encrypted before they are sent.
+"""The maximum number of bytes that are encrypted for one send.
 
-If the socket does not accept them, both the plain text and the encrypted copy stay in memory.
+If the socket cannot accept the data, both the plain text and the encrypted copy stay in memory.
 """
 
 WRITE_CHUNK_BYTES: Final = 16 << 10
 """The maximum number of bytes passed to the `ssl` module in one write.
 
-Its two memory buffers never shrink, so an idle connection retains enough memory for the largest
-write.
+The module's two memory buffers never shrink, so an idle connection retains as much memory as its
+largest write needed.
 """
 
 _EMPTY_VIEW: Final = memoryview(b"")
@@ -97,7 +97,7 @@ class TlsFiles:
 
     @classmethod
     def of(cls, *, certificate: str, key: str, ca: str) -> TlsFiles | None:
-        """Return the files if all three are set, or None if none is set.
+        """Return the files if all three are set, or None if all are unset.
 
         **Raises** ValueError, naming the missing settings, if only some are set.
         """
@@ -169,7 +169,8 @@ class TlsFiles:
     ) -> tuple[str, ...]:
         """Run a handshake between the two contexts, and return the names in the certificate.
 
-        **Raises** ValueError if the handshake fails, as a handshake with another member would.
+        **Raises** ValueError if the handshake fails, which means that it would also fail with
+        another member.
         """
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
         client = dialling.wrap_bio(to_client, to_server)
@@ -209,7 +210,7 @@ class TlsSocket:
         self._read: Any = self._tls.read  # The stubs declare only the form that returns bytes.
         self._unsent = _EMPTY_VIEW
         self._unreported_bytes = 0  # Bytes that are encrypted but not yet reported as sent.
-        self._failure: OSError | None = None  # An error that followed readable data.
+        self._failure: OSError | None = None  # An error to raise after pending data is read.
         self._close_notified = False  # Whether the peer has sent close_notify.
 
     @property
@@ -315,7 +316,7 @@ class TlsSocket:
         return filled
 
     def _stop_reading(self, failure: TlsError | None) -> None:
-        """Make the next read raise `failure`, or report the end of the stream if it is None."""
+        """Make the next read raise `failure`, or report end of stream if `failure` is None."""
         self._failure = failure
         self._close_notified = failure is None
 

@@ -1,7 +1,7 @@
 """Explains why a file is not valid TOML and how to fix it.
 
-The parser reports only where it stopped. Text copied from documents, chats and web pages often
-contains lookalike characters at that position, and this module identifies them.
+The parser reports only where it stopped. The cause is often a lookalike character in text copied
+from a document, chat or web page. This module identifies such characters.
 """
 
 import re
