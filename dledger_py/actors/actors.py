@@ -1,6 +1,6 @@
 """The parts of an actor: mailboxes, addresses and typed calls.
 
-An actor is an object with a `run(inbox)` method that owns state which no other task may touch. Use
+An actor is an object with a `run(inbox)` method and private state that no other task may touch. Use
 a task (`tasks`) for work that receives no messages, a plain object for a table, and a function for
 a codec. A round trip through a mailbox costs tens of microseconds, so hot paths always send
 batches.
@@ -9,8 +9,8 @@ Invariants:
 - A mailbox is bounded. When it is full, `tell` waits for space and `tell_nowait` raises
   `trio.WouldBlock`. No message is dropped silently.
 - The mailbox belongs to the *child* rather than to one incarnation (one run of the actor), so a
-  `Ref` exists before its actor starts and survives restarts. Queued messages do not survive. They
-  are dropped when their incarnation exits, and their callers get `ActorDown`.
+  `Ref` exists before its actor starts and survives restarts. Queued messages are dropped when the
+  incarnation exits, and their senders get `ActorDown`.
 - A call never waits for a dead actor. When an incarnation exits, a call that is still queued fails
   with `ActorDown(definite=True)`, because it was never started. A call that the actor has received
   fails with `ActorDown(definite=False)`, because it may have taken effect.
@@ -113,7 +113,7 @@ class Call(Generic[T]):
 
 @define(eq=False)
 class Ref(Generic[M_contra]):
-    """The address of an actor, which can only be used to send messages.
+    """The address of an actor. Its only purpose is to send messages to that actor.
 
     It is valid before the actor starts and across restarts. `Ref` is contravariant, so a
     `Ref[Write | Read]` can be used where a `Ref[Write]` is expected.
@@ -171,7 +171,8 @@ class Inbox(Generic[M]):
     def ready(self) -> None:
         """Notify the supervisor that the actor is ready. Further calls have no effect.
 
-        Use this in actors that do not iterate over the inbox, or that become ready at another time.
+        Use this in actors that do not iterate over the inbox, or that are ready before they start
+        iterating.
         """
         self._on_ready()
 
@@ -284,7 +285,7 @@ class Mailbox(Generic[M]):
         if not self._senders.locked() and len(self._queue) < self.length_max:
             self.put_nowait(message)
             return
-        # The lock keeps senders in order, because Trio runs tasks that wake together in any order.
+        # The lock keeps senders in order. Without it, Trio could wake them in any order.
         async with self._senders:
             while not self.closed and len(self._queue) >= self.length_max:
                 await self._space.park()

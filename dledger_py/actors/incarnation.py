@@ -32,8 +32,8 @@ and short enough that an operator does not resort to SIGKILL (init systems wait 
 """
 
 EXIT_FAIL_STOP = 70
-"""The exit code of a process that stopped itself. It is EX_SOFTWARE from sysexits.h, which neither
-Python nor shells use.
+"""The exit code of a process that stopped itself. The value is EX_SOFTWARE from sysexits.h, and is
+not used by Python or by shells.
 """
 
 
@@ -130,7 +130,7 @@ class TreeNode:
 class Parent(Protocol):
     """An actor that has children.
 
-    A parent has no grace period of its own, and may take as long as its children need to stop. When
+    A parent has no grace period of its own, and waits until all its children have stopped. When
     it propagates a child's failure, the failure is not logged a second time.
     """
 

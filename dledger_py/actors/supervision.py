@@ -8,10 +8,11 @@ Invariants:
 - After more than `max_restarts` restarts in `period_s` seconds, the supervisor stops its children
   and raises `RestartsExhausted` to its own supervisor. The limits of nested supervisors multiply,
   so deep trees need small limits.
-- Restarts have no backoff. Code that opens connections has its own, and a delay would hide a fault.
+- Restarts have no backoff. Code that opens connections implements its own backoff, and a delay here
+  would hide faults.
 - A child that raises `FailStop` is never restarted, even if the error is inside an exception group.
-  Its siblings are cancelled immediately, because draining them would hit the same failure. The
-  error is then re-raised without a group at each level, up to the process.
+  Its siblings are cancelled immediately, because draining them would hit the same failure. Each
+  supervisor then unwraps and re-raises the error, until it reaches the top of the process.
 
 A supervisor is itself an actor, so trees can be nested. `serve` runs the outermost supervisor, and
 cancelling it stops the tree gracefully.
@@ -231,7 +232,8 @@ class Supervisor:
 
         Cancelling this task stops the tree in reverse order, within the children's grace periods.
 
-        **Raises** `FailStop` if a child does, and `RestartsExhausted` if a child crashes too often.
+        **Raises** `FailStop` if a child raises it, and `RestartsExhausted` if a child crashes too
+        often.
         """
         await _serve(self, Mailbox[Never](self.name, 1), task_status)
 
@@ -305,7 +307,7 @@ class Supervisor:
 
 @define(eq=False)
 class StartChild(Call[None]):
-    """A request to add a child to a `DynamicSupervisor`. The reply is sent once it is ready.
+    """A request to add a child to a `DynamicSupervisor`. It completes once the child is ready.
 
     The call fails with `ValueError` if the name is already in use. It fails with an indefinite
     `ActorDown` if the child exits before it is ready, in which case the child's restart policy
