@@ -26,7 +26,7 @@ _VERSION_4_9_3: Final = 399
 
 @frozen(eq=False)
 class Account:
-    """A user of one cluster. A new account is created whenever the user changes."""
+    """A user's account in one cluster. It is replaced whenever the user is modified."""
 
     user: User
     cluster: str

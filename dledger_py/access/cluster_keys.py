@@ -77,7 +77,7 @@ class ClusterKeys:
         return b64encode(nonce + cipher.encrypt(nonce, secret.encode(), user.encode())).decode()
 
     def decrypt(self, user: str, encrypted: str) -> bytes | None:
-        """Decrypt a user's secret, or return None if none of these keys encrypted it."""
+        """Decrypt a user's secret, or return None if it was encrypted with an unknown key."""
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 

@@ -6,7 +6,7 @@ Invariants:
 - A client is never told why its authentication failed, or whether it was denied because of its
   address. These details appear only in the server's log.
 - User management requests are checked in every mode. Otherwise, a client of an unprotected cluster
-  could create a user that would still exist after the switch to enforcing mode.
+  could create a user that would remain valid once enforcing mode is enabled.
 """
 
 from collections.abc import Callable, Container, Sequence
@@ -34,7 +34,7 @@ AUTHENTICATION_FAILED: Final = (
     " reason"
 )
 
-# The connection attribute that maps each user who has signed a request to the secret used.
+# The connection attribute that records which users have signed requests, and with which secrets.
 _SIGNERS: Final = "signers"
 
 
@@ -193,7 +193,7 @@ class Guard:
             self._client_ids.announce(client_id, connection, user)
 
     def signers_of(self, connection: Connection) -> tuple[str, ...]:
-        """Return the users that have signed requests on this connection with a current secret."""
+        """Return the users that signed requests on this connection with a still-valid secret."""
         signers: dict[str, bytes] = connection.attributes.get(_SIGNERS, {})
         return tuple(
             user
@@ -213,7 +213,7 @@ class Guard:
     def may_receive_replies(self, connection: Connection, client_id: str) -> bool:
         """Check whether the connection may receive replies that are addressed to this client id.
 
-        It may not while another user's producer is connected with the same id.
+        The result is False while another user's producer is connected with the same id.
         """
         return self._client_ids.users_of(client_id).issubset(
             connection.attributes.get(_SIGNERS, ())

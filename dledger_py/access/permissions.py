@@ -47,7 +47,7 @@ messages from a user.
 CREATE_GROUP: Final = ("Create", Substitute("Update", instead_of="Create"))
 UPDATE_GROUP: Final = ("Update", Substitute("Create", instead_of="Update"))
 
-# The maximum size of a body that is decoded to authorise a user who is not a super user.
+# The largest body that is decoded for authorisation. Super users are exempt from this limit.
 BODY_BYTES_MAX: Final = 2 << 20
 _RETRY: Final = "%RETRY%"
 _HANDOVER: Final = (
@@ -424,9 +424,8 @@ MESSAGE_RULES: Final[dict[int, tuple[str, str]]] = {
 }
 """The requests that return, copy or move stored messages.
 
-Each request maps to a pair: the actions that it requires on the topic to which the message was
-originally sent, and what happens if they are not allowed. Only the manual and the tests use this
-table.
+Each request maps to a pair: the actions required on the message's original topic, and what happens
+if they are denied. Only the manual and the tests use this table.
 """
 
 _PREAMBLE: Final = """\

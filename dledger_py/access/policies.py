@@ -30,7 +30,7 @@ EVERY_TOPIC: Final = "every topic"
 
 
 class Substitute(str):
-    """A fallback action, which is accepted unless the action that it replaces is denied."""
+    """An action that is accepted in place of another, unless the other is explicitly denied."""
 
     deciding_actions: tuple[str, str]
 
@@ -68,7 +68,7 @@ class Policies:
         self._prefix_lengths = sorted(lengths, reverse=True)
 
     def allows_any(self, resource: str, actions: Collection[str], source: str | None) -> bool:
-        """Check whether any action is allowed from `source`, or from anywhere if that is None."""
+        """Check whether any action is allowed from `source`. None stands for any address."""
         if resource == EVERY_TOPIC:
             topic_patterns = (name for _, name in self._entries if name.startswith("Topic:"))
             return all(
@@ -191,7 +191,7 @@ def parse_word(label: str, text: str, words: Sequence[str]) -> str:
 
 
 def acl_of(user: str, entries: Sequence[PolicyRule]) -> AclInfo:
-    """Convert a user's entries to the form that responses use."""
+    """Convert a user's policy entries to their wire form."""
     by_type: dict[str, list[PolicyEntryInfo]] = {}
     for entry in entries:
         by_type.setdefault(entry.policy_type, []).append(

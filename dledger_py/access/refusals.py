@@ -12,7 +12,7 @@ log = structlog.get_logger()
 FAILURES_MAX: Final = 60
 """The maximum number of wrong signatures per minute for each pair of user and address."""
 
-SOURCES_MAX: Final = 10_000  # Sources beyond this number share one counter per user.
+SOURCES_MAX: Final = 10_000  # Any further source addresses share one counter per user.
 LOG_LINES_MAX: Final = 100  # per minute
 LOGGED_KEY_CHARS_MAX: Final = 128  # The number of characters of an access key that are logged.
 _MINUTE_NS: Final = 60 * 10**9

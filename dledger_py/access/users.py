@@ -12,7 +12,7 @@ TABLE_BYTES_MAX: Final = 4 << 20
 """The maximum size of the user table, which is sent to a name server in one request.
 
 The limit allows about 4,000 users with seven entries each. It affects the results of replicated
-commands, so a change to it must be rolled out as an upgrade.
+commands, so any change to it must be rolled out as an upgrade.
 """
 
 _RECORD_BYTES: Final = 100  # The size of a user or entry in JSON, excluding its names.
@@ -31,7 +31,7 @@ class User:
 
     @property
     def size_bytes(self) -> int:
-        """The size that this user contributes towards `TABLE_BYTES_MAX`."""
+        """The number of bytes that this user counts towards `TABLE_BYTES_MAX`."""
         texts = [self.name, self.encrypted_secret]
         for entry in self.entries:
             texts += (entry.resource, *entry.sources)
