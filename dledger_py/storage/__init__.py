@@ -4,7 +4,7 @@ This package does not use Trio. `recover` opens a directory and returns a `Log` 
 `HardStateFile`. The ledger uses them from its event loop thread and its writer thread.
 
 See also: `formats` for the on-disk formats, `appender` for the order of writes, and `recovery` for
-the data that startup may remove.
+the rules on discarding data at startup.
 """
 
 from dledger_py.storage.batch import BadBatch, Batch, StoredEntry

@@ -2,24 +2,24 @@
 
 Writing one group of entries costs ``pwrite(entries) · pwrite(watermark slot) ·
 fdatasync``. The durable watermark (`formats.Watermark`) records what was synced *before* this
-group, so it is correct no matter which of these writes reach the disk. The rest of this text
-describes what a crash can leave behind in each operation.
+group, so it is correct no matter which of these writes reach the disk. The following sections
+describe what a crash can leave behind in each operation.
 
 *Append.* The disk may contain none, some or all of the group's sectors. The writer has not reported
 the group as durable, and the newest readable watermark covers at most the previous group, so
 recovery removes the torn tail.
 
 *Roll.* The full segment is synced. The next segment is then created, with watermarks that cover the
-full segment. Its header and the directory are synced before the first entry is written. A crash in
-between leaves a last file with no entries and possibly no readable header. Recovery removes a file
-without a readable header, so a crash never causes a gap between files. Finally, still before the
-first entry is written, the full segment is marked as having a successor and is synced. If the last
-file has this mark, a later file has been lost.
+full segment. Its header and the directory are synced before the first entry is written. A crash
+during these steps can leave a last file with no entries and possibly no readable header. Recovery
+removes a file without a readable header, so a crash never leaves a gap between files. The last step
+before the first entry is written is to add a successor mark to the full segment and sync it. If the
+last file has this mark, a later file has been lost.
 
 *Truncate* to a position P below the watermark:
 
-1. Lower the watermark to P in the segment that contains P, and fdatasync. A crash before this is
-   durable leaves the old watermark and the old entries intact. A crash afterwards leaves a
+1. Lower the watermark to P in the segment that contains P, and fdatasync. A crash before this step
+   is durable leaves the old watermark and the old entries intact. A crash afterwards leaves a
    watermark that is too low, and the entries are still intact.
 2. Remove the later segments, starting with the last. For each, erase the successor mark of the
    preceding segment, sync, remove the file, and sync the directory. The remaining files therefore
@@ -27,8 +27,8 @@ file has this mark, a later file has been lost.
    intact part of the old suffix.
 3. Truncate the file to P, lower the other watermark slot too, and fsync. After a crash, the old
    suffix of this file may or may not be present.
-4. Only then may new entries be written from P on. If the watermark were still above P, a torn write
-   of the new entries would look like corruption of durable entries. If the old bytes were still
+4. Only then may new entries be written at P. If the watermark were still above P, a torn write of
+   the new entries would look like corruption of durable entries. If the old bytes were still
    present, a crash could make them reappear after the new ones.
 
 After a crash in steps 1 to 3, recovery may return all or part of the old suffix. That is correct,
@@ -92,7 +92,7 @@ class Appender:
     """The position at which the active segment is full. An entry that starts here or later goes
     into the next segment, so the last entry of a segment may exceed the segment size.
     """
-    # Add this to a log position to get the offset in the active segment.
+    # Adding this value to a log position gives the offset in the active segment.
     _file_shift: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -279,7 +279,7 @@ def mark_successor(files: FileSystem, path: str, mark: bytes) -> None:
 
 
 def _end_before(batch: Batch, entry: int) -> End:
-    """Return the end of the log just before an entry. `entry` counts from the batch's start."""
+    """Return the log tail that precedes the batch's entry number `entry`."""
     if not entry:
         return batch.before
     index, position, crc = peek_entry_header(batch.data, batch.starts[entry])

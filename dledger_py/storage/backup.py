@@ -6,14 +6,13 @@
     configuration-00000000000000000000    only if the log was trimmed
 
 The files look like those of a data directory, and `inspection.dump` can read them. A member cannot
-start from them, because there is no hard state. A member that returned to an older log under its
-own name would have forgotten entries that it acknowledged, so `restore` creates a new broker group
-instead.
+start from them, because there is no hard state. Rolling an existing member back to an older log
+would lose entries that it had acknowledged, so `restore` creates a new broker group instead.
 
 Invariants:
-1. *The member may be running.* Its lock is not needed and its files are not changed. The hard state
-   and the newest snapshot are read first, and show how far the log is committed. Entries up to that
-   point never change, and later entries are not copied.
+1. *The member may be running.* Its lock is not needed and its files are not changed. The backup
+   first reads the hard state and the newest snapshot to determine the commit index. Entries up to
+   that point never change, and later entries are not copied.
 2. *A backup contains everything that was on this disk when the backup started*, provided that the
    member learns in time that those entries are committed. `keep_waiting` decides how long to wait.
 3. *Concurrent trimming is safe.* If retention removes the oldest files during the copy, the copy
@@ -22,7 +21,7 @@ Invariants:
    directory contains an unfinished manifest and is not a backup.
 
 If the member is stopped, the whole log can be copied, including entries that are not known to be
-committed. This is meant for the last surviving directory of a broker group.
+committed. This option is intended for a broker group that has only one surviving data directory.
 
 All functions in this module block.
 
@@ -143,9 +142,9 @@ def back_up(
     """Copy a member's committed log to a new or empty directory.
 
     `members_of` extracts the members from the payload of a CONFIG entry. `keep_waiting` is called
-    while a running member has entries that it does not yet know to be committed. It should pause
-    briefly and return whether to keep waiting. If `whole` is true, the member must be stopped, and
-    all intact entries are copied.
+    while a running member has entries that it does not yet know to be committed. The callback
+    should pause briefly, and return true to keep waiting. If `whole` is true, the member must be
+    stopped, and all intact entries are copied.
 
     **Durability**: the backup is on disk on return. **Raises** NoLog if the source has no log,
     NotEmpty if the target is not empty, NotBackedUp if no valid backup can be made, Corrupt if the
@@ -325,7 +324,7 @@ class _BackupJob:
         return BackupResult(manifest=manifest, left_out=max(0, written_index - manifest.end.index))
 
     def _retry_if_trimmed(self, operation: Callable[[], T]) -> T:
-        """Call `operation`, and retry if the running member trims a file that was just listed."""
+        """Call `operation`, and retry if the running member trims a file during the call."""
         for _attempt in range(ATTEMPTS_MAX):
             try:
                 return operation()
@@ -542,7 +541,7 @@ class _BackupJob:
 
 
 def _header_block(header: SegmentHeader, *, starts_log: bool) -> bytes:
-    """Return the header block as it would be for an empty segment, so that it is deterministic."""
+    """Build a deterministic header block by treating the segment as empty."""
     before = header.before
     watermark = Watermark(0, before.position, before.index, before.term)
     block = bytearray(encode_header_block(header, watermark))
@@ -554,7 +553,7 @@ def _header_block(header: SegmentHeader, *, starts_log: bool) -> bytes:
 
 
 def _up_to(limit: int, walk_result: Walk, view: memoryview, before: End) -> tuple[int, End]:
-    """Return the total size of the verified entries up to index `limit`, and their end."""
+    """Return the total size and the `End` of the verified entries up to index `limit`."""
     if walk_result.end.index <= limit:
         return walk_result.at, walk_result.end
     index, term, _kind, start, stop = walk_result.entries[limit - before.index - 1]

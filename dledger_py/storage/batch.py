@@ -122,7 +122,7 @@ def encode(before: End, entries: Sequence[EntryLike]) -> Batch:
 
 
 def accept_encoded(end: End, raw: bytes | bytearray | memoryview) -> Batch:
-    """Build a batch from raw entries of another member's log, which must continue `end`.
+    """Build a batch from another member's raw entries, which must directly follow `end`.
 
     `raw` is copied only if it is not a `bytes` object.
 

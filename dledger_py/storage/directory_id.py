@@ -7,14 +7,14 @@
     12      8     the number, never 0
     20      4     CRC-32C of bytes 0-19
 
-The file is named `birth`, and has a second copy of the record at byte 512, in a separate sector. A
-member whose directory was emptied returns under the same name but has lost its votes and
-acknowledgements. The broker group detects this because the directory id has changed. The file is
+The file is named `birth`, and has a second copy of the record at byte 512, in a separate sector. If
+a member's directory is wiped, the member restarts with the same name but has no record of its votes
+or acknowledgements. The broker group detects this because the directory id has changed. The file is
 created before the hard state, and is replaced only when an operator rescues a member to form a new
 group (`ledger.group_recovery`).
 
-Data directories from old versions have no id. They are given one when they are opened, with the
-flag set, because they may already contain votes.
+Data directories from old versions have no id. Such a directory is assigned an id when it is opened.
+The flag is set in this case, because the directory may already contain votes.
 
 See also: `ledger.members` stores directory ids and handles mismatches.
 """

@@ -1,9 +1,9 @@
 """An in-memory `FileSystem` that injects faults.
 
-Writes reach the simulated disk in 512-byte sectors, in any order, and only a sync guarantees that
-they arrive. In a power cut, each unsynced sector is either kept or lost, and at most one sector per
+Writes reach the simulated disk in 512-byte sectors, in any order, and only a sync guarantees
+durability. In a power cut, each unsynced sector is either kept or lost, and at most one sector per
 file is torn, because a disk writes one sector at a time. Unsynced directory changes are also kept
-or lost. As on Linux, a failed sync *drops* the data that it should have written, readers still see
+or lost. As on Linux, a failed sync *drops* the data that it should have written. Readers still see
 that data, and the next sync reports success. The seed determines every outcome.
 
 `crash()` simulates a power cut. `kill()` simulates a process crash, which leaves the page cache
@@ -52,7 +52,7 @@ class FaultyFiles:
     trace: list[str] = field(factory=list)
     _names: dict[str, _Inode] = field(factory=dict)
     _disk_names: dict[str, _Inode] = field(factory=dict)
-    # The old name for each new name, until the rename is synced.
+    # The unsynced renames, as a mapping from new name to old name.
     _renamed: dict[str, str] = field(factory=dict)
     _directories: set[str] = field(factory=set)
     _locks: dict[str, FaultyLock] = field(factory=dict)
@@ -133,13 +133,13 @@ class FaultyFiles:
         return bytes(self._names[path].seen)
 
     def survives(self, directory: str, piece: bytes) -> bool:
-        """Check whether a file in the directory would contain these bytes after any power cut."""
+        """Check whether these bytes are stored durably in some file in the directory."""
         names = sorted(_in_directory(self._disk_names, directory), reverse=True)
         # The bytes were usually written last, so the search starts at the end.
         return any(self._disk_names[f"{directory}/{name}"].disk.rfind(piece) >= 0 for name in names)
 
     def put(self, path: str, content: bytes) -> None:
-        """Replace a file, durably."""
+        """Replace a file durably."""
         inode = _Inode(bytearray(content), bytearray(content))
         self._names[path] = self._disk_names[path] = inode
 
@@ -213,7 +213,7 @@ class FaultyFiles:
 
     def lock(self, path: str) -> FaultyLock:
         if path in self._locks:
-            raise DirectoryInUse(f"{path} is locked: another process is running on this directory")
+            raise DirectoryInUse(f"{path} is locked: another process is using this directory")
         self._locks[path] = FaultyLock(lambda: self._locks.pop(path, None))
         return self._locks[path]
 

@@ -36,7 +36,7 @@ class File(Protocol):
         ...
 
     def pread_into(self, buffer: memoryview, offset: int, *, nowait: bool = False) -> int:
-        """Fill the buffer and return the byte count, which is smaller only at the end of the file.
+        """Fill the buffer and return the number of bytes read. Reads are short only at EOF.
 
         **Raises** BlockingIOError if `nowait` is set and the data is not entirely in the page
         cache.
@@ -98,7 +98,7 @@ class FileSystem(Protocol):
         ...
 
     def lock(self, path: str) -> Lock:
-        """Lock the file at `path` without waiting, and create it if it is missing.
+        """Lock the file at `path` without waiting, creating the file if necessary.
 
         **Raises** DirectoryInUse if it is already locked.
         """
@@ -170,7 +170,7 @@ class RealFiles:
             if error.errno not in (errno.EAGAIN, errno.EACCES):
                 raise
             raise DirectoryInUse(
-                f"{path} is locked: another process is running on this directory"
+                f"{path} is locked: another process is using this directory"
             ) from error
         return RealLock(fd)
 
@@ -214,7 +214,7 @@ class RealFile:
     def pwrite(self, content: bytes | memoryview, offset: int) -> None:
         count = os.pwrite(self._fd, content, offset)
         if count != len(content):
-            # The kernel stops early when the disk is full or failing. The caller must not retry,
+            # A short write occurs when the disk is full or failing. The caller must not retry,
             # because the disk now contains a torn write, which recovery removes.
             raise OSError(
                 errno.ENOSPC,

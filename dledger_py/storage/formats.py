@@ -10,10 +10,11 @@ Invariants:
 2. *Every entry is chained.* An entry records its own index and position and the CRC of the previous
    entry. Bytes that were once valid elsewhere, such as an old suffix or a recycled block, are
    therefore never mistaken for the continuation of this log.
-3. *Writes tear at sector granularity.* Data that is overwritten in place is duplicated in, or
-   alternates between, 512-byte sectors, so one torn or corrupt sector never destroys the only copy.
-4. *Unknown versions are rejected.* Bytes with a valid CRC and an unknown version or kind raise
-   ``Corrupt``, because removing them would destroy data that a newer version wrote.
+3. *Writes tear at sector granularity.* A record that is overwritten in place is either stored in
+   two 512-byte sectors or written to each in turn, so one torn or corrupt sector never destroys the
+   only copy.
+4. *Unknown versions are rejected.* Reading a record with a valid CRC but an unknown version or kind
+   raises ``Corrupt``, because removing the record would destroy data that a newer version wrote.
 
 CRCs are CRC-32C (Castagnoli), which the `crc32c` package computes in hardware. All integers are
 big-endian and unsigned. docs/development/formats.md shows the same layouts as tables.
@@ -43,9 +44,8 @@ HEADER_BLOCK_BYTES = 4096
 class Corrupt(Exception):
     """A fatal error: the bytes on disk differ from the bytes that were made durable.
 
-    The process must exit. It must not "repair" the member by removing entries, because the damaged
-    entries may include some that this member has acknowledged. `advice` describes what an operator
-    can do.
+    The process must exit. It must not "repair" the member by removing entries, because this member
+    may have acknowledged some of the damaged entries. `advice` describes what an operator can do.
     """
 
     def __init__(self, file: str, offset: int, reason: str, advice: str | None = None) -> None:
@@ -59,7 +59,7 @@ class Corrupt(Exception):
 ADVICE_REPLACE = (
     "Nothing was changed. Keep a copy of this directory and check the disk. Then restore the "
     "directory from a backup, or remove this member and add it again under a new member id. "
-    "Never empty the directory and start the same member id on it"
+    "Never wipe the directory and restart with the same member id"
 )
 ADVICE_UPGRADE = "Nothing was changed. Start the version that wrote this directory, or a newer one"
 
@@ -124,7 +124,7 @@ ENTRY_MAGIC = 0xD1ED
 ENTRY_VERSION = 0
 KIND_NOOP = 0
 KIND_COMMAND = 1
-KIND_CONFIG = 2  # A CONFIG entry defines the members from that entry on.
+KIND_CONFIG = 2  # A CONFIG entry changes the group's membership.
 KIND_MAX = KIND_CONFIG
 
 # A RocketMQ frame is at most 16 MiB, and batches are much smaller. A limit of twice that size
@@ -151,9 +151,9 @@ class EntryLike(Protocol):
 def encode_entry(
     end: End, term: int, kind: int, payload: bytes | memoryview
 ) -> tuple[bytes, bytes, End]:
-    """Encode the header of the entry after `end`, and return its two parts and the new end.
+    """Encode the header of the next entry. Return the header's two parts and the new `End`.
 
-    The caller joins the parts with the payload, so that a whole batch needs only one join.
+    The caller concatenates the parts and the payload, so a whole batch needs only one join.
     """
     size = len(payload)
     assert size <= PAYLOAD_MAX_BYTES
@@ -173,8 +173,9 @@ class WalkError:
     """The reason why `walk` stopped before the end of its buffer.
 
     If `needed` is positive, the buffer contains only the beginning of an entry that is valid so
-    far, and `needed` is the number of bytes required from the start of that entry. `foreign` means
-    that the entry is intact but has a version or kind that this release does not support.
+    far, and `needed` is the number of bytes required, counted from the start of that entry.
+    `foreign` means that the entry is intact but has a version or kind that this release does not
+    support.
     """
 
     at: int
@@ -242,7 +243,7 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
             bad = WalkError(at=at, reason="the data ends inside an entry", needed=stop - at)
             break
         if crc32c(view[body:stop], crc32c(view[at : body - 4])) != crc:
-            bad = WalkError(at=at, reason=f"the crc of entry {own_index} does not match")
+            bad = WalkError(at=at, reason=f"CRC mismatch in entry {own_index}")
             break
         if version != ENTRY_VERSION or kind > KIND_MAX:
             reason = f"entry {own_index} has unknown version {version} or kind {kind}"
@@ -258,13 +259,13 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
 
 
 def peek_entry_header(buffer: bytes | memoryview, at: int = 0) -> tuple[int, int, int]:
-    """Return the index, position and previous CRC from the entry header at `at`, unverified."""
+    """Return the unverified index, position and previous CRC from the entry header at `at`."""
     header = ENTRY_HEADER.unpack_from(buffer, at)
     return header[4], header[6], header[7]
 
 
 def entry_crc(raw: bytes | memoryview) -> int:
-    """Return the CRC from an entry's header, unverified. The next entry repeats this value."""
+    """Return the unverified CRC from an entry's header. The next entry also stores this CRC."""
     crc: int = ENTRY_HEADER.unpack_from(raw)[8]
     return crc
 
@@ -286,8 +287,8 @@ assert SEGMENT_HEADER_BYTES <= SECTOR_BYTES
 class SegmentHeader:
     """The part of the header block that is written only once.
 
-    `before` is the end of the log just before this file's first entry, so `before.position` is the
-    file's start position.
+    `before` identifies the last entry of the preceding segment, so `before.position` is the file's
+    start position.
     """
 
     identity: Identity
@@ -340,7 +341,7 @@ def decode_segment_header(block: bytes, file: str) -> SegmentHeader:
     if magic != SEGMENT_MAGIC:
         raise Corrupt(file, 0, f"invalid magic {magic!r} in the segment header")
     if crc32c(block[: SEGMENT_HEADER_BYTES - 4]) != crc:
-        raise Corrupt(file, 0, "the crc of the segment header does not match")
+        raise Corrupt(file, 0, "CRC mismatch in the segment header")
     if version != SEGMENT_VERSION or flags:
         reason = (
             f"unsupported segment version {version} with flags {flags} (expected version "
@@ -377,7 +378,7 @@ assert START_OFFSETS[1] + SECTOR_BYTES <= HEADER_BLOCK_BYTES
 
 @frozen
 class Watermark:
-    """A record stating that the log was durable up to `position` when the record was written.
+    """Records that the log was durable up to `position` at the time of writing.
 
     `index` and `term` identify the last entry below that position. The watermark with the highest
     `seq` in the whole directory is the current one.
@@ -416,8 +417,8 @@ def decode_watermarks(block: bytes) -> list[Watermark]:
 def encode_successor(end: End) -> bytes:
     """Encode a successor mark, which records that a segment ends at `end` and is not the last.
 
-    The mark has the layout of a watermark with sequence number 0. Without it, a log that lost its
-    last file would also lose the watermarks in that file, and would look like a shorter but intact
+    The mark has the layout of a watermark with sequence number 0. Losing the last file also loses
+    its watermarks, so without the mark the remaining files would look like a shorter but intact
     log.
     """
     packed = WATERMARK.pack(SUCCESSOR_MAGIC, 0, end.position, end.index, end.term, 0)

@@ -6,13 +6,13 @@
     incoming.finish_body(...); incoming.finish()
 
 The copy is a complete data directory, with a hard state that is never used. Recovery can therefore
-open it, and a copy that a crash interrupted resumes where it stopped. The configuration is written
-last when the copy is created, so a crash during creation makes the copy start again.
+open it, and copying resumes after a crash. Creating the copy writes the configuration last, so a
+crash during creation restarts the copy from scratch.
 
 All functions block, and only one thread at a time may call them.
 
 See also: `ledger.log_installer` chooses the source member and ensures that the bytes are committed,
-and `log_replacement` makes the copy the log.
+and `log_replacement` replaces the member's log with the copy.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class IncomingLog:
 
     @property
     def start(self) -> End:
-        """The end of the log just before the copy's first entry."""
+        """The log tail at the start of the copy."""
         return self._recovered.log.start
 
     @property
@@ -153,7 +153,7 @@ class IncomingLog:
             crc = crc32c(chunk, crc)
         if crc != expected.body_crc:
             self.drop_body()
-            raise BadSnapshot(f"the crc of the body of snapshot {place.index} does not match")
+            raise BadSnapshot(f"CRC mismatch in the body of snapshot {place.index}")
         snapshots = open_snapshots(self._files, self._snapshots, self._identity)
         if place.index in snapshots.indices:
             return  # The snapshot was already stored before a crash.
@@ -195,7 +195,7 @@ class IncomingLog:
         return f"{self._directory}/{SNAPSHOTS_NAME}"
 
     def _end_at(self, index: int) -> End | None:
-        """Return the log's end just after this entry, or None if the entry is not in the log."""
+        """Return the `End` for this entry, or None if the entry is not in the log."""
         log = self._recovered.log
         if index == log.start.index:
             return log.start
@@ -229,9 +229,9 @@ def begin_incoming(
 ) -> IncomingLog:
     """Start a copy whose first entry follows `start`, replacing any existing copy.
 
-    `configuration` is the index and payload of the configuration in effect at `start`, or of a
-    later committed configuration. `directory` is the member's data directory, which the caller has
-    locked.
+    `configuration` is an (index, payload) pair. It must be either the configuration in effect at
+    `start` or a later committed one. `directory` is the member's data directory, which the caller
+    has locked.
 
     **Raises** OSError if I/O fails.
     """

@@ -2,9 +2,9 @@
 
 Inspection changes nothing, and reaches the same conclusion as the next startup (`recovery`),
 because both use `scan`. A problem is reported as damage if it would make startup fail, and as a
-torn tail if startup would remove the affected bytes. Startup stops at the first damage. `inspect`
-continues with the following segments, using each segment's header as the starting point, so that an
-operator can see the full extent of the damage.
+torn tail if startup would remove the affected bytes. Startup stops at the first sign of damage.
+`inspect` continues with the following segments, using each segment's header as the starting point,
+so that an operator can see the full extent of the damage.
 
 Memory use is bounded by one read buffer, plus one summary and a few findings per segment.
 
@@ -88,7 +88,7 @@ class Finding:
 
 @frozen(kw_only=True)
 class SegmentSummary:
-    """A summary of one segment file. It describes only the entries before any damage."""
+    """A summary of one segment file. Entries after the first damaged one are not included."""
 
     file: str
     size_bytes: int
@@ -312,7 +312,7 @@ class _Inspector:
         watermark: Watermark,
         last: tuple[int, int | None] | None,
     ) -> End | None:
-        """Check one segment, and return its end, or None if the end is unknown.
+        """Check one segment. Return its `End`, or None if that cannot be determined.
 
         For the last segment, `last` contains the saved commit index and the start position of any
         unfinished segment.
@@ -474,11 +474,11 @@ class _Inspector:
                 f"only {copies} of {2 * len(HARD_COPIES)} copies of the term and vote are readable"
             )
             self._report_note(
-                path, 0, reason, "each slot still has one; the next saves rewrite them"
+                path, 0, reason, "each slot still has a readable copy; later saves rewrite both"
             )
 
     def _check_trimmed_files(self, readable: list[ScannedSegment]) -> None:
-        """Report the files that an interrupted trim left before the first segment."""
+        """Report old segment files left behind by an interrupted trim."""
         first = readable[0].start if readable and readable[0].start_marks else 0
         for name in self._names:
             start = segment_start(name)

@@ -1,4 +1,4 @@
-"""The format of the `install` file, which says that a copy is to replace this member's log.
+"""The format of the `install` file, which records a pending replacement of this member's log.
 
     offset  size  field                          integers are big-endian and unsigned
     0       8     magic "DLEDGINS"
@@ -78,7 +78,7 @@ def decode_marker(content: bytes, file: str) -> Marker:
     if len(body) < _HEAD.size or not body.startswith(INSTALL_MAGIC):
         raise Corrupt(file, 0, f"invalid magic {content[:8]!r} (expected {INSTALL_MAGIC!r})")
     if crc32c(body) != int.from_bytes(content[-_CRC_BYTES:], "big"):
-        raise Corrupt(file, 0, "the crc does not match")
+        raise Corrupt(file, 0, "CRC mismatch")
     _magic, version, phase = _HEAD.unpack_from(body)
     if version != VERSION:
         raise Corrupt(
@@ -95,7 +95,7 @@ def decode_marker(content: bytes, file: str) -> Marker:
         )
     except struct.error as error:
         raise Corrupt(
-            file, 0, f"the file is too short, although its crc is valid: {error}"
+            file, 0, f"the file is too short, although its CRC is valid: {error}"
         ) from error
     return Marker(
         phase=Phase(phase),

@@ -2,7 +2,7 @@
 
 Threads:
 - The *event loop thread* calls `encode`, `accept_encoded`, `accept_verified` and `truncate`, and
-  reads all attributes. These do no I/O, except as described for `truncate`.
+  reads all attributes. These calls do no I/O, except as described for `truncate`.
 - The *writer* calls `fits`, `write`, `persist_watermark`, `trim_before` and `close`. The log's
   owner ensures that only one thread at a time is the writer. Only the writer changes files.
 - *Any thread* may call `read`, `read_run`, `read_bytes` and `scrub`.
@@ -10,7 +10,7 @@ Threads:
 The writer must apply batches and truncations in the order in which they were created.
 
 See also: `appender` and `retention` define the order of file changes, `recovery` opens a log, and
-`formats` defines its bytes.
+`formats` defines the on-disk layout.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ class Log:
 
     @property
     def last_index(self) -> int:
-        """The index of the last encoded entry, or 0 if there has never been one."""
+        """The index of the last encoded entry, or 0 if no entry was ever encoded."""
         return self._end.index
 
     @property
@@ -202,7 +202,7 @@ class Log:
 
     @property
     def readable_position(self) -> int:
-        """The position below which everything is written and not about to be truncated.
+        """The end of the data that has been written and is not awaiting truncation.
 
         Any thread may read this.
         """
@@ -227,7 +227,7 @@ class Log:
     # -- loop thread
 
     def encode(self, entries: Sequence[EntryLike]) -> Batch:
-        """Encode entries, whose indices must start at `last_index` + 1, without doing any I/O.
+        """Encode entries without doing any I/O. Their indices must start at `last_index` + 1.
 
         The log's end advances immediately, but the entries are on disk only after `write`.
         """
@@ -270,7 +270,8 @@ class Log:
         `write`. Return None if there is nothing to remove.
 
         **Blocks** for one small read unless the entry is in a batch that is still being written.
-        Truncations are rare: they happen when a follower removes entries from a former leader.
+        Truncations are rare: they happen when a follower discards entries that a former leader
+        wrote.
         **Raises** LookupError if the entry is not in the log, and Corrupt if it is unreadable.
         """
         if first_index == self._end.index + 1:
@@ -325,8 +326,9 @@ class Log:
     ) -> None:
         """Apply the truncation, if any, and append the batches. Only the writer may call this.
 
-        Each Truncation must be passed to exactly one `write`, in order, and before the batches that
-        were encoded after it. ``write([], sync=True)`` makes earlier unsynced writes durable.
+        Pass each Truncation to exactly one `write` call, in order. It must be applied before any
+        batch that was encoded after it. ``write([], sync=True)`` makes earlier unsynced writes
+        durable.
 
         **Blocks** for one pwrite of the joined batches, one pwrite of a watermark, and one
         fdatasync. More I/O is needed to truncate the log, or to start a new segment and write the
@@ -385,9 +387,9 @@ class Log:
     def persist_watermark(self) -> None:
         """Sync everything that was written, and record it as durable in the watermark.
 
-        The writer calls this method after the log has been idle for 100 ms. Otherwise, if the last
-        write before a crash were later corrupted, recovery would mistake it for a torn write. The
-        method does nothing if the watermark is up to date.
+        The writer calls this method after the log has been idle for 100 ms. Without this step,
+        recovery would mistake corruption in the last write for a torn write. The method does
+        nothing if the watermark is up to date.
 
         **Raises** the same errors as `write`.
         """
@@ -403,13 +405,13 @@ class Log:
         `index` may remain. Entries below `index` must be committed, so that they are never
         truncated. This condition is asserted for pending truncations. Reads that are already in
         progress succeed, but later reads of trimmed entries raise LookupError. `configuration` is
-        the index and payload of a committed configuration, which must be at least as recent as the
-        last configuration before `index`.
+        the index and payload of a committed configuration. It must be no older than the
+        configuration in effect just before `index`.
 
         Only the writer may call this. **Blocks** to sync a small file and a header, and to sync the
         directory twice. The file system may also take a while to free a large file. **Durability**:
-        the trim is on disk on return, and is atomic with respect to crashes. **Raises** OSError if
-        I/O fails, and LogFailed on every later call. The process must then exit.
+        the trim is crash-atomic and is durable on return. **Raises** OSError if I/O fails, and
+        LogFailed on every later call. The process must then exit.
         """
         assert index <= self._appender.end.index + 1
         with self._appender:
@@ -438,11 +440,11 @@ class Log:
     # -- any thread
 
     def read(self, first_index: int, max_bytes: int) -> tuple[StoredEntry, ...]:
-        """Return the CRC-checked entries from `first_index` on that fit into `max_bytes`.
+        """Return up to `max_bytes` of CRC-checked entries, starting at `first_index`.
 
         The first entry is returned even if it is larger. Reading stops at the end of the written
-        log, so the result is empty if that entry is encoded but not yet written. Any thread may
-        call this.
+        log, so the result is empty if the first entry is encoded but not yet written. Any thread
+        may call this.
 
         **Blocks** on the disk. **Raises** LookupError if the index is outside the log, and Corrupt
         if an entry is damaged.
@@ -503,11 +505,12 @@ class Log:
     def scrub(self, from_position: int, max_bytes: int) -> ScrubResult:
         """Verify about `max_bytes` of entries, starting near `from_position`.
 
-        A background task calls this method to detect corruption in old entries while other members
-        still have intact copies. Any position is accepted, so the first call can pass 0. Trimmed
-        entries are skipped, and a position inside an entry refers to that entry. At least one entry
-        is read, so memory use is bounded by `max_bytes` and the size of the largest entry. If the
-        data is in the page cache, the cached copy is verified rather than the copy on disk.
+        A background task calls this method so that corruption in old entries is detected before the
+        other members' copies are also lost. Any position is accepted, so the first call can pass 0.
+        Trimmed entries are skipped, and a position inside an entry is rounded down to the start of
+        that entry. At least one entry is read, so memory use is bounded by `max_bytes` and the size
+        of the largest entry. If the data is in the page cache, the cached copy is verified rather
+        than the copy on disk.
 
         Any thread may call this. **Blocks** on the disk. **Raises** Corrupt with the location of
         any damage, and OSError if I/O fails.
@@ -584,7 +587,7 @@ class Log:
 
 
 def _walk_from(buffer: memoryview, index: int, position: int) -> Walk:
-    """Verify entries from an indexed entry on, trusting the previous CRC in that entry's header."""
+    """Verify entries, starting at an index point. The first entry's previous CRC is trusted."""
     if len(buffer) < ENTRY_HEADER_BYTES:
         return walk(buffer, End(index - 1, 0, position, 0))
     _index, _position, crc = peek_entry_header(buffer)

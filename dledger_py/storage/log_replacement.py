@@ -3,16 +3,16 @@
 The copy is built in the `incoming` subdirectory, and the log is left unchanged until the copy is
 complete. The following steps then run in order, and each is durable before the next starts:
 
-1. The `install` file is updated to record that the switch has started and which files the copy has.
+1. The `install` file is updated to mark the switch as started and to list the copy's files.
 2. The copy's segments, snapshot and configuration are moved into place, replacing old files with
    the same names.
 3. All other files of the old log and all older snapshots are removed.
-4. The hard state is updated. The term and vote are kept, unless the copy's last entry has a higher
-   term, in which case the member adopts that term with no vote. The commit hint is set to the end
-   of the copy, all of which is committed.
+4. The hard state is updated. If the copy's last entry has a higher term, the member adopts that
+   term and clears its vote. Otherwise the term and vote are kept. The commit hint is set to the end
+   of the copy, because every copied entry is committed.
 5. The `install` file is removed.
 
-A crash before step 1 is durable leaves the old log and a copy that can be resumed. All later steps
+A crash before step 1 is durable leaves the old log intact, and copying can resume. All later steps
 are idempotent, and every startup first calls `finish_switch`, which repeats them.
 
 See also: `ledger.log_installer` decides whether the copy may replace the log, and `incoming` builds

@@ -50,7 +50,7 @@ class Manifest:
     term: int
     """The member's current term at the time of the backup."""
     start: End
-    """The end of the log just before the first entry of the backup."""
+    """The log tail at the start of the backup."""
     end: End
     """The last entry of the backup."""
     committed: int

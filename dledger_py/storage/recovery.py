@@ -1,25 +1,24 @@
 """Opens a data directory, verifies its contents, and removes any torn tail.
 
-Bytes that this member may have acknowledged as durable are never removed. The durable watermark
-records how far the log was synced, and the hard state records how far it was committed. Damage
-below either point raises Corrupt. Damage beyond both points is a torn tail, which is the remainder
-of an interrupted write that was never acknowledged. A torn tail is removed and reported.
+Recovery never removes bytes that this member may have acknowledged as durable. The durable
+watermark records how far the log was synced, and the hard state records how far it was committed.
+Damage below either point raises Corrupt. Damage beyond both points is a torn tail, which is the
+remainder of an interrupted write that was never acknowledged. A torn tail is removed and reported.
 
 There is one exception. The last write before a crash may have been synced without being covered by
-a watermark. This is the case if the crash occurs before the next write and before the log has been
-idle for 100 ms. Corruption in that write is then mistaken for a torn tail, unless the hard state
+a watermark. The watermark catches up only with the next write, or after the log has been idle for
+100 ms. Corruption in such an uncovered write is mistaken for a torn tail, unless the hard state
 shows that its entries were committed.
 
-A full segment is not read if it has a valid summary (`summaries`), so startup takes as long for ten
-gigabytes as for one. Corruption in such a segment is found when its bytes are next read, at the
-latest by the scrubber, or at startup with `check_all`.
+A full segment is not read if it has a valid summary (`summaries`), so startup is no slower with ten
+gigabytes than with one. Corruption in such a segment is detected the next time it is read, which
+the scrubber eventually does. Pass `check_all` to detect it at startup.
 
 Everything is read and checked before anything is repaired, so the directory is unchanged if Corrupt
 or WrongIdentity is raised. If a crash interrupts the repair, the next startup repeats it. After
 recovery, everything is durable and below the watermark. Bytes found after the watermark may exist
-only in the page cache, because the process was killed before its sync, or because the sync failed
-and the kernel dropped the pages. These bytes are therefore rewritten and synced before the log is
-used.
+only in the page cache: either the process was killed before it synced them, or the sync failed and
+the kernel dropped the pages. These bytes are therefore rewritten and synced before the log is used.
 
 See also: `scan` reads and checks the files, and `appender` and `retention` define the order of
 writes on which recovery relies.
@@ -97,8 +96,8 @@ from dledger_py.storage.summaries import (
 
 LOCK_NAME = "LOCK"
 
-# RocketMQ uses memory-mapped segments of 1 GiB. These segments are not mapped, and a smaller size
-# frees space sooner and is faster to scan. An entry never spans two segments.
+# RocketMQ uses memory-mapped segments of 1 GiB. Our segments are not memory-mapped, and a smaller
+# size frees space sooner and is faster to scan. An entry never spans two segments.
 SEGMENT_SIZE_BYTES = 64 * 1024 * 1024
 
 
@@ -117,8 +116,8 @@ class TornTail:
 class RecoveryResult:
     """An opened data directory.
 
-    `hard_state` is the state that was loaded at startup, and `hard_state_file` is used to save and
-    load later changes. `configurations` contains the index and payload of each CONFIG entry, in
+    `hard_state` is the state that was loaded at startup, and later changes are saved through
+    `hard_state_file`. `configurations` contains the index and payload of each CONFIG entry, in
     order. If the log was trimmed, the first item is the configuration that was in effect at its
     start.
     """
@@ -261,7 +260,7 @@ class _Recovery:
             return
         index, payload = read_start_configuration(self._files, self._directory)
         # The stored configuration may be newer than the start of the log. It is committed, so it
-        # can be used in place of the configuration that applied there.
+        # can be used in place of the older configuration.
         index = min(index, first.header.before.index)
         scan.configurations.insert(0, (index, payload))
 
@@ -312,7 +311,7 @@ class _Recovery:
         file: File,
         watermark: Watermark,
     ) -> Summary | None:
-        """Return a summary that can replace reading the segment, or None if it must be read."""
+        """Return the segment's summary if it is usable, or None if the segment must be scanned."""
         before, end = segment.header.before, next_segment.header.before
         if self._check_all or watermark.position < end.position:
             return None
@@ -442,8 +441,8 @@ class _Recovery:
 
         The hard state is made durable before the first segment exists. A log without a hard state
         therefore always indicates damage, and a hard state with a vote always has a log. The
-        directory id is created first, so that the directory is never mistaken for a directory from
-        an older release that had no ids.
+        directory id is created first. Otherwise the directory could be mistaken for one from a
+        release that predates directory ids.
         """
         if HARD_STATE_NAME in self._files.list(self._directory):
             self._check_never_used()

@@ -1,11 +1,11 @@
-"""Repairs corrupt entries with the bytes that other members have at the same positions.
+"""Repairs corrupt entries by fetching the same byte ranges from other members.
 
 Recovery rejects a log in which durable data is damaged. If only entries are damaged, other members
 can supply them, because the log's bytes are the same on every member and every entry records the
 CRC of the previous one. If the CRC chain links a fetched range to the intact local entries on both
 sides, the range must be identical to the original. The member still fails to start if it has lost
-data that other members cannot supply: the term and vote, the start of the log, or entries below the
-watermark in a lost last file.
+data that other members cannot supply: the term and vote, the start of the log, or a last file that
+contained entries below the watermark.
 
     repair = open_repair(files, directory, identity)
     for segment in repair.segment_repairs:
@@ -18,18 +18,19 @@ watermark in a lost last file.
 Invariants:
 1. *A damaged file is rebuilt under another name and replaced with one rename.* Before the rename,
    the old file is in place and recovery rejects it. Afterwards, the complete new file is in place.
-   After a crash at any point, the repair can therefore start again, and bad sectors are never
-   rewritten.
+   The repair can therefore restart after a crash at any point. It also never writes to the old
+   file's bad sectors.
 2. *No file becomes shorter.* A file in the middle must end exactly where the next one starts. The
-   last file must reach the durable watermark and the commit index. Alternatively, it may contain a
-   committed entry with a higher term than the watermark's, which proves that the entries below the
-   watermark conflict with committed ones and were never committed.
+   last file must reach the durable watermark and the commit index. The exception is a file that
+   contains a committed entry with a higher term than the watermark's. Such an entry proves that the
+   missing entries below the watermark were never committed.
 3. *Intact local bytes are reused rather than fetched*, whether they are before, after or between
    damaged ranges.
 4. *No entry has a term above the member's current term.* If fetched entries have a higher term, the
    member's term is durably raised before they become part of the log.
 5. A file that has lost its header, or is missing, is merged into the preceding file. The header is
-   not needed, because the entries' CRC chain has the same information. Files may differ in size.
+   not needed, because the CRC chain carries the same information. Segments do not have to be the
+   same size.
 
 See also: `ledger.log_repairer` chooses the source members and ensures that the bytes are committed.
 """
@@ -117,8 +118,8 @@ class SegmentRepair:
     """Rebuilds one segment file. All methods block, and only one thread at a time may call them.
 
     `sources` lists the files that may contain intact bytes, in order: the segment itself, and the
-    files that are merged into it. Each comes with the log position of the first byte after its
-    header block.
+    files that are merged into it. Each file is paired with the log position at which its entries
+    start.
     """
 
     _files: FileSystem
@@ -129,7 +130,7 @@ class SegmentRepair:
     place: tuple[str, int]
     """The file and offset of the first damaged entry."""
     end: End = field(init=False)
-    """The end of the log after the last entry in the new file."""
+    """The last entry written to the new file."""
     fetched: int = field(init=False, default=0)
     """The number of entries that were fetched from other members."""
     complete: bool = field(init=False, default=False)
@@ -224,7 +225,7 @@ class SegmentRepair:
             self._new = None
 
     def _copy_intact_entries(self) -> None:
-        """Copy the intact local entries that continue the new file.
+        """Append the intact local entries that directly follow the end of the new file.
 
         In the last file, these entries may extend beyond the goal. No watermark covers the extra
         entries, but this member may have synced and acknowledged them.
@@ -290,7 +291,7 @@ class Repair:
 
 
 def open_repair(files: FileSystem, directory: str, identity: Identity) -> Repair:
-    """Find the segments that must be rebuilt before recovery accepts this directory, if any.
+    """Find any segments that must be rebuilt before recovery will accept this directory.
 
     **Blocks** while it reads the whole log once, sequentially. It changes nothing. **Raises**
     Corrupt for damage that other members cannot repair. Like `recover`, it also raises

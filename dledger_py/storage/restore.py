@@ -1,14 +1,14 @@
-"""Restores a backup as the data directory of a member of a new broker group.
+"""Restores a backup into a data directory for a new broker group.
 
-The entries of the backup are copied byte for byte, followed by one entry in a new term that
-contains the configuration of the new group. All directories that are restored from one backup with
-the same configuration therefore have identical logs, and all members of the new group start from
-the same point. The headers, which name the directory's owner, are rewritten. The directory gets a
-new id, so members of the old group treat the restored member as an unknown peer.
+The entries of the backup are copied byte for byte. One more entry is then appended, in a new term,
+with the configuration of the new group. All directories that are restored from one backup with the
+same configuration therefore have identical logs, and all members of the new group start from the
+same point. The headers, which name the directory's owner, are rewritten. The directory gets a new
+id, so members of the old group treat the restored member as an unknown peer.
 
 Invariant: *the term and vote are written last.* The header of the first segment is written before
-anything else, and recovery rejects a log that has no hard state. An interrupted restore is
-therefore never opened, and can be removed. Until the hard state is written, each file only has to
+anything else, and recovery rejects a log that has no hard state. A partly restored directory is
+therefore never opened, and can be deleted. Until the hard state is written, each file only has to
 be durable before the next one is started.
 
 See also: `backup` describes backups, and `ledger.group_recovery` chooses the members of the new

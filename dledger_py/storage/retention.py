@@ -1,8 +1,8 @@
 """Trims whole segments from the start of the log, in a crash-safe way.
 
-The *start mark* records where the log starts. It is stored twice, in separate sectors, in the
-header block of the first retained segment. Everything before the mark was trimmed deliberately, and
-without a mark the log starts at position 0. The segment's header already contains the index, term,
+The *start mark* records where the log starts. The header block of the first retained segment stores
+two copies of the mark, in separate sectors. Everything before the mark was trimmed deliberately.
+Without a mark, the log starts at position 0. The segment's header already contains the index, term,
 position and CRC of the preceding entry.
 
 Invariants:
@@ -12,16 +12,16 @@ Invariants:
 2. *Only the newest mark applies.* Files before it are not part of the log. They are neither read
    nor checked, and the next startup removes them. It therefore does not matter in which order the
    removals reach the disk, or which files reappear after a crash.
-3. *A mark is written once and never changed.* A torn mark is ignored, and all files still exist in
-   that case. Rewriting a mark writes identical bytes. A mark disappears only when its file is
-   removed.
+3. *A mark is written once and never changed.* A torn mark can safely be ignored, because no file
+   has been removed yet. Rewriting a mark writes identical bytes. A mark disappears only when its
+   file is removed.
 4. *The active segment is never trimmed.* The newest durable watermark (`formats.Watermark`) and the
    end of the log are therefore unchanged, and trimming does not affect what recovery may remove
    from the end.
 
-The outcome of a crash during a trim depends on when it occurs. Before the mark is durable, the mark
-may or may not be readable. If it is readable, the next startup finishes the trim, and otherwise all
-files still exist. Before the directory is synced, any of the removed files may reappear, and the
+The outcome of a crash during a trim depends on when it occurs. If the mark was not yet durable, it
+may or may not be readable. If it is readable, the next startup finishes the trim. If not, all files
+still exist. If the directory was not yet synced, any of the removed files may reappear, and the
 next startup removes them. A readable mark may exist only in the page cache, because the process was
 killed or its sync failed. The next startup therefore rewrites and syncs the mark before it removes
 anything.
@@ -30,8 +30,8 @@ An older release that does not support the mark rejects a trimmed directory, bec
 is missing.
 
 The mark is not stored in a separate file, because such a file could be lost independently of the
-segment that it describes. Updating the file would also require either a rename or slots that
-survive two consecutive torn writes.
+segment that it describes. Updating it would also require either a rename or a slot scheme that
+survives two consecutive torn writes.
 
 See also: `log` handles readers and positions, and `recovery` finishes an interrupted trim. The
 ledger allows entries to be trimmed once they are applied and no consumer or peer needs them.

@@ -36,7 +36,7 @@ from dledger_py.storage.formats import (
 from dledger_py.storage.sparse_index import SparseIndex
 from dledger_py.storage.summaries import Summary, summarise
 
-# The read size for scans. It is large enough to amortise a seek, and small enough for the CPU
+# The read size for scans. It is large enough to amortise a seek, and small enough to fit in the CPU
 # cache.
 SCAN_BYTES = 1024 * 1024
 
@@ -60,7 +60,7 @@ class ScannedSegment:
 def read_header_block(file: File, start: int) -> ScannedSegment:
     """Read the header block of a segment whose file name says that it starts at `start`.
 
-    **Raises** Corrupt if the block is unreadable or has another start position.
+    **Raises** Corrupt if the block is unreadable or records a different start position.
     """
     path = file.path
     block = read_at(file, HEADER_BLOCK_BYTES, 0)
@@ -107,7 +107,7 @@ def find_segments(
 
 @define(eq=False)
 class LogScan:
-    """The information that a scan of entries collects.
+    """The results of scanning the log's entries.
 
     `bad.at` is an offset in the file. `configurations` contains the index and payload of each
     CONFIG entry.
@@ -182,9 +182,9 @@ def log_bytes(files: FileSystem, segments: Sequence[ScannedSegment]) -> int:
 def walk_segment(
     file: File, start: int, end: End, buffer: memoryview
 ) -> Iterator[tuple[Walk, memoryview, int, WalkError | None]]:
-    """Verify a segment's entries from `end` on, one buffer at a time, reusing the buffer.
+    """Verify a segment's entries after `end`, reading them in chunks into a reused buffer.
 
-    Yield a tuple for each buffer: the result of `walk`, the buffer itself, its offset in the file,
+    Yield a tuple for each chunk: the result of `walk`, the buffer itself, its offset in the file,
     and the error that stopped the scan early, if any.
     """
     read_size = len(buffer)
@@ -254,7 +254,7 @@ def has_no_entry(file: File) -> bool:
 
 
 def missing_predecessor(path: str) -> Corrupt:
-    """Return the error for a log whose only file is unreadable and is not its first segment."""
+    """Return the error for a lone, unreadable segment whose predecessor is missing."""
     reason = "the header is damaged or was never written, and no file comes before it"
     return Corrupt(path, 0, reason)
 

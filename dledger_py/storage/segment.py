@@ -1,8 +1,8 @@
 """Tracks the segment files of one log, and lets any thread read from them.
 
 Only the writer changes the list of segments (`add`, `remove_last`, `remove_first`). Readers access
-the list under a lock, and keep a file open while they read from it. Even if a segment is removed
-during a read, its file descriptor is therefore neither closed nor reused.
+the list under a lock, and keep a file open while they read from it. A file descriptor is therefore
+never closed or reused during a read, even if its segment is removed.
 
 See also: `appender` writes the segments, and `log` interprets their entries.
 """
@@ -20,9 +20,9 @@ from attrs import define, field
 from dledger_py.storage.files import File, FileSystem
 from dledger_py.storage.formats import HEADER_BLOCK_BYTES, End, segment_name
 
-# The number of descriptors that are cached for reading. 64 segments of 64 MiB cover the newest 4
-# GiB. Consumers that read older data share the same cache, and reopening a file costs a few
-# microseconds.
+# The number of descriptors that are cached for reading. With 64 MiB segments, 64 descriptors cover
+# the newest 4 GiB. Consumers that read older data share the same cache, and reopening a file costs
+# a few microseconds.
 READ_FILES_MAX = 64
 
 
@@ -39,7 +39,7 @@ class Segments:
 
     _files: FileSystem
     directory: str
-    _preceding_ends: list[End]  # The end of the log before each segment, in order.
+    _preceding_ends: list[End]  # The log tail at the start of each segment, in order.
     _starts: list[int] = field(init=False)
     _open_files: OrderedDict[int, _OpenFile] = field(init=False, factory=OrderedDict)
     _lock: threading.Lock = field(init=False, factory=threading.Lock)
@@ -51,12 +51,12 @@ class Segments:
 
     @property
     def last(self) -> End:
-        """The end of the log just before the last segment."""
+        """The log tail at the start of the last segment."""
         return self._preceding_ends[-1]
 
     @property
     def first(self) -> End:
-        """The end of the log just before the first segment: the last trimmed entry, or EMPTY."""
+        """The log tail at the start of the first segment: the last trimmed entry, or EMPTY."""
         return self._preceding_ends[0]
 
     def add(self, before: End) -> None:
@@ -82,12 +82,12 @@ class Segments:
         return self.path(start)
 
     def boundaries(self) -> tuple[End, ...]:
-        """Return the log's end before each segment except the first. Any thread may call this."""
+        """Return the log tail at each segment boundary. Any thread may call this."""
         with self._lock:
             return tuple(self._preceding_ends[1:])
 
     def floor(self, index: int) -> End:
-        """Return the end of the log just before the segment that contains entry `index`.
+        """Return the log tail at the start of the segment that contains entry `index`.
 
         An index before the log selects the first segment, and an index after the log selects the
         last.
@@ -96,7 +96,7 @@ class Segments:
         return self._preceding_ends[max(0, at - 1)]
 
     def start_of(self, position: int) -> int:
-        """Return the start of the segment that contains `position`, or that would contain it."""
+        """Return the start of the segment whose range covers `position`."""
         return self._span(position)[0]
 
     def start_before_last(self) -> int:
@@ -108,9 +108,9 @@ class Segments:
     # -- reading (any thread)
 
     def read_into(self, buffer: memoryview, position: int, *, nowait: bool = False) -> int:
-        """Fill the buffer from the log at `position`, across segments, and return the byte count.
+        """Fill the buffer from log position `position`, and return the number of bytes read.
 
-        The count is less than the buffer's size only if a file is truncated.
+        A read may span segments. It is short only if a file is truncated.
 
         **Raises** BlockingIOError if `nowait` is set and the data is not cached, and
         FileNotFoundError if a segment was just removed.
@@ -153,7 +153,7 @@ class Segments:
             self._open_files.clear()
 
     def _span(self, position: int) -> tuple[int, int | None]:
-        """Return the start of the segment that contains `position`, and of the next one, if any."""
+        """Return the start positions of the segment containing `position` and its successor."""
         with self._lock:
             at = bisect_right(self._starts, position)
             if not at:

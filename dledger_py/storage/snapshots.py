@@ -7,8 +7,8 @@ Invariants:
   `RETAINED_SNAPSHOTS` snapshots are retained, so that one bad file does not force a replay of the
   whole log.
 - *Damage to a finished snapshot is corruption.* It is always reported and never silently skipped.
-  The caller decides whether to use an older snapshot, which is possible if the log still reaches
-  back to it.
+  The caller may fall back to an older snapshot if the log still contains all the entries that
+  follow it.
 - After a failed write or sync, all further writes are rejected, and the process must exit.
 
 All methods block. Only one thread at a time may call them, unless a method says otherwise.
@@ -136,7 +136,7 @@ class Snapshots:
             reason = f"the body ends after {len(body)} of {header.body_bytes} bytes"
             raise Corrupt(path, HEADER_BLOCK_BYTES + len(body), reason)
         if crc32c(body) != header.body_crc:
-            raise Corrupt(path, HEADER_BLOCK_BYTES, "the crc of the body does not match")
+            raise Corrupt(path, HEADER_BLOCK_BYTES, "CRC mismatch in the snapshot body")
         return StoredSnapshot(place=_place(header), body=body)
 
     def newest(self) -> SnapshotSummary:

@@ -1,8 +1,8 @@
 """An in-memory sparse index with about one (index, position) pair per 64 KiB of log.
 
 Each pair takes 16 bytes, which is 25 MiB for 100 GiB of log. Any entry can be found with one 64 KiB
-read from an indexed entry. The write groups of a busy broker are about that size, so nearly every
-group has an indexed entry. This module does no I/O.
+read, starting at an index point. The write groups of a busy broker are about that size, so nearly
+every group has an indexed entry. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class SparseIndex:
             self.due_position = position + INDEX_INTERVAL_BYTES
 
     def truncate(self, position: int) -> None:
-        """Remove the entries from `position` on."""
+        """Remove the pairs at or after `position`."""
         keep = bisect_left(self._positions, position)
         del self._indexes[keep:]
         del self._positions[keep:]

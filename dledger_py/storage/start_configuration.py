@@ -11,9 +11,9 @@
 
 The file is named `configuration-<index, 20 digits>`.
 
-Invariants: the file is durable before the entries that it replaces are trimmed, and an older file
-is removed only after that. If a file is torn, the previous one can be used, so a trimmed log always
-has at least one intact file.
+Invariants: the file is made durable first, then the log is trimmed, and only then are older
+configuration files removed. If a file is torn, the previous one can be used, so a trimmed log
+always has at least one intact file.
 
 See also: raft defines the payload.
 """

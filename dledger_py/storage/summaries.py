@@ -1,14 +1,14 @@
 """Summaries of full segments, which let startup skip reading those segments.
 
-A full segment changes only through a truncation. A file next to it records what a walk over its
-entries would find:
+A full segment changes only through a truncation. Each one has a sidecar file that caches the
+results of scanning the segment:
 
     offset  size  field                          integers are big-endian and unsigned
     0       8     magic "DLEDGSUM"
     8       2     version (1)
     10      2     flags (0)
-    12      28    the end of the log before it: index, term, position (8 each), crc (4)
-    40      28    the end of the log after it
+    12      28    log tail at segment start: index, term, position (8 each), crc (4)
+    40      28    log tail at segment end
     68      4     number of index entries
     72      4     number of runs of equal terms
     76      4     number of configurations
@@ -21,11 +21,11 @@ The file is named `<start position, 20 digits>.summary`.
 
 Invariants:
 1. *A summary is a cache.* If it is missing, torn, of another version or inconsistent with the
-   segment, startup reads the segment and writes a new summary. It is therefore never synced, and
-   crashes do not matter to it.
-2. *A summary is used only if it matches its segment.* The header of the next segment, which is
-   older than the summary, identifies the end of this segment by the CRC of its last entry. The file
-   must have exactly that size, and its last entries are read and must end there (`fits`).
+   segment, startup reads the segment and writes a new summary. A summary is therefore never synced;
+   losing it in a crash is harmless.
+2. *A summary is used only if it matches its segment.* The next segment's header is written before
+   the summary and records the CRC of this segment's last entry. `fits` checks that the segment file
+   has the expected size and that its last entries end at the recorded position.
 3. *A summary describes what was written, not what is still on the disk.* When damage is found in a
    log, all its summaries are removed (`forget_summaries`), so that the next startup reads
    everything.
@@ -73,9 +73,10 @@ assert _HEAD.size == 80
 class Summary:
     """The summary of a full segment.
 
-    `before` and `end` are the end of the log before and after the segment. `index_entries` has an
-    (index, position) pair for about every 64 KiB. `terms` has the (first index, term) of each run
-    of equal terms, and `configurations` has the (index, payload) of each CONFIG entry.
+    `before` identifies the last entry preceding the segment, and `end` identifies the segment's
+    last entry. `index_entries` has an (index, position) pair for about every 64 KiB. `terms` has
+    the (first index, term) of each run of equal terms, and `configurations` has the (index,
+    payload) of each CONFIG entry.
     """
 
     before: End
@@ -195,8 +196,8 @@ def read_summary(files: FileSystem, directory: str, start: int) -> Summary | Non
 def fits(summary: Summary, before: End, end: End, segment: File) -> bool:
     """Check whether the summary describes this segment, which lies between `before` and `end`.
 
-    The file must have the expected size. The entries from the last indexed entry on are also
-    verified, and must end at `end`.
+    This function checks the file's size and verifies the entries from the last index point onward.
+    Those entries must finish at `end`.
 
     **Raises** OSError if I/O fails.
     """
