@@ -7,9 +7,9 @@ machine's reply.
 A proposal goes through these steps:
 
 1. `Ledger.propose` passes it to the `driver`, which records the callback in `pending_proposals`.
-2. The driver posts it to the Raft core (`dledger_py.raft`) and performs the resulting effects. It
-   encodes the entry, queues it for the `log_writer`, and sends it to each follower over a
-   `peer_link`.
+2. The driver passes the proposal to the Raft core (`dledger_py.raft`) and performs the resulting
+   effects. The driver encodes the entry, queues it for the `log_writer`, and sends it to each
+   follower over a `peer_link`.
 3. The log writer reports that the entry is durable, and the followers acknowledge it. The core
    commits the entry once a majority has stored it.
 4. The `applier` applies the entry to the state machine, and the driver completes the proposal with

@@ -1,9 +1,9 @@
-"""Applies committed entries to the state machine in log order, and passes on the replies.
+"""Applies committed entries to the state machine in log order, and delivers the replies.
 
-Normally an entry is read from the in-memory tail and applied in the event-loop iteration that
-commits it. A backlog, which occurs at startup or during a burst, is applied in time slices, and
-other tasks run between the slices. Entries that have been dropped from the tail are read from disk
-in a worker thread.
+Normally an entry is read from the in-memory tail and applied in the same event-loop iteration in
+which it is committed. A backlog, which occurs at startup or during a burst, is applied in time
+slices, and other tasks run between the slices. Entries that have been dropped from the tail are
+read from disk in a worker thread.
 
 Invariants:
 - While a ledger is running, it applies each command exactly once, in log order. All effects of a
@@ -29,13 +29,13 @@ from dledger_py.storage import Log
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES, KIND_COMMAND
 
 SLICE_S = 0.01
-"""The longest time for which applying entries may block the event loop.
+"""How long the applier may block the event loop at a time.
 
 This is half a tick. A single command takes only microseconds.
 """
 
 READ_BYTES = 1 << 20
-"""The size of each disk read during catch-up. Its entries take a few milliseconds to apply."""
+"""The size of each disk read during catch-up. Applying this much takes a few milliseconds."""
 
 
 class Applier(SupervisedTask):
@@ -59,10 +59,10 @@ class Applier(SupervisedTask):
     ) -> None:
         """Create an applier that has not applied any entry yet.
 
-        `on_applied(index, term, kind, applied)` is called after every entry, with None for
-        `applied` if the entry is not a command. `on_slice()` is called after each time slice of the
-        background task. `target` is the last index that is known to be committed. If the state
-        machine was restored from a snapshot, `start` identifies the snapshot's last entry.
+        `on_applied(index, term, kind, applied)` is called after every entry. `applied` is None if
+        the entry is not a command. `on_slice()` is called after each time slice of the background
+        task. `target` is the last index that is known to be committed. If the state machine was
+        restored from a snapshot, `start` identifies the snapshot's last entry.
         """
         self._machine = machine
         self._log = log

@@ -55,8 +55,8 @@ class LedgerConfig:
     cluster: str = "dledger"
     """The name of the cluster.
 
-    Connections from members of another cluster are rejected, so that two clusters stay separate
-    even if addresses are reused.
+    A member rejects connections from other clusters, so that two clusters stay separate even if
+    addresses are reused.
     """
 
     group: str = "broker-a"
@@ -88,16 +88,16 @@ class LedgerConfig:
     election_timeout_ms: int = 1000
     """How long followers wait without hearing from the leader before they start an election.
 
-    If the leader's process exits, the followers detect it sooner, because its connections close.
-    The value must be at least three times `heartbeat_ms`. For comparison, etcd uses 1 s and DLedger
-    uses 6 s.
+    If the leader's process exits, its connections close, so the followers detect the failure
+    sooner. The value must be at least three times `heartbeat_ms`. For comparison, etcd uses 1 s and
+    DLedger uses 6 s.
     """
 
     lease_reads: bool = False
     """Whether the leader uses a lease to complete read barriers without a round trip.
 
-    A lease lasts for up to half an election timeout after a majority has confirmed the leader. This
-    setting must be the same on all members.
+    A lease lasts for up to half an election timeout after a majority has confirmed the leader. All
+    members must use the same value for this setting.
 
     Leases are safe only if no member's monotonic clock runs twice as fast as another's. Do not
     enable leases on machines that may be suspended or live-migrated, because their clocks stop
@@ -112,7 +112,7 @@ class LedgerConfig:
     """
 
     snapshot_every_bytes: int = 256 << 20
-    """The amount of log growth after which a snapshot is taken, if the state machine supports it.
+    """How much the log grows between snapshots, if the state machine supports snapshots.
 
     This limits how much of the log is replayed at startup. Replaying the default amount takes a few
     seconds.
@@ -153,7 +153,7 @@ class LedgerConfig:
     """
 
     fetch_max_bytes_per_s: int = 32 << 20
-    """The total rate at which the log and snapshots are sent to members that repair or copy a log.
+    """The total bandwidth limit for serving members that are repairing or copying a log.
 
     The default uses a quarter of a gigabit link and a few per cent of the event loop's time. For
     comparison, RocketMQ allows 100 MB/s per replica. The minimum is 64 KiB/s.
@@ -162,8 +162,8 @@ class LedgerConfig:
     scrub_max_bytes_per_s: int = 5 << 20
     """The rate at which old entries are read in the background to detect corruption.
 
-    The default verifies 100 GiB in six hours, which is a light load for any disk. A value of 0
-    disables background scrubbing, and the entire log is then verified at every startup.
+    The default verifies 100 GiB in six hours, which is a light load for any disk. If the value is
+    0, background scrubbing is disabled and the entire log is verified at every startup instead.
     """
 
     listen: str | None = None
@@ -175,9 +175,9 @@ class LedgerConfig:
     tls_certificate: str = ""
     """The path of this member's PEM certificate, followed by any intermediate certificates.
 
-    The certificate's subjectAltName must contain `node` as a DNS name. If this setting, `tls_key`
-    and `tls_ca` are set, all connections between members use mutual TLS. Otherwise they are not
-    encrypted.
+    The certificate's subjectAltName must contain `node` as a DNS name. If `tls_certificate`,
+    `tls_key` and `tls_ca` are all set, connections between members use mutual TLS. Otherwise they
+    are not encrypted.
     """
 
     tls_key: str = ""

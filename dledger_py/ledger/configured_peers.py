@@ -8,13 +8,13 @@ different list. A member without a configuration therefore lists its initial mem
 (the first frame of a connection), and both sides compare their lists. Once the log contains a
 configuration, the settings may be out of date and are not compared.
 
-An existing group may also connect to a member that has no configuration yet. That member's list
-must then include at least one other member of the group. Otherwise the member would bootstrap a
+A member that has no configuration yet may also be contacted by an existing group. In that case, its
+list must include at least one other member of that group. Otherwise the member would bootstrap a
 second group.
 
-**Addresses.** The settings contain addresses for the members that they list, and the log contains
-an address for every member. The address from the settings is tried first. The address from the log
-is tried next, because the member may have moved since the settings were written.
+**Addresses.** The settings may contain addresses for only some members, whereas the log has an
+address for every member. The address from the settings is tried first. The address from the log is
+tried next, because the member may have moved since the settings were written.
 
 Invariants:
 - A joining member (`ledger.join`) never conflicts with another member. A hello without initial
@@ -39,7 +39,7 @@ from dledger_py.raft.membership import Configuration, decode, encode
 from dledger_py.raft.types import NodeId
 
 INITIAL_MEMBERS_MAX_BYTES: Final = 600
-"""The maximum encoded size of the initial members in a hello, which is limited to 1024 bytes.
+"""The maximum encoded size of the initial member list. A whole hello is limited to 1024 bytes.
 
 A longer list is sent without the addresses.
 """
@@ -144,7 +144,7 @@ def _describe_settings(side: MembershipView) -> str:
 
 
 def has_moved(node: str, settings: Mapping[str, str], logged_addresses: Mapping[str, str]) -> bool:
-    """Check whether the settings and the log disagree on every address that both contain.
+    """Check whether every member listed in both the settings and the log has changed address.
 
     The addresses that are compared must include those of `node` and at least one other member. For
     `node`, `settings` must contain the listening address.

@@ -66,10 +66,10 @@ class PeerCredentials:
         return tls
 
     async def receive(self, sock: Socket, host: Host) -> TlsSocket:
-        """Perform the server side of the TLS handshake, which requires a certificate from the CA.
+        """Perform the server side of the TLS handshake, and require a CA-signed certificate.
 
-        The `names` of the returned socket are the member names in the peer's certificate. The
-        caller must apply a timeout and close the socket.
+        The returned socket's `names` attribute lists the member names in the peer's certificate.
+        The caller must apply a timeout and close the socket.
 
         **Raises** TlsError if the handshake fails, and OSError if the connection fails.
         """

@@ -33,7 +33,7 @@ _LENGTH: Final = Struct(">H")
 
 @frozen(kw_only=True)
 class Details:
-    """The metadata of one member, as reported by the member or as given when it was added."""
+    """One member's metadata, either reported by the member or supplied when it was added."""
 
     address: str
     """The address at which the member listens for its peers."""

@@ -11,7 +11,7 @@ Invariants:
   callback makes another proposal), that event is queued and processed in the same iteration.
 - Messages and writes are flushed together at the end of an iteration, with one system call per
   peer.
-- Within the effects of one event, entries are encoded before the messages that carry them are sent.
+- For each event, new entries are encoded before any message that carries them is sent.
 - A completion callback is never called from within the `propose` or `read_barrier` call that
   registered it.
 - An exception in the core, an effect, the state machine or a callback stops the process. The
@@ -65,7 +65,7 @@ _ROLE_NAMES: dict[raft.RoleName, RoleName] = {
 
 
 STEP_DOWN_TIMEOUT_S = 2.0
-"""How long to wait for another member to take over. A takeover usually takes milliseconds."""
+"""How long to wait for another member to become the leader. This usually takes milliseconds."""
 
 _TICK = raft.Tick()
 
@@ -232,7 +232,7 @@ class Driver:
         self._post_for_caller(raft.ReadBarrier(ticket=ticket))
 
     async def transfer_leadership(self, to: str) -> None:
-        """Transfer the leadership to the member `to`, and wait until it is the leader.
+        """Transfer leadership to the member `to`, and wait for it to become the leader.
 
         **Raises** LedgerError if the transfer is rejected or fails.
         """
@@ -278,7 +278,7 @@ class Driver:
         return encode_hello(self.hello(peer))
 
     def hello(self, peer: str) -> Hello:
-        """Return the hello with which this member identifies itself to `peer`."""
+        """Return the hello that identifies this member to `peer`."""
         return self._members.hello_to(peer, self._incarnation, self.committed_configuration)
 
     def trim_before(self, index: int) -> None:
@@ -293,7 +293,7 @@ class Driver:
 
     @property
     def alone(self) -> bool:
-        """Whether no other member has been heard from for an election timeout."""
+        """Whether all other members have been silent for at least an election timeout."""
         return self._core.timer.is_alone(self._core.now)
 
     def set_electable(self, electable: bool) -> None:
@@ -456,7 +456,7 @@ class Driver:
         self._on_members()
 
     async def step_down(self) -> None:
-        """Give up the leadership, and wait up to `STEP_DOWN_TIMEOUT_S` for the role to change."""
+        """Step down as leader, and wait up to `STEP_DOWN_TIMEOUT_S` for the role to change."""
         stepped_down = self._stepped_down = trio.Event()
         self.post(raft.ElectableChanged(electable=False))
         if self.view.role == "leader":

@@ -1,13 +1,12 @@
-"""Detects two live processes that run as the same member because a data directory was copied.
+"""Detects when two live processes run as the same member from copies of one data directory.
 
-Both processes have the name, the log and the votes that the member had when the copy was made. If
-both were accepted, they could vote for two different leaders in one term, and could acknowledge
-entries that only one of them has.
+The two processes start with the same name, log and votes. If both were accepted, they could vote
+for two different leaders in one term, and could acknowledge entries that only one of them has.
 
 At first, a restarted member looks like a duplicate. It connects from a new process while its old
 connection may still appear to be open, for example after a power failure. To distinguish the two
 cases, the listener closes the older connection. If the older process is alive, it reconnects
-immediately with the same incarnation (a random id chosen at startup), and the newer process is
+immediately with its original incarnation (a random id chosen at startup), and the newer process is
 rejected. If the older process does not reconnect within `RECONNECT_TIMEOUT_S`, it is dead or
 unreachable, and the newer process takes over.
 
@@ -43,7 +42,7 @@ A live process reconnects within a few milliseconds.
 """
 
 CLOSE_WAIT_S: Final = 0.1
-"""How long the listener waits for the older connection to end before closing it.
+"""How long the listener waits before it closes the older connection itself.
 
 When a killed process is restarted, the listener may not have read the end of the old stream yet.
 """
@@ -93,7 +92,7 @@ class _LivenessCheck:
     reconnected: trio.Event = field(factory=trio.Event)
 
     def is_older_process(self, process: Process) -> bool:
-        """Check whether `process` is the older process, which may now have a different address."""
+        """Check whether `process` is the older process, even if its address has changed."""
         return process.incarnation == self.older.incarnation and process != self.newer
 
 
@@ -131,7 +130,7 @@ class PeerConnections:
     async def refusal(self, key: PeerKey, newer: PeerConnection) -> str | None:
         """Return the reason to reject `newer` as a duplicate process, or None to accept it.
 
-        This waits for the older process to reconnect if its liveness has to be checked.
+        If a liveness check is needed, this method waits for the older process to reconnect.
         """
         check = self._checks.get(key)
         if check is not None:

@@ -18,8 +18,8 @@ INLINE_READ_BYTES = 64 << 10
 class EntryReader:
     """Responds to each `ReadEntries` effect with `EntriesRead` and the encoded entries.
 
-    All followers share one reader thread, which limits the disk and CPU time that catch-up takes
-    away from new writes.
+    All followers share one reader thread, which limits the disk and CPU time that catch-up can take
+    from new writes.
     """
 
     def __init__(self, log: Log, on_read: Callable[[EntriesRead, bytes], None], host: Host) -> None:

@@ -71,17 +71,17 @@ class ChangeRefused(Refused):
 class Indefinite(LedgerError):
     """The outcome of the request is indefinite: its entry may or may not be committed.
 
-    The member lost its leadership or stopped after it had appended the entry. Retry the request
-    only if the state machine can detect duplicates.
+    The member appended the entry, and then lost leadership or stopped. Retry the request only if
+    the state machine can detect duplicates.
     """
 
 
 class Reopen(FailStop):
     """A fatal error that can be resolved by reopening the data directory.
 
-    Opening the directory repairs it with data from the other members. A state machine cannot undo
-    the commands that it has applied, so the application must either run a new ledger with a new
-    state machine, or exit and be restarted.
+    When the directory is opened, it is repaired with data from the other members. A state machine
+    cannot undo the commands that it has applied, so the application must either run a new ledger
+    with a new state machine, or exit and be restarted.
     """
 
 

@@ -2,11 +2,11 @@
 
 The client sends one request at a time over one connection. It reports every failure as
 `FetchFailed`, including timeouts, rejections, malformed responses and mismatched responses. The
-caller can then try another member, or the same member later, and resume from the position that it
-has reached.
+caller can then resume from the same position, either with another member or later with the same
+one.
 
-See also: `log_repairer` and `log_installer`, which use the data, and `fetch_server`, which serves
-it.
+See also: `log_repairer` and `log_installer` for the callers, and `fetch_server` for the server
+side.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ RESPONSE_TIMEOUT_S = 30.0
 """The timeout for a response. With a low rate limit on the server, a response can take seconds."""
 
 RESPONSE_LIMIT_BYTES = CHUNK_MAX_BYTES + (64 << 10)
-"""The maximum size of a response, which is a header followed by a chunk or a configuration."""
+"""The maximum size of a response: a header followed by a chunk or a configuration."""
 
 
 class FetchFailed(Exception):
@@ -183,8 +183,8 @@ async def _dial(
 class FetchSources:
     """The members to fetch from before the ledger is running, and their addresses.
 
-    A running ledger gets this information from `members`. Until then, the information must come
-    from the settings or the readable part of the log, and may be out of date.
+    A running ledger gets this information from `members`. During startup, it comes from the
+    settings or the readable part of the log, and may be out of date.
     """
 
     config: LedgerConfig

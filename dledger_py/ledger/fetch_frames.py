@@ -1,9 +1,9 @@
 """The wire format of the requests and responses on the fetch channel.
 
 This module does no I/O. The framing is defined in `peer_frames`. After a hello for the "fetch"
-channel, the connecting member sends requests and receives one response to each, in order and on the
-same connection. Each header is a canonical CBOR array of integers that starts with a tag. All other
-data is in the body.
+channel, the connecting member sends requests and receives one response to each. The responses
+arrive in order on the same connection. Each header is a canonical CBOR array of integers, the first
+of which is a tag. All other data is in the body.
 
     request                                 response                                  response body
     DescribeLog ()                          DescribeLogResponse (…)                   configuration
@@ -13,8 +13,8 @@ data is in the body.
 
 Invariants:
 - Only committed entries are sent. Their bytes are identical on every member's disk, and a response
-  may end in the middle of an entry. A client can therefore resume at any byte and with any member.
-  It verifies the data with the checksum chain of the entries.
+  may end in the middle of an entry. A client can therefore resume at any byte offset and from any
+  member. The client verifies the data against the entries' checksum chain.
 - Each snapshot chunk has a CRC, and so does the complete snapshot body.
 - Decoding is the inverse of encoding, and every length is validated before it is used.
 
@@ -80,7 +80,8 @@ class DescribeLogResponse:
     - The `snapshot_*` fields describe the latest snapshot, including the CRCs of its last entry and
       of its body. They are zero if there is no snapshot.
     - `configuration` is the latest committed configuration as it is encoded in the log, and
-      `configuration_index` is its index. Index 0 with no bytes means the initial members.
+      `configuration_index` is its index. An empty configuration at index 0 stands for the initial
+      members.
     """
 
     start_index: int
@@ -178,7 +179,7 @@ def decode_request(header: bytes, body: bytes) -> Request:
 
 
 def encode_fetch_response(response: FetchResponse) -> tuple[bytes, bytes]:
-    """Encode a response as two parts, head and body, so that the body is not copied."""
+    """Encode a response as separate head and body parts, to avoid copying the body."""
     if isinstance(response, Unavailable):
         reason = response.reason.encode()[:REASON_MAX_BYTES]
         return encode_array([_UNAVAILABLE_TAG], len(reason)), reason

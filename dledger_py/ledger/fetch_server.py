@@ -3,8 +3,8 @@
 Invariants:
 - Only entries that this member has applied are sent, because an entry that could still be
   overwritten must not reach another member's log. This member does not have to be the leader.
-- Bytes are sent exactly as they are on disk, without verification. The receiver verifies them with
-  the checksum chain of the entries.
+- Bytes are sent exactly as they are on disk, without verification. The receiver verifies them
+  against the entries' checksum chain.
 - Client traffic has priority. All fetching members share one rate limit, and each connection
   performs one read at a time in a worker thread. Raft messages use separate connections.
 
@@ -51,7 +51,7 @@ All fetches share one rate limit, so allowing more would use more memory without
 """
 
 IDLE_TIMEOUT_S = 30.0
-"""The timeout after which a connection is closed if the peer sends no request or reads no data."""
+"""How long a peer may go without sending a request or reading data before it is disconnected."""
 
 
 @define(eq=False)
@@ -129,8 +129,8 @@ class FetchServer:
         except LookupError as error:
             return Unavailable(reason=str(error))
         except (Corrupt, OSError) as error:
-            # The fetching member will try another peer. This member is stopped or repaired when
-            # another component reads the damaged entry.
+            # The fetching member will try another peer. Local recovery is left to whichever
+            # component next reads the damaged entry.
             log.warning("fetch.read_failed", reason=str(error))
             return Unavailable(reason=f"the requested data could not be read: {error}")
 

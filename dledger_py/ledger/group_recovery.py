@@ -3,22 +3,22 @@
 A rescue turns one surviving member into a single-member group. Both operations append a
 configuration entry in a new term and treat the entire log as committed. For a restore, this is
 correct because all members of the new group start with identical logs. For a rescue, the operator
-accepts the risk of data loss. Entries that were stored only on the failed members are lost, and all
-entries of the surviving member are kept, whether or not they were acknowledged.
+accepts the risk of data loss. Entries that were stored only on the failed members are lost. The
+surviving member keeps all its entries, even unacknowledged ones.
 
 Invariants:
 - *The old and the new group reject each other's connections.* The data directories get new ids,
   which do not match the ids that members of the old group send in their hellos (see `members`). The
   only exception is an old group that has not yet recorded its directory ids, which normally happens
   within seconds of bootstrapping.
-- *Only one member may be rescued.* Two members with different logs would append conflicting
-  entries. The other members are added afterwards with empty data directories, and they receive the
-  log from the rescued member.
-- *A rescue can be interrupted at any point and repeated.* After an interruption, the member is
-  either unchanged or has a directory id that differs from the id in the log. In the second case, it
-  can neither vote nor become the leader.
+- *Only one member may be rescued.* If two members with different logs were rescued, they would
+  append conflicting entries. The other members are added afterwards with empty data directories,
+  and they receive the log from the rescued member.
+- *A rescue can be interrupted at any point and repeated.* After an interruption, either nothing has
+  changed, or the member's directory id differs from the id in the log. In the second case, the
+  member can neither vote nor become the leader.
 
-The functions in this module block, and they require that no process has the data directory open.
+The functions in this module block, and the data directory must not be open in any process.
 """
 
 from __future__ import annotations
@@ -105,8 +105,8 @@ def restore_member(
 
     **Durability**: the data directory is on disk when this function returns.
 
-    **Raises** InvalidMembers if `members` is invalid or does not include `member`. It also raises
-    the same errors as `storage.restore.restore`.
+    **Raises** InvalidMembers if `members` is invalid or does not include `member`. This function
+    also raises the same errors as `storage.restore.restore`.
     """
     manifest = read_manifest(files, backup)
     original_identity = manifest.identity

@@ -5,10 +5,10 @@
     reply = await ledger.commit(payload)           # Proposes and waits for the reply.
     await ledger.read_barrier()                    # Waits until reads are up to date.
 
-Run a `Ledger` with `open_ledger`, or under a supervisor that does not restart it, because a state
-machine cannot apply the same log twice. The ledger opens the data directory, replays the committed
-entries after the latest snapshot, and runs the tasks in `assembly`. It retries failed connections,
-and raises FailStop for any error that could violate a guarantee.
+Run a `Ledger` with `open_ledger` or under a supervisor. The supervisor must not restart the ledger,
+because a state machine cannot apply the same log twice. The ledger opens the data directory,
+replays the committed entries after the latest snapshot, and runs the tasks in `assembly`. It
+retries failed connections, and raises FailStop for any error that could violate a guarantee.
 
 See also: `pending_proposals` for when callbacks are called, and `dledger_py.raft` for the consensus
 algorithm.
@@ -67,7 +67,7 @@ from dledger_py.storage import (
 log = structlog.get_logger()
 
 CHANGE_WAIT_S = 5.0
-"""How long a membership change waits for the previous change. A few elections fit in this time."""
+"""How long a membership change waits for the previous change. This allows for a few elections."""
 
 CHANGE_RETRY_DELAY_S = 0.05
 """The delay between two attempts at a membership change."""
@@ -84,7 +84,7 @@ class LedgerStatistics:
     """The state of a ledger at one moment, as returned by `Ledger.statistics`."""
 
     view: RoleView
-    """The member's role and term, and the leader that it knows of."""
+    """The member's role and term, and the current leader if known."""
     applied_index: int
     """The index of the last entry that has been applied."""
     applied_position: int
@@ -108,7 +108,7 @@ class LedgerStatistics:
     snapshots_taken: int = 0
     """The number of snapshots that have been taken since startup."""
     raft: RaftStatistics
-    """The state of the Raft core, including the progress of each follower on a leader."""
+    """The state of the Raft core. On a leader, this includes each follower's progress."""
     log: LogStatistics
     """The statistics of the log files."""
     writer: WriterStatistics
@@ -142,8 +142,8 @@ class Ledger:
         - `machine` is the state machine, which must not have applied any command yet.
         - `perform` is called for each applied command that has effects. It is called on every
           member, in log order, before the proposer receives the reply.
-        - `listener` is a listening socket for peer connections, which is used instead of opening a
-          new one. The ledger closes it when it stops.
+        - `listener` is an existing listening socket to use for peer connections. The ledger closes
+          the socket at shutdown.
         - `peer_acceptor` lets ledgers of several groups share one peer port. If it is given, the
           ledger has no listener of its own. `reception` is an older name for this argument.
         - `files` and `host` replace the file system and the operating system in tests and
@@ -186,9 +186,9 @@ class Ledger:
     ) -> None:
         """Propose appending `payload` to the log, without blocking.
 
-        Pass the callback as `on_complete` or as the second positional argument. `settle` is an
-        older name for it. The callback is called exactly once, and never before this method has
-        returned. Its argument is one of the following:
+        Pass the callback as `on_complete` (formerly `settle`) or as the second positional argument.
+        The callback is called exactly once, and never before this method has returned. Its argument
+        is one of the following:
 
         - The state machine's reply, if the command was committed and applied.
         - A `NotLeader`, `Busy` or `TooLarge` exception, if the command was definitely not
@@ -198,8 +198,8 @@ class Ledger:
         The callback runs on the event loop and must not block. If it raises an exception, the
         ledger stops with FailStop.
 
-        **Durability**: a reply means that the entry is committed. With `flush="sync"`, the entry is
-        then on disk on a majority of the voters.
+        **Durability**: a reply means that the entry is committed. With `flush="sync"`, a majority
+        of the voters have also synced it to disk.
 
         **Raises** TypeError unless exactly one of `on_complete` and `settle` is given.
         """
@@ -236,10 +236,10 @@ class Ledger:
     ) -> None:
         """Start a read barrier (see `read_barrier`) without blocking.
 
-        Pass the callback as `on_complete` or as the first positional argument. `settle` is an older
-        name for it. The callback is called exactly once, and never before this method has returned.
-        It receives None once the state machine is up to date, or a `NotLeader` exception if this
-        member is not the leader.
+        Pass the callback as `on_complete` (formerly `settle`) or as the first positional argument.
+        The callback is called exactly once, and never before this method has returned. It receives
+        None once the state machine is up to date, or a `NotLeader` exception if this member is not
+        the leader.
 
         **Raises** TypeError unless exactly one of `on_complete` and `settle` is given.
         """
@@ -264,9 +264,9 @@ class Ledger:
         await waiter.wait()
 
     async def transfer_leadership(self, to: str) -> None:
-        """Transfer the leadership to the voter `to`, and wait until it is the leader.
+        """Transfer leadership to the voter `to`, and wait for it to become the leader.
 
-        The leader rejects proposals during the transfer, for at most one election timeout.
+        The leader rejects proposals during the transfer, which lasts at most one election timeout.
 
         **Raises** `NotLeader` if this member is not the leader, and `TransferFailed` if `to` did
         not take over. After a failed transfer, this member may still be the leader.
@@ -276,9 +276,9 @@ class Ledger:
         await self._parts.driver.transfer_leadership(to)
 
     def best_successor(self, among: Collection[str] | None = None) -> str | None:
-        """Return the voter that could take over the leadership most quickly.
+        """Return the voter that could take over as leader most quickly.
 
-        This is the voter with the most complete log among those that have responded recently. If
+        Of the voters that have responded recently, this is the one with the most complete log. If
         `among` is given, only those members are considered. Return None if this member is not the
         leader or if no voter qualifies.
         """
@@ -303,8 +303,8 @@ class Ledger:
         unless `stays_learner` is true.
 
         **Raises** `NotLeader` if this member is not the leader, `ChangeRefused` if the change is
-        not allowed, and ValueError if the address is invalid. It raises `Indefinite` if the outcome
-        is unknown, in which case `members` shows whether the member was added.
+        not allowed, and ValueError if the address is invalid. If the outcome is unknown, the method
+        raises `Indefinite`. Check `members` to see whether the member was added.
         """
         split_address(address, of=name)
         details = Details(address=address, stays_learner=stays_learner)
@@ -318,12 +318,12 @@ class Ledger:
     async def remove_member(self, name: str, *, only_silent: bool = False) -> None:
         """Remove a member from the group, and wait until the change is committed.
 
-        A leader that removes itself hands over the leadership once the change is committed. If
+        A leader that removes itself hands over leadership once the change is committed. If
         `only_silent` is true, the member is removed only if it has stopped responding.
 
         **Raises** `NotLeader` if this member is not the leader, and `Indefinite` if the outcome is
-        unknown. It raises `ChangeRefused` if the change is not allowed, if a majority of the
-        remaining voters is not reachable, or if `only_silent` is true and the member is still
+        unknown. The method raises `ChangeRefused` if the change is not allowed, if a majority of
+        the remaining voters is not reachable, or if `only_silent` is true and the member is still
         active.
         """
         if self._parts is None:
@@ -397,8 +397,8 @@ class Ledger:
     def _recently_active_members(self) -> tuple[str, ...]:
         """Return the members that have recently acknowledged an append from this leader.
 
-        The time of the last contact is not sufficient on its own, because a new leader initialises
-        that time for all members to avoid stepping down during its first election timeout.
+        The last contact time alone is not reliable. A new leader resets it for every member, to
+        avoid stepping down during the first election timeout.
         """
         statistics = self.statistics()
         if statistics is None:
@@ -415,9 +415,9 @@ class Ledger:
         """Allow the entries up to and including `index` to be deleted.
 
         The state machine must support snapshots and must not need these entries any more. Call this
-        method on every member while a command is being applied, so that all members trim the same
-        entries. Each member first saves a snapshot that includes that command. It then deletes only
-        whole log files.
+        method while applying a command, so that all members trim the same entries. Each member
+        saves a snapshot that includes the command before it deletes anything. Only whole log files
+        are deleted.
         """
         snapshotter = self.parts.snapshotter
         assert snapshotter is not None, "a machine without snapshots needs all entries"
@@ -440,8 +440,8 @@ class Ledger:
     ) -> None:
         """Register `serve` as the handler for an application-defined channel on the peer port.
 
-        For each connection that another member opens with `dial_channel`, the handler is called
-        with the peer's hello and the stream. It may raise PeerFrameError or OSError to close the
+        Whenever another member connects with `dial_channel`, the handler is called with that
+        member's hello and the stream. The handler may raise PeerFrameError or OSError to close the
         connection.
         """
         self._channels[channel] = RequestServer(serve)
@@ -466,7 +466,7 @@ class Ledger:
 
     @property
     def view(self) -> RoleView:
-        """This member's current role and term, and the leader that it knows of."""
+        """This member's current role and term, and the current leader if known."""
         if self._parts is None:
             return RoleView(role="follower", term=0, leader=None, ready=False)
         return self._parts.driver.view
@@ -485,19 +485,19 @@ class Ledger:
     def current(self) -> bool:
         """Whether the local state machine has caught up after startup and can be read.
 
-        This becomes true once the member has applied everything that was committed when it first
-        heard from a leader, or once it is a ready leader itself. Until then, its state may be older
-        than a state that callers have already seen. Afterwards, a follower may still lag slightly
-        behind the leader.
+        A follower is current once it has applied everything that was committed when it first heard
+        from a leader. A leader is current once it is ready. Until then, reads may return older data
+        than callers have already seen. Afterwards, a follower may still lag slightly behind the
+        leader.
         """
         return self._parts is not None and self._parts.driver.current
 
     @property
     def alone(self) -> bool:
-        """Whether no other member has been heard from for an election timeout.
+        """Whether all other members have been silent for at least an election timeout.
 
-        If so, this member is isolated or the other members are down, and a leader is unlikely to be
-        elected soon.
+        If so, either this member is isolated or the other members are down. A leader is then
+        unlikely to be elected soon.
         """
         return self._parts is not None and self._parts.driver.alone
 
@@ -505,14 +505,14 @@ class Ledger:
         """Set whether this member may be the leader.
 
         An unelectable member steps down and does not stand for election, but it continues to vote
-        and to replicate entries. Use this for conditions that only the application knows about,
-        such as a nearly full disk. The call has no effect before the ledger is open.
+        and to replicate entries. Use this method for conditions that only the application knows
+        about, such as a nearly full disk. The call has no effect before the ledger is open.
         """
         if self._parts is not None:
             self._parts.driver.set_electable(electable)
 
     async def wait_current(self) -> None:
-        """Wait until `current` is true. This blocks for as long as the group has no quorum."""
+        """Wait until `current` is true. This cannot happen while the group has no quorum."""
         await self._opened.wait()
         await self.parts.driver.joined.wait()
 
@@ -604,7 +604,7 @@ class Ledger:
     async def run(self, inbox: Inbox[Never]) -> None:
         """Open the data directory, and participate in the group until `inbox` is closed.
 
-        A supervisor calls this method, and it may be called only once. Most applications use
+        This method is meant to be called by a supervisor, and only once. Most applications use
         `open_ledger` instead.
 
         **Raises** FailStop if the ledger cannot start or cannot continue safely, for example after
@@ -668,7 +668,7 @@ class Ledger:
                     await self._host.run_in_thread(recovered.close)
 
     async def _open(self, inbox: Inbox[Never]) -> RecoveryResult | None:
-        """Open the data directory. Return None if the ledger is stopped before that completes."""
+        """Open the data directory. Return None if the ledger is stopped in the meantime."""
         recovered: RecoveryResult | None = None
         opener = LogOpener(
             config=self.config, files=self._files, host=self._host, on_delay=self._refuse_peers
@@ -729,8 +729,8 @@ async def open_ledger(
 ) -> AsyncIterator[Ledger]:
     """Create a `Ledger` and run it for the duration of an `async with` block.
 
-    The block is entered once the ledger's tasks have started, which may be before a leader has been
-    elected. Leaving the block stops the ledger. The arguments are the same as for `Ledger`.
+    The block starts as soon as the ledger's tasks are running, so there may not be a leader yet.
+    Leaving the block stops the ledger. The arguments are the same as for `Ledger`.
 
     **Raises** FailStop if the ledger fails. If the block has already been entered, the error is
     wrapped in an exception group.

@@ -2,8 +2,8 @@
 
 There is one link to each member of the current configuration whose address is known. There is also
 a link to each non-member that has connected and reported its address. A non-member may be a leader
-that is not yet in this member's log, or a member that has been removed. The link to a non-member is
-removed when its connection closes.
+that is not yet in this member's log, or a member that has been removed. The link is removed when
+the non-member's connection closes.
 
 Invariants:
 - The set of links is updated immediately, and frames for peers without a link are dropped. The
@@ -91,7 +91,7 @@ class Links(SupervisedTask):
         self._update_links()
 
     def remove_non_member(self, peer: str) -> None:
-        """Remove the link to `peer` after its connection broke, if it is not a member."""
+        """Remove the link to a disconnected `peer`, unless it is a member."""
         if self._non_members.pop(peer, None) is not None:
             self._update_links()
 

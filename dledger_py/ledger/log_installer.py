@@ -1,21 +1,20 @@
 """Replaces this member's log with a copy from another member when replication is not sufficient.
 
 Members trim their logs, so a member that is new or has been down for too long may need entries that
-the leader cannot send. Such a member copies another member's log, from the first retained entry to
+the leader has deleted. Such a member copies another member's log, from the first retained entry to
 the last committed entry, together with a matching snapshot.
 
 Raft does not run during the copy, so the member never becomes the leader, votes or acknowledges
 entries while its data is incomplete. It keeps its term and its vote. `dledger_py.raft.far_behind`
 explains when the log may safely be replaced. That condition is checked when the copy starts, and
-the log does not change until the copy replaces it.
+the local log stays unchanged until it is replaced.
 
-The condition cannot be checked for a corrupt log. Instead, the copy must extend past every position
-that the corrupt log has ever contained. The copy then has a committed entry at each of those
-positions. That entry is either identical to the old entry, or proves that the old entry was not
-committed and never will be.
+The condition cannot be checked for a corrupt log. Instead, the copy must extend past the furthest
+position that the corrupt log ever reached. Each old entry then has a committed counterpart in the
+copy. Either the two are identical, or the old entry was not committed and never will be.
 
-A partial copy survives crashes. Copying resumes where it stopped, using any member that still has
-the remaining data, and starts over only if no member has that data.
+A partial copy survives crashes. Copying resumes from any member that still has the remaining data.
+It starts over only if there is no such member.
 
 See also: `storage.incoming` and `storage.log_replacement` for the files, `fetch_client` for the
 connection, and `dledger_py.raft` for how a member detects that it has fallen behind.
@@ -64,9 +63,9 @@ class Outcome(Enum):
 
     INSTALLED = auto()
     NOT_BEHIND = auto()
-    """The member still has all the missing entries, so normal replication is sufficient."""
+    """The source member still has all the missing entries, so normal replication is sufficient."""
     TOO_LATE = auto()
-    """The member has already trimmed the data that the copy needs next."""
+    """The source member has already trimmed the data that the copy needs next."""
     FAILED = auto()
 
 
@@ -74,8 +73,8 @@ class Outcome(Enum):
 class LogInstaller:
     """Copies another member's log into this member's data directory.
 
-    `local_log` is the log to replace. If that log is corrupt, `local_log` is instead an upper bound
-    on its end position.
+    `local_log` is the log to replace. If that log is corrupt, pass an upper bound on its end
+    position instead.
     """
 
     config: LedgerConfig
@@ -229,8 +228,8 @@ class LogInstaller:
         self, fetch: FetchConnection, incoming: IncomingLog, remote_log: DescribeLogResponse
     ) -> None:
         snapshot_id = (remote_log.snapshot_index, remote_log.snapshot_crc)
-        # After a crash, it is not known which snapshot the partial body belongs to, so assume that
-        # it belongs to this snapshot.
+        # After a crash, the origin of a partial body is unknown. Assume that it belongs to this
+        # snapshot.
         if self._snapshot_id not in (None, snapshot_id):
             await self.host.run_in_thread(incoming.drop_body)
         self._snapshot_id = snapshot_id

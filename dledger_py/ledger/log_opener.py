@@ -44,13 +44,13 @@ class LogOpener:
     files: FileSystem
     host: Host
     on_delay: Callable[[], None]
-    """A callback that runs before data is fetched from other members, which can be slow."""
+    """A callback that runs before a potentially slow fetch from other members."""
 
     async def open(self) -> RecoveryResult:
-        """Lock the data directory, and return its recovered and intact contents.
+        """Lock and recover the data directory, and return the result.
 
-        If the log is corrupt, this waits until other members have sent the missing data. If the
-        call is cancelled, the repair continues at the next startup.
+        If the log is corrupt, this method waits until other members have sent the missing data. If
+        the call is cancelled, the repair continues at the next startup.
 
         **Raises** FailStop if the directory cannot be opened or repaired.
         """

@@ -4,15 +4,15 @@ The repair runs before Raft is started. A member must not vote, lead or acknowle
 its log has a gap, because it has already acknowledged the entries in that gap. For the same reason,
 the repair waits as long as necessary and never shortens the log.
 
-Only committed data is fetched, and it can come from any member. Data that is not yet committed on
-another member may be committed soon. As long as the other members form a majority, they elect a
-leader. That leader either commits the missing entries, or commits other entries and so proves that
-the missing ones were never committed.
+Only committed data is fetched, and it can come from any member. If the missing entries are not yet
+known to be committed, the repair waits. Provided that the other members form a majority, they elect
+a leader, which commits either the missing entries or different ones. In the second case, the
+missing entries can never have been committed.
 
-The fetched data must fit the intact entries on both sides of the gap. No such data exists if the
-local entries were never committed and the group has committed different entries instead. In that
-case, or if all other members have trimmed the missing entries, the entire log is replaced with a
-copy.
+The fetched data must be consistent with the intact entries on both sides of the gap. This is
+impossible if the local entries were never committed and the group has committed different entries
+instead. In that case, or if all other members have trimmed the missing entries, the entire log is
+replaced with a copy.
 
 See also: `storage.repair` for how files are checked and completed, `log_installer` for copying the
 log, and `fetch_client` for the connection.
@@ -61,8 +61,7 @@ class _AlreadyTrimmed(FetchFailed):
 
 
 RETRY_DELAY_S = 1.0
-"""The delay after all other members have been tried without success. An election takes about as
-long.
+"""The delay before retrying after every peer has failed. It is about the length of an election.
 """
 
 WARNING_INTERVAL_S = 5.0
@@ -86,8 +85,8 @@ class LogRepairer:
         is restarted at the next startup.
 
         **Raises** NeedsCopy if the log must be replaced instead, and OSError if a disk operation
-        fails. It raises Corrupt, which may be `error` itself, if the other members have no copy of
-        the damaged data.
+        fails. If the other members have no copy of the damaged data, the method raises Corrupt
+        (possibly `error` itself).
         """
         repair = await self.host.run_in_thread(
             open_repair, self.files, self.config.data_dir, self.identity

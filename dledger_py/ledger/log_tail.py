@@ -6,8 +6,8 @@ because each entry refers to a range of the batch in which it was encoded.
 
 Invariants:
 - The indices of the cached entries are consecutive.
-- An entry is dropped only after it has been written to disk, and only if it is not needed any more
-  or the size limit is exceeded. Readers that miss the cache read from disk.
+- An entry is dropped only after it has been written to disk, and even then only when it becomes
+  obsolete or the cache is full. Readers that miss the cache read from disk.
 - Memory use is at most the size limit plus the remainder of the oldest batch that is still
   referenced.
 """
@@ -110,7 +110,7 @@ class LogTail:
         return entries[index - entries[-1].index - 1]
 
     def raw(self, first_index: int, count: int) -> list[memoryview] | None:
-        """Return the bytes of `count` entries from `first_index` on, in as few buffers as possible.
+        """Return `count` encoded entries starting at `first_index`, in as few buffers as possible.
 
         Return None unless all of these entries are in the tail.
         """

@@ -6,28 +6,29 @@ dedicated thread, because a round trip through Trio's thread pool takes longer t
 disk.
 
 The event loop never calls sync. However, on a fast disk even the handoff to the dedicated thread
-costs more than a small write. If groups take less than `FAST_DISK_S` on average and no group is
-queued, the writer therefore uses a fast path:
-- With `flush = "sync"`, the event loop waits for the thread, for at most `WAIT_MAX_S`.
+costs more than a small write. The writer therefore has a fast path, which it uses if the queue is
+empty and groups take less than `FAST_DISK_S` on average:
+- With `flush = "sync"`, the event loop waits up to `WAIT_MAX_S` for the thread.
 - With `flush = "async"`, the event loop writes the group to the page cache itself. This is called
   an inline write. If an inline write stalls, the thread takes over for `PAUSE_FACTOR` times the
   duration of the stall.
 
 Invariants:
 - The event loop and the thread never write to the log at the same time. Each holds the lock while
-  it writes, and the event loop never waits for the lock. The thread does not need the lock for the
-  hard state, which only it uses. Nor does it need the lock for the delayed sync of
-  `flush = "async"`, because only the thread closes or truncates files.
+  it writes, and the event loop never waits for the lock. The hard state needs no lock, because only
+  the thread uses it. Nor is the lock needed for the delayed sync of `flush = "async"`, because only
+  the thread closes or truncates files.
 - Truncations and batches are applied to the log in the order in which they were queued. A group's
-  term and vote are durable before its entries are written, and both happen before any write of the
-  group is reported.
+  term and vote are made durable before its entries are written. No write in the group is reported
+  until both steps are complete.
 - Reports are cumulative. If write n is reported as durable, all earlier writes are also durable.
 - A failure is final, and the writer raises FailStop. It neither retries the write nor performs
-  later ones, because the kernel may have discarded the dirty pages, and a second sync would then
+  later ones. The kernel may have discarded the dirty pages, in which case a second sync would
   wrongly report success.
 
-The event loop runs `submit`, `trim` and `run`, and the thread runs `_work` and the methods after
-it. They share the queue, the lock and the state that it protects, and the recorded failure.
+The event loop runs `submit`, `trim` and `run`, and the thread runs `_work` and the methods defined
+below it. The two sides share the queue, the recorded failure, the lock, and the state that the lock
+protects.
 
 See also: `dledger_py.storage` for the files, and `dledger_py.raft` for what must be durable.
 """
@@ -88,8 +89,8 @@ A larger backlog means that the disk cannot keep up, and the kernel may soon blo
 UNSYNCED_BYTES = 4 << 20
 """With `flush = "async"`, the amount of unsynced data that triggers a background sync.
 
-When a segment becomes full, all writes must wait while it is synced. Syncing in advance leaves
-little data to flush at that point, so the wait takes only milliseconds.
+When a segment becomes full, all writes must wait for that segment to be synced. Syncing in advance
+leaves little data to flush at that point, so the wait takes only milliseconds.
 """
 
 FAST_DISK_S = 0.002
@@ -100,7 +101,7 @@ take longer when other threads compete for the CPU.
 """
 
 STALL_S = 0.02
-"""The duration above which an inline write counts as a stall, because it has delayed clients."""
+"""An inline write that takes longer than this delays clients, and counts as a stall."""
 
 PAUSE_FACTOR = 20
 """How long inline writes are suspended after a stall, as a multiple of the stall's duration.
@@ -115,7 +116,7 @@ The average is not used until this many groups have been written.
 """
 
 WATERMARK_IDLE_S = 0.1
-"""The idle time after which the durable watermark is written at the end of the log.
+"""How long the log must be idle before the durable watermark is advanced to its end.
 
 The watermark prevents later corruption from being mistaken for a torn write.
 """
@@ -203,8 +204,8 @@ class LogWriter:
         self._mean_s = 0.0
         self._syncs_s = Histogram()
         # The lock protects the files, the number of inline groups, and `_thread_informed`. That
-        # flag is set once the thread has been notified of inline writes, which it must later sync
-        # and cover with a watermark.
+        # flag is set once the thread has been notified of inline writes. The thread must later sync
+        # those writes and advance the watermark.
         self._lock = threading.Lock()
         self._inline = inline
         self._inline_groups = 0
@@ -386,7 +387,7 @@ class LogWriter:
         self._syncs_s.add(self._monotonic() - started)
 
     def _persist_watermark(self, inline_groups: int) -> bool:
-        """Write the watermark and return True, unless there has been another inline write."""
+        """Write the watermark unless another inline write has occurred. Return True if written."""
         with self._lock:
             if self._inline_groups != inline_groups:
                 return False

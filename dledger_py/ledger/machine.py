@@ -2,8 +2,8 @@
 
 On every member, the ledger calls `Machine.apply` once for each committed command, in log order.
 After a restart, it applies the commands again, starting from the latest snapshot or from the
-beginning of the log. `apply` must therefore be deterministic. It may use only its argument and its
-own state, and must not depend on a clock, random numbers or the member's role.
+beginning of the log. `apply` must therefore be deterministic. It may use only its argument and the
+state machine's own state, and must not depend on a clock, random numbers or the member's role.
 
 The state machine returns any side effects in `Applied.effects`. They are performed on every member,
 and again after a restart, so they must be idempotent.
@@ -98,7 +98,7 @@ class Snapshot(Protocol):
         ...
 
     def sync(self) -> None:
-        """Make durable any data outside the log that the snapshot refers to.
+        """Sync any files outside the log that the snapshot depends on.
 
         This method runs in a worker thread and may block.
         """
@@ -137,17 +137,17 @@ class SnapshottingMachine(Machine, Protocol):
     def restore(self, body: bytes) -> bool:
         """Load the state from a snapshot, before any command is applied.
 
-        Return True on success, or False to have the ledger replay the entire log instead. An
-        exception stops the process, because a corrupt snapshot requires an operator's attention.
+        Return True on success, or False to make the ledger replay the entire log instead. Raising
+        an exception stops the process, because a corrupt snapshot requires an operator's attention.
         """
         ...
 
     def rebuild(self, body: bytes, commands: Callable[[], Iterator[Committed]]) -> None:
         """Load the state from a snapshot, and rebuild the data that is stored outside the snapshot.
 
-        The ledger calls this method in a worker thread if `restore` returns False but the log has
-        been trimmed and cannot be replayed from the beginning. `commands()` iterates over the
-        remaining commands up to the snapshot, and may be called several times. Data from trimmed
+        A trimmed log cannot be replayed from the beginning, so if `restore` returns False, the
+        ledger calls this method in a worker thread instead. `commands()` iterates over the retained
+        commands that the snapshot covers, and may be called several times. Data from trimmed
         commands cannot be rebuilt.
         """
         ...
@@ -158,7 +158,7 @@ class RoleView:
     """A member's role in the group, as reported by `Ledger.view` and `Ledger.on_role_change`."""
 
     role: RoleName
-    """One of `"leader"`, `"follower"` and `"candidate"`."""
+    """The role: `"leader"`, `"follower"` or `"candidate"`."""
     term: int
     """The member's current Raft term."""
     leader: str | None

@@ -7,23 +7,24 @@ records both values in the configuration.
 
 Invariants:
 - *A member whose data directory has been wiped is rejected.* Its directory id differs from the id
-  in the log, and it has lost its votes and the entries that it acknowledged. To rejoin, it must be
-  removed and then added again as a learner.
+  in the log, and it has lost its voting record and the entries that it acknowledged. To rejoin, it
+  must be removed and then added again as a learner.
 - *Once the log contains directory ids, a member whose id is not recorded cannot vote,* because its
   directory may have been wiped. Such a member ignores vote requests and does not stand for
-  election. It still accepts entries, so that its id is soon recorded. The initial members are
-  recorded together, so that a majority of them can always vote.
+  election. It still accepts entries, which allows its id to be recorded quickly. The initial
+  members are recorded together, so that a majority of them can always vote.
 - *Every hello contains the latest committed configuration.* A member that has been down may not
   know the current leader's directory id. Without the newer configuration, it would reject that
   leader and could never receive the entry that contains the id. Trusting the newer configuration is
-  safe, because the removal of the old directory is committed. A member without that entry cannot
-  win an election with a vote from the member that uses the new directory.
+  safe, because the removal of the old directory is committed. A vote from the new directory cannot
+  elect a candidate whose log lacks the removal entry.
 - *A member that is added again must send a new hello.* Earlier metadata under the same name may
   come from a data directory that has been deleted. That metadata is discarded, and the connection
   that delivered it is closed.
 - *A group that has been copied or moved as a whole ignores the addresses in its log* (see
-  `configured_peers`). Its first leader records the new addresses of all members in one entry,
-  because a member could otherwise use a remaining old address and connect to the original group.
+  `configured_peers`). Its first leader records the new addresses of all members in one entry.
+  Otherwise a member could connect to the original group through an address that had not been
+  updated yet.
 - *Non-members may connect and receive responses.* A lagging member may not yet know that its new
   leader is a member. A removed member may still request votes, which the core denies.
 
@@ -59,7 +60,7 @@ from dledger_py.storage import DirectoryId
 log = structlog.get_logger()
 
 LOCATION_HASH_BIT = 1 << 63
-"""The bit that is set in every location hash and in no directory id."""
+"""The bit that distinguishes location hashes (set) from directory ids (clear)."""
 
 
 @frozen(kw_only=True)
@@ -106,9 +107,9 @@ class Members:
     def use(self, configuration: Configuration, index: int) -> tuple[str, ...]:
         """Switch to `configuration`, which is at `index` in the log.
 
-        Return the other members that the configuration adds or re-adds. A member counts as added if
-        it has no directory id in the new configuration, and previously either had an id or was not
-        a member.
+        Return the other members that the configuration adds or re-adds. An added member has no
+        directory id in the new configuration. In the previous configuration, it was either absent
+        or had an id.
 
         **Raises** ValueError if the member metadata was written by a newer release.
         """
@@ -156,7 +157,7 @@ class Members:
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """The names of the voters. During a change, these are the voters after the change."""
+        """The names of the voters. During a membership change, this is the new set of voters."""
         return self._configuration.voters
 
     @property
@@ -220,10 +221,10 @@ class Members:
     def folders(self) -> tuple[int, ...]:
         """Return a fingerprint that distinguishes this group from others with the same names.
 
-        The fingerprint is a tuple of numbers. It starts with the directory ids in the log, or with
-        this member's own id in a single-member group. The ids are followed by location hashes, in
-        which `LOCATION_HASH_BIT` is set. Each hash covers a member's directory id and its client
-        address. The result is empty if no id has been recorded yet.
+        The fingerprint is a tuple of numbers. It starts with the directory ids recorded in the log.
+        A single-member group uses the member's own id instead. The ids are followed by location
+        hashes, in which `LOCATION_HASH_BIT` is set. Each hash covers a member's directory id and
+        its client address. The result is empty if no id has been recorded yet.
 
         Directories are replaced and members are moved one at a time, so the fingerprints from two
         members of the same group always have a number in common. A copy of the group has the same
@@ -379,7 +380,7 @@ class Members:
     def directory_rejection(self, hello: Hello) -> str | None:
         """Return the reason to reject the sender's data directory.
 
-        Return None if its id matches the recorded id, or if no id is recorded.
+        Return None if the directory's id matches the recorded id, or if no id is recorded.
         """
         if self.known_directory_id_of(hello.sender) in (0, hello.directory_id):
             return None

@@ -2,8 +2,8 @@
 
 Changes are made one at a time, and rejected changes are retried. Unless a learner is permanent, it
 is promoted once it has caught up and its data directory id is in the log (see `members`). In a new
-group, the metadata of all initial members is recorded in one entry. Members that do not connect
-within `INITIAL_MEMBERS_TIMEOUT_S` are recorded later.
+group, the metadata of all initial members is recorded in one entry. If a member does not connect
+within `INITIAL_MEMBERS_TIMEOUT_S`, its metadata is recorded later.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class MembershipUpdater(SupervisedTask):
                 log.info("members.changed", **_log_fields(change))
 
     def _must_poll(self) -> bool:
-        """Check whether the task must poll, because no event signals that a change is ready."""
+        """Check whether the task must poll for a change that no event will signal."""
         members = self.members
         return bool(members.learners) or bool(members.outdated_details())
 

@@ -1,4 +1,4 @@
-"""Accepts peer connections on one port for a process that runs members of several groups.
+"""Lets the ledgers of several groups in one process share a peer port.
 
     acceptor = PeerAcceptor(listener, host)
     Ledger(config_a, machine_a, peer_acceptor=acceptor)
@@ -36,7 +36,7 @@ Admit = Callable[[Hello], Receiver | RequestServer | str]
 
 
 class PeerAcceptor:
-    """Accepts the connections for all groups, and routes each to the group in its hello."""
+    """Accepts the connections for all groups, and routes each to the group named in its hello."""
 
     def __init__(
         self, listener: Socket, host: Host, credentials: PeerCredentials | None = None

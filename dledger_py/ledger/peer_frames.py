@@ -59,11 +59,11 @@ from dledger_py.storage.formats import (
 PROTOCOL_VERSION = 3
 """The version of the peer protocol, which must be the same on both sides.
 
-Increase it whenever an older release could misread a newer one's frames.
+Increase it for any change that could cause an older release to misread frames.
 """
 
 HELLO_LIMIT_BYTES = 1024
-"""The maximum size of the first frame, which limits the memory that an unknown peer can use.
+"""The maximum size of the first frame. This limits the memory that an unknown peer can use.
 
 A group's identity, two node names of 64 characters and two addresses need less than 600 bytes.
 """
@@ -138,7 +138,7 @@ class Hello:
     completed: bool = False
     """Whether the sender's log contains the directory id of any member."""
     address: str = ""
-    """The sender's peer address as host:port, which lets the receiver respond to a new sender."""
+    """The sender's peer address (host:port), so that the receiver can reply to unknown senders."""
     contact: str = ""
     """A string that the application publishes. A broker publishes its client address."""
     configuration_index: int = 0
@@ -312,7 +312,7 @@ class FrameReader:
         return len(self._unfinished)
 
     def feed(self, data: memoryview) -> list[tuple[bytes, bytes]]:
-        """Consume `data` and return the frames that it completes. No reference to `data` is kept.
+        """Consume `data` and return any completed frames. No reference to `data` is kept.
 
         **Raises** PeerFrameError if a length is invalid. The rest of the stream is then unusable.
         """

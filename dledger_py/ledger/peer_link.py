@@ -10,8 +10,8 @@ Invariants:
 - `PeerLink.flush` never blocks. It sends as much as the socket accepts and buffers the rest. When
   the buffer is full, new frames are dropped and counted, because Raft tolerates message loss better
   than delay.
-- Only complete frames are dropped. A partially sent frame is always completed unless the connection
-  closes.
+- Frames are only ever dropped whole. Once part of a frame has been sent, the rest follows unless
+  the connection closes.
 
 The link uses non-blocking sockets directly, because Trio's `send` always yields to the scheduler
 and most sends here do not need to wait.
@@ -43,9 +43,9 @@ from dledger_py.runtime.tls import READ_MIN_BYTES, TlsError
 log = structlog.get_logger()
 
 PARTS_LIMIT = 16
-"""The maximum number of separate buffers in one send. More buffers are concatenated first.
+"""The maximum number of separate buffers in one send. Beyond this, the buffers are joined.
 
-Copying is cheaper than having the kernel process many small buffers, and it keeps their number
+Copying is cheaper than having the kernel process many small buffers, and it keeps the buffer count
 below the kernel's limit of 1024.
 """
 
@@ -64,9 +64,9 @@ flood the logs on both sides.
 """
 
 UNREACHABLE_WARNING_DELAY_S = 10.0
-"""How long a peer must be unreachable before a single warning is logged.
+"""How long a peer must be unreachable before a warning is logged. The warning is not repeated.
 
-Members that are started one after another are normally unreachable for less time than this.
+The delay avoids warnings when members are simply started one after another.
 """
 
 
@@ -309,8 +309,8 @@ class PeerLink(SupervisedTask):
 async def wait_for_close(sock: Socket, host: Host) -> str:
     """Wait until an outgoing connection is closed or fails, and return the peer's reason.
 
-    The peer sends nothing on this connection except a reason for rejecting it. Return an empty
-    string if it gave no reason.
+    The only data that the peer ever sends on this connection is a rejection reason. Return an empty
+    string if there was none.
     """
     received = b""
     while True:

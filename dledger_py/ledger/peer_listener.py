@@ -4,10 +4,10 @@ Invariants:
 - The frame reader limits the amount of buffered input, and the hello is validated before any other
   frame is processed. An unknown peer can occupy only one small buffer, for at most
   `HELLO_TIMEOUT_S`.
-- Connections that send no hello cannot lock out a member. When their number reaches the limit, an
-  old one is closed to make room for a new one.
+- Connections that send no hello cannot lock out a member. When there are too many of them, an old
+  one is closed to make room.
 - A rejected peer receives the reason as the last frame of the connection. Both sides log the reason
-  once, and not for every retry.
+  once, rather than on every retry.
 
 See also: `peer_link` for the connecting side, `admission` for which peers are accepted, and
 `peer_acceptor` for sharing a listener among several groups.
@@ -58,7 +58,7 @@ Identified connections need no limit, because there is only one for each member 
 """
 
 REJECTION_LOG_INTERVAL_S = 60.0
-"""How long repeats of a rejection (same machine and reason) are logged only at DEBUG level."""
+"""Within this interval, a repeated rejection (same machine and reason) is logged at DEBUG."""
 
 REJECTION_HISTORY_MAX = 64
 """The number of logged rejections to remember. The history is cleared when it reaches this size."""
@@ -153,7 +153,7 @@ class PeerListener:
             self._connections.clear()
 
     def close_group(self, group: str) -> None:
-        """Close all connections of `group`, without calling any further `Receiver` method."""
+        """Close all connections of `group`, and make no further calls to its `Receiver`."""
         self._connections.close_group(group)
         for scope, scope_group in self._request_scopes.items():
             if scope_group == group:
@@ -190,9 +190,9 @@ class PeerListener:
     def _make_room(self, remote: str) -> bool:
         """Close one unidentified connection to make room for a new connection, if possible.
 
-        The connection to close is the oldest one from the machine with the most connections. If it
-        was accepted only recently, its hello may be about to arrive. In that case, if the new
-        connection comes from the same machine, close nothing and return False.
+        The connection to close is the oldest one from the machine with the most connections.
+        However, a recently accepted connection may be about to send its hello, so it is never
+        closed in favour of another connection from the same machine. In that case, return False.
         """
         counts = Counter(_machine(waiting.remote) for waiting in self._unidentified)
         ((machine, _),) = counts.most_common(1)
@@ -340,7 +340,7 @@ class PeerListener:
 
 
 def _machine(remote: str) -> str:
-    """Return the remote address without its port, which differs for each connection."""
+    """Return the remote address without the ephemeral port."""
     return remote.partition(",")[0]
 
 

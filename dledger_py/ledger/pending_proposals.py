@@ -54,7 +54,7 @@ class PendingProposals:
         self._unapplied: list[tuple[int, int, CompleteFn]] = []
         self._deferred: deque[tuple[CompleteFn, Any]] = deque()
         self.deferring = False
-        """Whether a `propose` or `read_barrier` call is in progress, so callbacks must wait."""
+        """Whether callbacks must wait because `propose` or `read_barrier` is running."""
         self._scheduled = False
         self.changed = False
         """Whether the `on_iteration_end` callbacks must run at the end of this iteration."""
@@ -115,7 +115,7 @@ class PendingProposals:
             self._deliver(heappop(self._unapplied)[2], None)
 
     def lost(self, ticket: int, error: LedgerError) -> None:
-        """Fail the proposal or read barrier that `ticket` identifies with `error`."""
+        """Deliver `error` to the proposal or read barrier identified by `ticket`."""
         complete = self._barriers.pop(ticket, None)
         if complete is None:
             proposal = self._proposals.pop(ticket)

@@ -1,11 +1,11 @@
-"""Rereads the entire log slowly in the background, to detect corruption while it can be repaired.
+"""Rereads the entire log slowly in the background, to detect corruption early.
 
 An old entry may otherwise go unread for weeks, and by then a second copy may also be corrupt.
 
 If the scrubber finds corruption, the member steps down if it is the leader, and the ledger stops
 with `Reopen`. Reopening the ledger fetches intact copies of the damaged entries from other members.
-In a single-member group, the member keeps running instead, because no peer could repair the log and
-the rest of the log is still usable.
+The only member of a single-member group keeps running instead. It has no peer to repair the log
+from, and the undamaged entries are still usable.
 
 See also: `Log.scrub` for the verification, and `log_repairer` for the repair.
 """
@@ -31,7 +31,7 @@ SLICE_BYTES = 256 << 10
 """The number of bytes that are verified per step. A step takes less than a millisecond."""
 
 PASS_INTERVAL_S = 3600.0
-"""The minimum interval between the starts of two passes.
+"""The minimum time from the start of one pass to the start of the next.
 
 Without this limit, a small log would be reread constantly.
 """

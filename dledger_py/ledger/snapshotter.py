@@ -7,9 +7,9 @@ Invariants:
   exactly that entry. A log that ends earlier has lost committed entries, and the member must not
   start.
 - A failed snapshot write raises FailStop, like any other failed write.
-- The log is trimmed only after a snapshot has been taken that includes the command that requested
-  the trim. Startup therefore never needs to replay deleted entries, and the restored state never
-  refers to them.
+- The log is trimmed only after the command that requested the trim is included in a snapshot.
+  Startup therefore never needs to replay deleted entries, and the restored state never refers to
+  them.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ CHECK_INTERVAL_S = 0.2
 """The interval at which the growth of the log and its durable index are polled."""
 
 SLICE_S = 0.002
-"""The length of each time slice in which a snapshot is prepared on the event loop."""
+"""How long snapshot preparation may run on the event loop at a time."""
 
 PAUSE_FACTOR = 30
 """The maximum pause after a time slice, as a multiple of the slice's duration.
@@ -65,7 +65,7 @@ With this factor, a snapshot of thousands of queues uses 3% of the event loop's 
 """
 
 PAUSE_S_MAX = 0.1
-"""The longest pause, so that a stall during one slice does not hold up the snapshot or shutdown."""
+"""A cap on the pause, so that one stalled slice does not delay the snapshot or shutdown."""
 
 PACING_INTERVALS_MAX = 4
 """How much the log may grow during a snapshot before the preparation runs without pauses.
@@ -146,13 +146,13 @@ async def _restore(
 def load_latest_snapshot(
     files: FileSystem, data_dir: str, identity: Identity, raft_log: Log
 ) -> tuple[Snapshots, StoredSnapshot | None]:
-    """Open the snapshot store, and return it with the latest snapshot, checked against the log.
+    """Return the opened snapshot store and its latest snapshot, checked against the log.
 
     This function blocks, so call it in a worker thread.
 
     **Raises** Corrupt if the snapshot is damaged or does not match the log, WrongIdentity if it
-    belongs to another member, and OSError if a read fails. It raises Reopen if the log is corrupt,
-    because reopening repairs the log.
+    belongs to another member, and OSError if a read fails. The function raises Reopen if the log is
+    corrupt, because reopening repairs the log.
     """
     snapshots = open_snapshots(files, f"{data_dir}/{SNAPSHOTS_DIRECTORY}", identity)
     if not snapshots.newest_index:
