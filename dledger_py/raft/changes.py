@@ -11,13 +11,13 @@ committed depends on the change:
 Invariants:
 - Only one change is in progress at a time. No change starts while the latest configuration is joint
   or uncommitted.
-- No change starts until the leader has committed an entry from its current term. Before that, the
+- No change starts until the leader has committed an entry from its current term. Until then, the
   leader cannot know whether its configuration has been superseded (Ongaro's erratum of 2015).
 - A leader that finds a joint configuration in its log completes the change, even if another leader
   started it.
 - A leader that is being removed does not count itself towards a majority of the new configuration.
   It steps down only after the other members have committed the entry that removes it (thesis
-  §4.2.2), and it then asks the member with the longest log to take over.
+  §4.2.2). It then asks the member with the longest log to take over.
 """
 
 from typing import TYPE_CHECKING
@@ -106,8 +106,8 @@ def is_caught_up(raft: "Raft", leader: Leader, learner: NodeId) -> bool:
     """Check whether `learner` can become a voter without delaying commits (thesis §4.2.1).
 
     The learner must be in the streaming state and must have responded within an election timeout.
-    Its missing entries must fit in one append. A learner that is being sent entries from disk
-    qualifies once it has all entries.
+    The entries that it is missing must fit in one append. A learner that is catching up from disk
+    qualifies only when it has every entry.
     """
     lag = raft.log.last_index - leader.match[learner]
     ticks_since_contact = raft.now - leader.heard[learner]
@@ -132,7 +132,7 @@ def append(raft: "Raft", leader: Leader, configuration: Configuration) -> None:
 
 
 def update_followers(raft: "Raft", leader: Leader) -> None:
-    """Update the leader's followers to match a new configuration.
+    """Update the leader's set of followers to match a new configuration.
 
     Replication to an added member starts at the configuration entry. Replication to a removed
     member stops.
@@ -153,7 +153,7 @@ def update_followers(raft: "Raft", leader: Leader) -> None:
 def continue_change(raft: "Raft", leader: Leader) -> None:
     """Continue the current membership change after the commit index has advanced.
 
-    The core calls this until the current configuration is known to be final.
+    The core keeps calling this function until the current configuration is known to be final.
     """
     if raft.log.configuration_index > raft.commit:
         return

@@ -23,7 +23,7 @@ class RaftConfig:
 
     node: NodeId
     members: tuple[NodeId, ...]
-    """The initial voters, which apply as long as the log has no configuration entry.
+    """The initial voters, which are used until the log contains a configuration entry.
 
     The set must be the same on all members. It includes this node unless `joining` is true.
     """
@@ -31,14 +31,14 @@ class RaftConfig:
     joining: bool = False
     """Whether this node was added after the group was created.
 
-    Such a node starts with an empty log and waits for a leader to add it. The flag stays true
-    afterwards, because the log records whether the node is a member.
+    Such a node starts with an empty log and waits for a leader to add it. The flag does not have to
+    be cleared afterwards, because the log determines membership.
     """
 
     election_timeout_ticks: int = 50
     """How long a follower waits for a message before it assumes that the leader has failed.
 
-    An election starts after one to two of these timeouts. With ticks of 20 ms, the default is 1 s
+    The actual wait is between one and two times this value. With ticks of 20 ms, the default is 1 s
     (etcd and HashiCorp's Raft use 1 s, and DLedger uses 6 s).
     """
 
@@ -56,7 +56,7 @@ class RaftConfig:
     """
 
     append_entries_max: int = 512
-    """The maximum number of entries in one append, which limits the follower's processing time."""
+    """The maximum number of entries in one append. This bounds the follower's processing time."""
 
     append_bytes_max: int = 1 << 20
     """The maximum payload size of one append, unless a single entry is larger.

@@ -1,9 +1,9 @@
-"""Handles a follower that needs entries which the leader has already trimmed.
+"""Handles followers that have fallen behind the start of the leader's trimmed log.
 
-If the next entry for a follower has been trimmed, the leader sends `TooFarBehind` instead of each
-heartbeat. The follower checks whether its log matches at the point where the leader's log starts.
-If it does, the follower acknowledges the message and replication resumes. Otherwise the follower
-rejects the message and emits the `FellBehind` effect, once per term.
+If the next entry for a follower has been trimmed, the leader sends `TooFarBehind` in place of
+heartbeats. The follower checks whether the two logs match at the start of the leader's log. If they
+do, the follower acknowledges the message and replication resumes. Otherwise the follower rejects
+the message and emits the `FellBehind` effect, once per term.
 
 A running core never replaces its log. After `FellBehind`, the driver stops the core and copies a
 log and a matching snapshot from another member. The copy extends from the start of that member's
@@ -11,25 +11,25 @@ log to its commit index. The driver then starts a new core with the copied log, 
 that applied before its first entry, and the old term and vote. To the other members, this looks
 like a crash followed by a restart.
 
-It is safe to replace the log with the copy (see `may_replace`), even if this member has
-acknowledged entries in the old log, for these reasons:
+Replacing the log with the copy (see `may_replace`) is safe even if this member has acknowledged
+entries in the old log. The reasons are as follows:
 - A leader trims only committed entries. The copy, together with the entries before it, is therefore
   a prefix of the log of every later leader (Leader Completeness, §5.4.3).
 - The local log does not match the copy at `first_index - 1`. If the local log ends before that
   index, every committed entry that this member has acknowledged is in the copy or precedes it. If
   the local log has a different entry at that index, then by Log Matching (§5.3) no later leader has
-  any of the local entries from that index on, so they will never be committed.
+  that local entry or any that follow it, so those entries will never be committed.
 - The copy ends at a committed entry, so no uncommitted entry is mistaken for a committed one.
   (Further entries would be harmless as long as they were not treated as committed. An ordinary
   append could have delivered them, and a later append would truncate them.)
 - The term and the vote are preserved, because the member could otherwise vote twice in one term.
-  The term may have to be raised to the term of the copy's last entry, in which this member has not
-  voted.
+  If the copy's last entry has a higher term, the member adopts that term. It cannot have voted in
+  that term yet.
 
 If the local log does match at `first_index - 1`, it may be longer than the copy and may contain
-entries that exist only on this member and the leader. Replacing it would revoke an acknowledgement.
-`may_replace` must therefore check the log *at the time of the replacement*, not at the time of
-`FellBehind`.
+entries that exist only on this member and the leader. Replacing such a log would discard
+acknowledged entries. `may_replace` must therefore check the log *at the time of the replacement*,
+not at the time of `FellBehind`.
 
 See also: replication.py for ordinary replication, `Raft` and `LogView.trim_before` for trimming,
 and `ledger.log_installer` for copying the log.
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 
 def needs_trimmed_entries(raft: "Raft", progress: FollowerProgress) -> bool:
-    """Check whether a follower's next entry has been trimmed, and record that in `progress`."""
+    """Check whether a follower's next entry has been trimmed, and update `progress` to match."""
     if progress.next >= raft.log.first_index:
         return False
     progress.state = ProgressState.TOO_FAR_BEHIND
@@ -83,7 +83,7 @@ def may_replace(log: LogView, first_index: Index, previous_term: Term, last_inde
 
 
 def hard_state_with(hard: HardState, commit: Index, last_term: Term) -> HardState:
-    """Return the hard state that a member must use after its log has been replaced by a copy.
+    """Return the hard state to use after the member's log has been replaced with a copy.
 
     `hard` is the previous hard state. The copy is committed up to `commit`, and its last entry has
     the term `last_term`.

@@ -44,8 +44,8 @@ def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) 
         if entries[0].index <= raft.log.last_index:
             truncate_conflicting_entries(raft, entries[0])
         raft.append_entries(entries)
-    # The commit index is limited by the last index that this message has verified, not by the end
-    # of the local log. Entries after that index may differ from the leader's.
+    # Cap the commit index at the last index that this message has verified, not at the end of the
+    # local log. Entries after that index may differ from the leader's.
     verified_index = message.prev_index + len(message.entries)
     raft.commit_up_to(min(message.commit, verified_index))
     # The leader has every entry that this member knows to be committed (§5.4.3), so it does not
@@ -89,8 +89,8 @@ def skip_known_entries(raft: "Raft", entries: tuple[Entry, ...]) -> tuple[Entry,
 def handle_too_far_behind(raft: "Raft", sender: NodeId, message: TooFarBehind) -> None:
     """Handle a heartbeat from a leader that has trimmed the entries that this member needs.
 
-    If the local log has reached the start of the leader's log in the meantime, acknowledge the
-    heartbeat. Otherwise report that this member fell behind (see far_behind.py).
+    If the local log now extends to the start of the leader's log, acknowledge the heartbeat.
+    Otherwise report that this member fell behind (see far_behind.py).
     """
     raft.follow(sender)
     previous_index = message.first_index - 1
@@ -128,7 +128,7 @@ def refuse_stale_append(
 ) -> None:
     """Reject an append from an older term (§5.1).
 
-    The sender may be the leader of the current term by the time it receives the response. The
+    By the time the response arrives, the sender may have become the leader of the current term. The
     response therefore does not echo any field of the old append. In particular, the old round
     number could wrongly confirm read barriers in the current term.
     """

@@ -3,20 +3,20 @@
 Leases are disabled by default (see `RaftConfig.lease_ticks`), because they depend on clocks.
 
 A follower that has heard from the leader does not help to elect another member for one election
-timeout. If a majority responds to a round of messages that the leader sent at tick `s`, no other
-member can therefore become the leader before `s + lease_ticks`. Until then, read barriers complete
+timeout. Suppose that the leader sends a round of messages at tick `s` and a majority responds. No
+other member can then become the leader before `s + lease_ticks`. Until then, read barriers complete
 immediately.
 
 Invariants:
-- A lease starts when the round was *sent*, not when the responses arrived, because responses can be
+- A lease starts when the round is *sent*, not when the responses arrive, because responses can be
   delayed.
-- A member that has heard from a leader neither votes for another member nor starts an election for
-  one election timeout, even if it sees a newer term or a broken connection. This is called leader
-  stickiness. A member that has just started does not know which leader it last heard from, so it
-  supports no candidate for the same period. Leases therefore slow down failover. Without them, a
-  member requests votes as soon as its connection to the leader breaks.
-- `TimeoutNow` overrides leader stickiness. A leader that has sent it has no lease for the rest of
-  the term.
+- For one election timeout after hearing from a leader, a member neither votes for another member
+  nor starts an election. This applies even if it sees a newer term or a broken connection. This is
+  called leader stickiness. A member that has just started does not know which leader it last heard
+  from, so it denies all votes for the same period. Leases therefore slow down failover. Without
+  them, a member requests votes as soon as its connection to the leader breaks.
+- `TimeoutNow` overrides leader stickiness. A leader that sends this message therefore gives up its
+  lease for the rest of the term.
 - A lease lasts at most half an election timeout minus `SLACK_TICKS`, so one member's clock may run
   up to twice as fast as another's.
 - Missed ticks are not replayed, so after a stall the core would rely on a lease that has long
@@ -47,11 +47,11 @@ def _never() -> dict[NodeId, int]:
 
 @define(eq=False)
 class Lease:
-    """Tracks when the leader sent the messages that its followers have responded to."""
+    """Tracks the send times of the rounds that followers have acknowledged."""
 
     ticks: int
     since: dict[NodeId, int] = field(factory=_never)
-    """For each member, the tick at which the leader sent the latest round that was acknowledged."""
+    """For each member, the tick at which its latest acknowledged round was sent."""
 
     rounds: deque[tuple[Round, int]] = field(factory=deque)
     """A (first round, tick) pair for each of the most recent ticks."""

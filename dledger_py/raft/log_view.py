@@ -4,16 +4,16 @@ The view contains the first and last index, the term of every entry, the configu
 most recent entries (the tail).
 
 Invariants:
-- The term of every entry from `first_index - 1` on is available without reading from disk. Terms
+- The term of every entry, starting with `first_index - 1`, is available without a disk read. Terms
   are stored as runs, one per term, so memory use grows with the number of elections and not with
   the number of entries.
 - The size of the tail is limited. Entries that are not yet durable always stay in the tail, because
   they could not be read back from disk.
 - The latest configuration in the log applies from the moment it is appended, unless it is later
   truncated (§6).
-- Only `truncate` removes entries from the end, and its caller must check that none of them is
-  committed. Only `trim_before` removes entries from the beginning, and its caller must check that
-  all of them are committed.
+- Only `truncate` removes entries from the end. Its caller must check that none of those entries is
+  committed. Only `trim_before` removes entries from the beginning. Its caller must check that all
+  of those entries are committed.
 
 See also: writes.py, which tracks durability, and raft.py, which tracks the commit index.
 """
@@ -28,7 +28,7 @@ from dledger_py.raft.types import Entry, Index, Kind, NodeId, Term
 ENTRY_OVERHEAD_BYTES = 64
 """The approximate size of an `Entry` object without its payload.
 
-It is added to the size of every entry, so that the limits also apply to empty entries.
+This overhead is added to the size of every entry, so that the limits also apply to empty entries.
 """
 
 
@@ -67,7 +67,7 @@ class LogView:
         - `tail` contains the most recent entries and may be empty.
         - `configurations` is an ordered list of `(index, configuration)` pairs for the CONFIG
           entries (see `membership.decode`). The first pair may have index 0 or an index below
-          `first_index`, in which case it is the configuration that applied before the log starts.
+          `first_index`, in which case it gives the configuration in effect at the start of the log.
         """
         runs = list(terms)
         if last_index >= first_index and (not runs or runs[0][0] != first_index):
@@ -97,8 +97,8 @@ class LogView:
     def set_initial_configuration(self, configuration: Configuration) -> None:
         """Set the configuration that applies before the first entry, if none is known yet.
 
-        **Raises** ValueError if none is known and the log has been trimmed, because a trimmed entry
-        may have changed the configuration.
+        **Raises** ValueError if the log has been trimmed and no configuration is known, because a
+        trimmed entry may have changed the configuration.
         """
         if not self._configurations or self._configurations[0][0] >= self.first_index:
             if self.first_index > 1:
@@ -124,7 +124,7 @@ class LogView:
         return self._configurations[0]
 
     def may_campaign(self, node: NodeId, commit: Index) -> bool:
-        """Check whether `node` is a voter, or its removal may still be uncommitted.
+        """Check whether `node` is a voter, or a former voter whose removal may be uncommitted.
 
         A leader may append the entry that removes it from the group, and then lose its leadership
         before that entry is replicated (thesis §4.2.2). The former leader then has the most
@@ -141,7 +141,7 @@ class LogView:
             self.configuration_index, self.configuration = self._configurations[-1]
 
     def term_at(self, index: Index) -> Term:
-        """Return the term of entry `index`, in the range `first_index - 1` to `last_index`."""
+        """Return the term at `index`, which must be between `first_index - 1` and `last_index`."""
         starts = self._run_starts
         if index >= starts[-1]:
             assert index <= self.last_index, (
@@ -248,7 +248,7 @@ class LogView:
             self.tail_first = first_index
 
     def entries(self, first: Index, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Return as many entries from index `first` on as the limits allow, but at least one.
+        """Return as many entries as the limits allow (at least one), starting at `first`.
 
         The entry at `first` must be in the tail.
         """

@@ -1,9 +1,9 @@
 """Cluster configurations, the changes between them, and their encoding (§6; thesis chapter 4).
 
-Adding a learner or updating member metadata (`AddLearner`, `Describe`) does not affect majorities
-and requires one log entry. Changing the voters (`Promote`, `Remove`, `Replace`) requires two
-entries: a joint configuration of the old and the new voters, followed by the new configuration. The
-leader appends the second entry once the first is committed.
+Adding a learner or updating member metadata (`AddLearner`, `Describe`) requires only one log entry,
+because it does not affect majorities. Changing the voters (`Promote`, `Remove`, `Replace`) requires
+two entries: a joint configuration of the old and the new voters, followed by the new configuration.
+The leader appends the second entry once the first is committed.
 
 Invariants:
 - A configuration takes effect as soon as its entry is in the log, whether or not it is committed.
@@ -14,8 +14,8 @@ Invariants:
   so that neither set can decide alone.
 - A new voter is always a learner first, so it already has the log when its vote starts to count.
 - Learners receive entries, but their votes are neither requested nor counted. A learner does
-  respond if it receives a vote request, because the candidate may have an entry that promotes the
-  learner and that the learner has not received yet.
+  respond to vote requests, however, because it may have been promoted by an entry that it has not
+  received yet.
 
 See also: changes.py, which decides when a change may start and carries it out.
 """
@@ -40,7 +40,8 @@ from dledger_py.raft.types import (
 MEMBERS_MAX = 64
 """The maximum number of voters, and also of learners, in one configuration.
 
-More than nine voters only slow down replication, but a larger number of learners can be useful.
+Having more than nine voters only slows down replication, but a large number of learners can be
+useful.
 """
 
 NAME_BYTES_MAX = 255
@@ -49,7 +50,7 @@ NAME_BYTES_MAX = 255
 VERSION = 1
 """The format version, which is the first byte of an encoded configuration.
 
-Increase it whenever an older release could misread the new format.
+Increase it for any format change that an older release could misread.
 """
 
 DETAILS_BYTES_MAX = 1024

@@ -2,14 +2,15 @@
 
 A follower is in one of four states:
 
-- *Streaming:* the leader pipelines appends, within a window that limits messages and bytes. A new
-  leader starts all followers in this state, because most of their logs match its own.
-- *Probing:* the follower has rejected an append, or its connection broke. The leader sends one
-  empty append per heartbeat or rejection until the follower accepts one.
+- *Streaming:* the leader pipelines appends, within a window that limits the number of messages and
+  bytes in flight. A new leader starts all followers in this state, because their logs usually match
+  the leader's.
+- *Probing:* the follower has rejected an append, or its connection broke. The leader sends an empty
+  append at each heartbeat and after each rejection, until the follower accepts one.
 - *Catching up:* this is like streaming, except that the next entry is not in memory and must first
   be read from disk.
-- *Too far behind:* the next entry has been trimmed. Every heartbeat reports this until the follower
-  has obtained the entry in another way (see far_behind.py).
+- *Too far behind:* the next entry has been trimmed. The leader reports this in every heartbeat
+  until the follower has obtained the entry by other means (see far_behind.py).
 
 See also: replication.py, which sends the entries.
 """
@@ -48,7 +49,7 @@ class FollowerProgress:
 
     window_max: int
     window: int
-    """The number of unacknowledged appends that is currently allowed.
+    """The current limit on unacknowledged appends.
 
     A rejection reduces the window to one, and each acknowledged append doubles it. On a link that
     loses or reorders messages, most of a full window would be rejected and sent again.
@@ -62,7 +63,7 @@ class FollowerProgress:
     """The commit index that was sent with the last append."""
 
     probed_round: Round = 0
-    """The round up to which rejections have been handled.
+    """The latest round for which rejections have been handled.
 
     A delayed or duplicated rejection must not restart probing.
     """

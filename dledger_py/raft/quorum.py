@@ -1,7 +1,7 @@
 """Pure functions that compute majorities.
 
-Each function works on one set of members. A joint configuration (§6) calls it for both of its sets
-and uses the stricter result: `all(is_majority(...))` or `min(agreed(...))`.
+Each function works on one set of members. For a joint configuration (§6), call the function once
+for each set and use the stricter result: `all(is_majority(...))` or `min(agreed(...))`.
 """
 
 from collections.abc import Container, Mapping, Sequence

@@ -8,10 +8,10 @@ Invariants:
   ticks, receives a random number generator from the caller, and expresses everything else as
   effects.
 - Effects are returned immediately (`emit`), except for messages that depend on this member's
-  durable state (`send_once_durable`). These are votes, vote requests, acknowledgements and
-  rejections, which contain a term. They are sent once all earlier writes are durable, and are
-  dropped if the term changes first. A leader sends appends immediately, so that it replicates
-  entries while it writes them to its own disk.
+  durable state (`send_once_durable`). Such messages (votes, vote requests, acknowledgements and
+  rejections) all contain a term. They are sent once all earlier writes are durable, and are dropped
+  if the term changes first. A leader sends appends immediately, so that replication runs in
+  parallel with its own disk write.
 - A leader counts itself towards a majority only for entries that are durable on its own disk.
   `Commit` never includes an entry that is not durable locally.
 - A leader steps down and stops sending heartbeats if a disk write has been pending for one election
@@ -80,7 +80,7 @@ from dledger_py.raft.types import (
 from dledger_py.raft.writes import HeldMessages, Writes
 
 ROUND_MAX: Round = 1 << 62
-"""A number higher than any real round. It makes the leader count towards every round's quorum."""
+"""A number higher than any real round, so that the leader counts towards every round's quorum."""
 
 
 class Raft:
@@ -123,7 +123,7 @@ class Raft:
         random: Callable[[int], int],
         electable: bool = True,
     ) -> None:
-        """Create the core from the recovered `log` and `hard` state, which must both be durable.
+        """Create the core from the recovered log and hard state, which must both be durable.
 
         `random(n)` must return a number in `range(n)`, as `random.Random(seed).randrange` does. The
         first call to `step` reports the entries up to `hard.commit` as committed.
@@ -397,8 +397,8 @@ class Raft:
         """Check whether this member is the leader or has recently heard from the leader.
 
         "Recently" means within the minimum election timeout (§6, thesis §4.2.3). `candidate` is the
-        member that is requesting a vote. If it is the known leader, it must have stepped down, so
-        its recent messages are disregarded.
+        member that is requesting a vote. If the known leader is itself requesting a vote, it has
+        evidently stepped down, so its recent messages are disregarded.
         """
         if self.is_bound_to_other_leader(candidate):
             return True
@@ -450,9 +450,10 @@ class Raft:
     def campaign(self, *, called: bool = False) -> None:
         """Start an election (§5.2).
 
-        Increment the term, vote for this member, and request the other members' votes once the term
-        and the vote are durable. `called` means that the leader requested the election (thesis
-        §3.10), in which case members respond even if they have recently heard from that leader.
+        The member increments its term and votes for itself. Once the term and vote are durable, it
+        requests votes from the other members. `called` means that the leader requested the election
+        (thesis §3.10). In that case, members respond even if they have recently heard from that
+        leader.
         """
         self._enter_term(self.term + 1)
         self.vote = self.node
@@ -515,7 +516,7 @@ class Raft:
     # -------------------------------------------------------------------------------------- leading
 
     def append_and_replicate(self, leader: Leader, entry: Entry) -> None:
-        """Append one entry, then persist it and send it to the followers in parallel (§5.3)."""
+        """Append one entry, then persist and replicate it concurrently (§5.3)."""
         self.log.append(entry)
         if self.log.configuration is not self.configuration:
             self._use_configuration()
@@ -562,8 +563,9 @@ class Raft:
     def _adopt_term(self, term: Term) -> None:
         """Adopt a newer term and become a follower (§5.1).
 
-        Only a former leader restarts its election timer. If all members did, a member that kept
-        incrementing its term could prevent the others from starting an election.
+        Only a former leader restarts its election timer. If every member restarted its timer here,
+        one member could keep incrementing its term and prevent the others from ever starting an
+        election.
         """
         was_leader = type(self.role) is Leader
         self._enter_term(term)

@@ -7,11 +7,11 @@ which ensures that the commit index covers everything that earlier leaders ackno
 
 Invariants:
 - A barrier is confirmed only by rounds that were sent after it started. Round numbers are unique
-  within a term, and a member never leads the same term again after a restart, so a response to an
-  earlier request cannot confirm the barrier.
+  within a term, and a member never leads the same term again after a restart. A response to an
+  earlier request therefore cannot confirm the barrier.
 - If the leader has a valid lease (see lease.py), a barrier completes without a round.
-- At most one round of heartbeats for barriers is in flight. Barriers that start in the meantime
-  share the next round. Ordinary appends also confirm barriers.
+- At most one round of barrier heartbeats is in flight at a time. Barriers that start in the
+  meantime share the next round. Ordinary appends also confirm barriers.
 """
 
 from typing import TYPE_CHECKING

@@ -3,8 +3,9 @@
 Invariants:
 - Every new append has a higher `round` than the previous one. The same append object may be sent to
   several followers.
-- Each entry is sent once, within a window that limits messages and bytes. Entries that arrive while
-  the window is full are later sent in one append, so batching needs no timer.
+- Each entry is sent once, subject to a limit on the messages and bytes in flight (the window).
+  Entries that arrive while the window is full are later sent in one append, so batching needs no
+  timer.
 - A response from a follower triggers at most one window of appends, and a duplicate response
   triggers none, so messages cannot multiply.
 
@@ -45,7 +46,7 @@ def send_new(raft: "Raft", leader: Leader, entry: Entry) -> None:
 
 
 def send_more(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
-    """Send a follower as many of its missing entries as its window allows."""
+    """Send a follower as many outstanding entries as its window allows."""
     log = raft.log
     config = raft.config
     while progress.next <= log.last_index and has_room(raft, progress):
@@ -68,8 +69,8 @@ def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
     entries = event.entries
     if not entries:
         return  # The entries could not be read. The next heartbeat retries the read.
-    # The follower may have acknowledged more entries in the meantime. This member may also have
-    # lost its leadership, had its log overwritten and been re-elected since the read started. By
+    # The follower may have acknowledged more entries in the meantime. It is even possible that,
+    # during the read, this member lost leadership, had its log overwritten, and was re-elected. By
     # Log Matching, the entries are still valid if the term of the last entry matches.
     last = entries[-1]
     log = raft.log

@@ -30,7 +30,7 @@ class Follower:
 
 @define(eq=False)
 class PreCandidate:
-    """A member that has no leader and checks whether it could win an election (thesis §9.6)."""
+    """A leaderless member that is checking whether it could win an election (thesis §9.6)."""
 
     name = RoleName.PRE_CANDIDATE
     granted: dict[NodeId, None] = field(factory=dict)

@@ -1,4 +1,4 @@
-"""The rules by which each role handles each message, and the tables that select them.
+"""The message-handling rules for each role, and their dispatch tables.
 
 Each rule is a function. The rules that modify a follower's log are in follower_log.py.
 
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
 
 
-# The message type is Any because each rule accepts a different type of message, which the type of a
-# dict cannot express.
+# The message type is Any because each rule accepts a different type of message. A dict annotation
+# cannot express that.
 Rule: TypeAlias = Callable[["Raft", NodeId, Any], None]
 
 
@@ -55,7 +55,8 @@ Rule: TypeAlias = Callable[["Raft", NodeId, Any], None]
 def handle_pre_vote(raft: "Raft", sender: NodeId, message: PreVote) -> None:
     """Grant or deny a pre-vote, without changing this member's state (thesis §9.6).
 
-    Deny it if this member has recently heard from a leader or has a more up-to-date log (§5.4.1).
+    The pre-vote is denied if this member has recently heard from a leader or has a more up-to-date
+    log (§5.4.1).
     """
     if not raft.hears_leader(sender) and raft.log.is_up_to_date(
         message.last_index, message.last_term
@@ -129,7 +130,7 @@ def campaign_immediately(raft: "Raft", sender: NodeId, message: TimeoutNow) -> N
 def advance_match(raft: "Raft", sender: NodeId, message: AppendAccepted) -> None:
     """Handle a follower's acknowledgement (§5.3, §5.4.2).
 
-    Update its match index, advance the commit index if possible, and send it more entries.
+    Update the follower's match index, advance the commit index if possible, and send more entries.
     """
     leader = raft.role
     assert type(leader) is Leader
@@ -164,8 +165,8 @@ def probe_lower(raft: "Raft", sender: NodeId, message: AppendRefused) -> None:
     A follower can lose entries that it has acknowledged. If the last entries on its disk are
     corrupt, it removes them as a torn write at the next startup (storage/recovery.py). A rejection
     at the match index therefore lowers the match index, and the leader sends those entries again. A
-    delayed rejection also lowers it. That is safe, because a match index that is too low cannot
-    commit anything.
+    delayed rejection has the same effect. This is safe, because underestimating a match index can
+    never cause an entry to be committed.
     """
     leader = raft.role
     assert type(leader) is Leader
@@ -189,7 +190,7 @@ def probe_lower(raft: "Raft", sender: NodeId, message: AppendRefused) -> None:
 
 
 def record_contact(raft: "Raft", leader: Leader, sender: NodeId, round: Round) -> None:
-    """Record a response in this term, which shows that the sender accepts this leader.
+    """Record that the sender has responded in this term and so accepts this leader.
 
     See thesis §6.2 and §6.4.
     """
@@ -210,8 +211,8 @@ def ignore(raft: "Raft", sender: NodeId, message: Message) -> None:
 def impossible(raft: "Raft", sender: NodeId, message: Message) -> None:
     """Stop the process, because a correct cluster cannot produce this message.
 
-    The message either implies two leaders in one term, or is a response to a member that was never
-    the leader of the term.
+    Either the term has two leaders, or this member has received a leader-only response without ever
+    leading the term.
     """
     raise Impossible(
         f"the {raft.role.name} of term {raft.term} received an impossible message from {sender}: "
@@ -255,7 +256,7 @@ RULES: dict[tuple[type[Role], type[Message]], Rule] = {
     (Candidate, AppendAccepted): impossible,
     (Candidate, AppendRefused): ignore,  # The rejected append was from an older term.
     (Candidate, TooFarBehind): handle_too_far_behind,  # The sender has won the election.
-    (Candidate, TimeoutNow): ignore,  # The leader resends it once this node is a follower.
+    (Candidate, TimeoutNow): ignore,  # The leader resends the message once this node is a follower.
     (Leader, PreVote): refuse_pre_vote,
     (Leader, PreVoteGranted): ignore,
     (Leader, PreVoteRefused): ignore,

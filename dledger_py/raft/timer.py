@@ -3,12 +3,12 @@
 All times are measured in ticks.
 
 Invariants:
-- A follower waits until it has not heard from its leader for one election timeout. If its
-  connection to the leader breaks, it does not wait. In both cases all followers start counting at
-  the same moment, so they request votes in configuration order, a few ticks apart. A random extra
-  tick allows for differences between their clocks.
-- Any other member does not know when its peers started counting. It waits for a random time between
-  one and two election timeouts, so that split votes are rare.
+- A follower waits until its leader has been silent for one election timeout, or until its
+  connection to the leader breaks. In both cases all followers start counting at the same moment, so
+  they request votes in configuration order, a few ticks apart. A random extra tick allows for
+  differences between their clocks.
+- In all other cases, a member does not know when its peers started counting. It waits for a random
+  period of between one and two election timeouts, so that split votes are rare.
 - Requesting votes too early is harmless, because an election requires a majority of pre-votes.
 
 See also: raft.py, which starts the pre-vote.
@@ -21,7 +21,7 @@ from dledger_py.raft.config import RaftConfig
 RANK_DELAY_TICKS = 4
 """The delay between the election timeouts of two consecutive members in the configuration.
 
-It allows for several round trips and a write to a busy disk.
+The delay allows for several round trips and a write to a busy disk.
 """
 
 
@@ -49,8 +49,8 @@ class ElectionTimer:
     def start_soon(self, rank: int) -> None:
         """Set the timer to expire within a few ticks, because there is no leader.
 
-        `rank` is this member's position in the configuration. It staggers the timers, so that one
-        member is elected before the next timer expires.
+        `rank` is this member's position in the configuration. The rank staggers the timers, so that
+        one member is elected before the next timer expires.
         """
         self.elapsed = 0
         self.timeout = self._delay_ticks(rank)
@@ -58,14 +58,14 @@ class ElectionTimer:
     def follow(self, rank: int) -> None:
         """Set the timer to one election timeout plus a delay that depends on `rank`.
 
-        This is used while there is a leader. With purely random timeouts, the first of two
-        followers would wait for 1.3 election timeouts on average, and for up to two.
+        This method is used while there is a leader. With purely random timeouts, the faster of two
+        followers would wait 1.3 election timeouts on average, and two in the worst case.
         """
         self.elapsed = 0
         self.timeout = self._timeout_ticks + self._delay_ticks(rank)
 
     def is_alone(self, now: int) -> bool:
-        """Check whether no other member has been heard from for an election timeout.
+        """Check whether all other members have been silent for at least an election timeout.
 
         In that case, a leader is unlikely to be elected soon.
         """

@@ -87,7 +87,7 @@ def send_timeout_now(raft: "Raft", leader: Leader, transfer: Transfer) -> None:
 
 
 def nominate_successor(raft: "Raft", leader: Leader) -> None:
-    """Ask the most up-to-date voter to start an election, because this leader is stepping down.
+    """Ask the most up-to-date voter to start an election as this leader steps down.
 
     This saves the other members from waiting for an election timeout. The message is only a hint
     and is sent once. It is sent even after a loss of quorum, because the network may have failed in
@@ -101,7 +101,7 @@ def nominate_successor(raft: "Raft", leader: Leader) -> None:
 
 
 def tick(raft: "Raft", transfer: Transfer) -> None:
-    """Abort the transfer if it has timed out, and otherwise repeat `TimeoutNow` when it is due."""
+    """Abort the transfer if it has timed out. Otherwise resend `TimeoutNow` when due."""
     role = raft.role
     if raft.now >= transfer.deadline_tick:
         fail(raft, f"{transfer.to} did not take over in time")
@@ -115,7 +115,7 @@ def leadership_ended(raft: "Raft", transfer: Transfer) -> None:
 
 
 def leader_known(raft: "Raft", transfer: Transfer, leader: NodeId) -> None:
-    """Complete the transfer, which has succeeded if the new `leader` is its target."""
+    """Complete the transfer. It succeeds if the new `leader` is the target."""
     if leader == transfer.to:
         _complete(raft, transfer, Transferred(leader=leader))
     else:

@@ -4,9 +4,9 @@ Invariants:
 - All records are immutable and have no behaviour. Sequences are tuples, so that one message can be
   sent to several peers and written to disk without being copied.
 - The `term` field of a message is always the *sender's current term*, including in responses,
-  rejections and pre-votes. A single comparison of terms before the rule table therefore covers all
-  messages, and a rejection informs an out-of-date member of the newer term.
-- The core uses only the length of a payload, unless the entry is a configuration (see
+  rejections and pre-votes. One term check, made before a rule is selected, therefore covers all
+  messages. It also means that a rejection tells an out-of-date member about the newer term.
+- The core never inspects a payload, apart from its length, unless the entry is a configuration (see
   membership.py).
 
 The records are msgspec structs for speed. Replicating one entry creates about twenty of them, and a
@@ -57,7 +57,7 @@ class Impossible(AssertionError):
 
 
 class Kind(IntEnum):
-    """The type of a log entry. The values are used on disk and on the wire, so never reuse one."""
+    """The type of a log entry. The values appear on disk and on the wire; never reuse them."""
 
     NOOP = 0
     COMMAND = 1
@@ -135,7 +135,7 @@ class RequestVoteNow(Struct, frozen=True, kw_only=True):
 
 
 class VoteGranted(Struct, frozen=True, kw_only=True):
-    """The voter has granted its vote and has persisted it (§5.2)."""
+    """The voter has granted and persisted its vote (§5.2)."""
 
     term: Term
 
@@ -164,7 +164,7 @@ class AppendEntries(Struct, frozen=True, kw_only=True):
 class AppendAccepted(Struct, frozen=True, kw_only=True):
     """The follower's log is durable and matches the leader's up to `match`.
 
-    One response may acknowledge several appends. `round` is the round of the latest of them.
+    One response may acknowledge several appends. `round` identifies the latest one.
     """
 
     term: Term
@@ -194,7 +194,7 @@ class TooFarBehind(Struct, frozen=True, kw_only=True):
 
     The leader's log starts at `first_index`, and the preceding entry had the term `previous_term`.
     The leader sends this message instead of a heartbeat, to find out whether the follower has
-    obtained the missing entries in another way. The follower responds as it would to an empty
+    obtained the missing entries by other means. The follower responds as it would to an empty
     append.
     """
 
@@ -261,10 +261,10 @@ class Received(Struct, frozen=True, kw_only=True):
 class Propose(Struct, frozen=True, kw_only=True):
     """Requests that `payload` be appended to the log as one entry.
 
-    The core responds immediately with `Proposed`, or with `Complete` and one of the definite
-    outcomes `NotLeader`, `Busy` and `Transferring`. After `Proposed`, the driver completes the
-    ticket when it applies the entry. If the member loses its leadership before the entry is known
-    to be committed, the core emits `Complete` with `Lost`.
+    The core responds immediately with either `Proposed` or `Complete`. In the second case, the
+    outcome is a definite rejection: `NotLeader`, `Busy` or `Transferring`. After `Proposed`, the
+    driver completes the ticket when it applies the entry. If the member loses its leadership before
+    the entry is known to be committed, the core emits `Complete` with `Lost`.
     """
 
     ticket: Ticket
@@ -319,7 +319,7 @@ class Trimmed(Struct, frozen=True, kw_only=True):
 
 
 class ElectableChanged(Struct, frozen=True, kw_only=True):
-    """Sets whether this member may be the leader, which requires a healthy disk and a complete log.
+    """Sets whether this member may be the leader. A leader needs a healthy disk and a complete log.
 
     A leader that becomes unelectable steps down.
     """
@@ -331,7 +331,8 @@ class TransferLeadership(Struct, frozen=True, kw_only=True):
     """Requests a leadership transfer to the voter `to` (thesis §3.10).
 
     During the transfer, proposals are rejected with `Transferring`. Within two election timeouts,
-    the core responds with `Complete` and one of `Transferred`, `TransferFailed` and `NotLeader`.
+    the core responds with `Complete`. The outcome is `Transferred`, `TransferFailed` or
+    `NotLeader`.
     """
 
     ticket: Ticket
@@ -366,7 +367,7 @@ class Replace(Struct, frozen=True, kw_only=True):
 
 
 class Describe(Struct, frozen=True, kw_only=True):
-    """Stores member metadata in the configuration, replacing those members' previous metadata.
+    """Stores metadata for some members in the configuration, replacing any previous values.
 
     The driver uses the metadata for information such as addresses. The core does not interpret it.
     """
@@ -380,9 +381,9 @@ Change: TypeAlias = AddLearner | Promote | Remove | Replace | Describe
 class ChangeMembers(Struct, frozen=True, kw_only=True):
     """Requests a membership change (§6). Only one change can be in progress at a time.
 
-    The core responds with `Complete`. The outcome is `MembersChanged` once the change is committed,
-    or one of the definite rejections `ChangeRefused`, `NotLeader` and `Transferring`. It is `Lost`
-    if the member loses its leadership before the change is known to be committed.
+    The core responds with `Complete`. The outcome is `MembersChanged` once the change is committed.
+    A definite rejection is reported as `ChangeRefused`, `NotLeader` or `Transferring`. The outcome
+    is `Lost` if the member loses its leadership before the change is known to be committed.
     """
 
     ticket: Ticket
@@ -411,12 +412,12 @@ Event: TypeAlias = (
 class Persist(Struct, frozen=True, kw_only=True):
     """Asks the driver to save the term and vote, truncate the log at `first`, and append `entries`.
 
-    Writes must be performed in the order of `write`. If only the term or the vote has changed,
-    `first` is None and `entries` is empty. Otherwise any existing entries from index `first` on are
-    removed, and `entries[0].index == first`.
+    Writes must be performed in order of their `write` numbers. If only the term or the vote has
+    changed, `first` is None and `entries` is empty. Otherwise any existing entries at or after
+    index `first` are removed, and `entries[0].index == first`.
 
-    Any prefix of the requested operations may survive a crash, but entries must never survive
-    without the term and vote of the same write. The driver responds with `Persisted`.
+    A crash may leave any prefix of these operations applied, but the entries must never be durable
+    unless the term and vote from the same write are too. The driver responds with `Persisted`.
     """
 
     write: WriteId
@@ -465,7 +466,7 @@ class Busy(Struct, frozen=True, kw_only=True):
 
 
 class Transferring(Struct, frozen=True, kw_only=True):
-    """The request was refused because the leadership is being transferred to the member `to`.
+    """The request was refused because leadership is being transferred to the member `to`.
 
     Retry the request on that member, or on this member after an election timeout.
     """
@@ -490,7 +491,7 @@ class ReadReady(Struct, frozen=True, kw_only=True):
 
 
 class Transferred(Struct, frozen=True, kw_only=True):
-    """The transfer succeeded, and the requested member, `leader`, is the new leader."""
+    """The transfer succeeded. `leader` is the requested member, which is now the leader."""
 
     leader: NodeId
 
@@ -547,7 +548,7 @@ class RoleChanged(Struct, frozen=True, kw_only=True):
 
 
 class ReadEntries(Struct, frozen=True, kw_only=True):
-    """Asks the driver to read durable entries from index `first` on and to post `EntriesRead`.
+    """Asks the driver to read durable entries, starting at `first`, and to post `EntriesRead`.
 
     The driver should read about `max_bytes`, and at least one entry.
     """
