@@ -74,7 +74,7 @@ def test_damage_exits_with_1_and_reports_its_position_impact_and_remedy(
     assert ended.code == 1
     *_, damaged, meaning, advice = ended.out.splitlines()
     at = HEADER_BLOCK_BYTES + 40
-    assert damaged == f"DAMAGED: {path}, byte {at}, entry 2: the crc of entry 2 does not match"
+    assert damaged == f"DAMAGED: {path}, byte {at}, entry 2: CRC mismatch in entry 2"
     assert "corruption, not the result of a crash" in meaning
     assert "Keep a copy of this directory" in advice
 

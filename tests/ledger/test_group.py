@@ -681,7 +681,7 @@ async def test_member_does_not_start_if_no_peer_has_its_lost_data(open_group, tm
         await member.run(trio.TASK_STATUS_IGNORED)
         stop = fail_stop_in(member.error)
 
-        assert "crc" in str(stop)
+        assert "CRC mismatch" in str(stop)
         assert file.name in str(stop)
         assert content == file.read_bytes()  # Nothing was truncated.
         assert 11 == await leader.ledger.commit(b"the others go on")

@@ -292,7 +292,7 @@ async def test_a_damaged_snapshot_is_reported_and_not_skipped(open_group, tmp_pa
         else:
             message = str(await failed_start(group))
             assert name in message
-            assert "crc of the body" in message
+            assert "CRC mismatch in the snapshot body" in message
 
 
 async def test_disk_failure_while_writing_a_snapshot_stops_the_member(open_group):

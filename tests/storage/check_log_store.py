@@ -254,7 +254,7 @@ def _check_reads(files: FileSystem, directory: str) -> None:
     content = file.pread(1, 4096 + 45)
     file.pwrite(bytes([content[0] ^ 1]), 4096 + 45)
     file.close()
-    with pytest.raises(Corrupt, match="crc of entry 1"):
+    with pytest.raises(Corrupt, match="CRC mismatch in entry 1"):
         log.read(1, 100)
 
 
@@ -293,7 +293,7 @@ def _check_scrub(files: FileSystem, directory: str) -> None:
     file.pwrite(bytes([file.pread(1, at)[0] ^ 1]), at)
     file.close()
     assert ends[24] == log.scrub(ends[23], 1).stop_position
-    with pytest.raises(Corrupt, match="crc of entry 26"):
+    with pytest.raises(Corrupt, match="CRC mismatch in entry 26"):
         log.scrub(ends[24], 1)
     assert log.scrub(ends[33], 1).at_end
     opened.close()

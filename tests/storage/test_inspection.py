@@ -271,7 +271,7 @@ def test_a_dump_reads_no_more_than_it_shows_and_stops_at_damage() -> None:
     model.files.flip_bit(path, HEADER_BLOCK_BYTES + 40 + 30 + 45)
     assert [1, 2, 3] == [e.index for e in islice(dump(model.files, DIRECTORY), 3)]
     shown = []
-    with pytest.raises(Corrupt, match="crc of entry 5"):
+    with pytest.raises(Corrupt, match="CRC mismatch in entry 5"):
         shown.extend(entry.index for entry in dump(model.files, DIRECTORY))
     assert [6, 7, 8] == [entry.index for entry in dump(model.files, DIRECTORY, 6)]
     model.files.forget(path)

@@ -257,7 +257,7 @@ def test_a_cancelled_installation_is_forgotten() -> None:
 def test_a_damaged_marker_stops_the_member() -> None:
     files = behind()
     files.flip_bit(f"{DIRECTORY}/{INSTALL_NAME}", 30)
-    with pytest.raises(Corrupt, match="crc does not match"):
+    with pytest.raises(Corrupt, match="CRC mismatch"):
         open_log(files)
 
 

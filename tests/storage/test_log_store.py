@@ -91,7 +91,7 @@ def test_corruption_found_by_a_read_is_reported_with_its_position() -> None:
     model.open()
     model.append(1, 50, 50)
     model.files.flip_bit(f"{DIRECTORY}/{0:020d}.log", 4096 + 90 + 60)
-    with pytest.raises(Corrupt, match="crc of entry 2") as raised:
+    with pytest.raises(Corrupt, match="CRC mismatch in entry 2") as raised:
         model.opened.log.read(1, 10**6)
 
     assert (f"{DIRECTORY}/{0:020d}.log", 4096 + 90) == (raised.value.file, raised.value.offset)

@@ -222,7 +222,7 @@ def test_a_damaged_header_of_a_last_file_with_entries_is_corrupt() -> None:
     model = small_model(persisted=True)
     path = segments_of(model)[-1]
     model.files.flip_bit(path, 50)
-    with pytest.raises(Corrupt, match="crc of the segment header") as raised:
+    with pytest.raises(Corrupt, match="CRC mismatch in the segment header") as raised:
         open_log(model.files)
 
     assert path == raised.value.file

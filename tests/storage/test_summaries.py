@@ -142,13 +142,13 @@ def test_corruption_in_a_full_segment_is_found_by_a_read_and_then_at_startup() -
     files = large_log()
     files.flip_bit(FIRST, HEADER_BLOCK_BYTES + 70_000, 3)
     log = opened(files).log
-    with pytest.raises(Corrupt, match="crc"):
+    with pytest.raises(Corrupt, match="CRC mismatch"):
         log.read(1, 200_000)
-    with pytest.raises(Corrupt, match="crc"):
+    with pytest.raises(Corrupt, match="CRC mismatch"):
         log.scrub(60_000, 64_000)
     log.close()
     forget_summaries(files, DIRECTORY)
-    with pytest.raises(Corrupt, match="crc"):
+    with pytest.raises(Corrupt, match="CRC mismatch"):
         opened(files)
 
 
@@ -156,7 +156,7 @@ def test_corruption_in_the_last_entries_of_a_full_segment_is_found_at_startup() 
     files = large_log()
     size = len(files.content(FIRST))
     files.flip_bit(FIRST, size - 5, 0)
-    with pytest.raises(Corrupt, match="crc"):
+    with pytest.raises(Corrupt, match="CRC mismatch"):
         opened(files)
 
 
