@@ -34,8 +34,8 @@ class AcceptedTls(TlsSocket):
 
     @property
     def unsent_bytes(self) -> int:
-        """The number of encrypted bytes in the send buffer. Bytes stay in the buffer until the
-        socket has accepted all of them.
+        """The number of encrypted bytes in the send buffer. The buffer is cleared only after all of
+        it has been written to the socket.
         """
         return self._unreported_bytes + self._encrypted.pending
 

@@ -4,8 +4,8 @@ Invariants:
 - At most `ServerLimits.connections_max` connections are open. At the limit, a new connection
   replaces one that is unauthenticated or still in its handshake. If there is none, the new
   connection is closed immediately.
-- Each connection also needs a slot in the budget that all client ports of the process share (see
-  `descriptors`).
+- Each connection also needs a slot in a process-wide budget, which is shared by all client ports
+  (see `descriptors`).
 - No connections are accepted while the process is out of file descriptors.
 """
 
@@ -105,7 +105,7 @@ class ConnectionTable(ABC):
 
     @abstractmethod
     def establish(self, connection: InboundConnection) -> None:
-        """Start serving a connection once `Handshakes` has finished with it."""
+        """Start serving a connection that has completed its handshakes."""
 
     def mark_authenticated(self, connection: InboundConnection) -> None:
         """Exempt the connection from the limits on unauthenticated connections."""
@@ -113,7 +113,7 @@ class ConnectionTable(ABC):
         self._unauthenticated.discard(connection)
 
     def set_endpoints(self, connection: InboundConnection, endpoints: Endpoints) -> None:
-        """Attribute the connection to the client address that a load balancer reported."""
+        """Record the connection's real client address, as reported by a load balancer."""
         connection.set_endpoints(endpoints)
         self._unauthenticated.update_address(connection)
 
@@ -294,7 +294,7 @@ class ConnectionTable(ABC):
         self._release(connection)
 
     def _end(self, connection: InboundConnection, reason: str, *, broken: bool) -> None:
-        """Stop accepting requests and responses on the connection, and run its close callbacks."""
+        """Stop processing the connection's requests and responses, and run its close callbacks."""
         if connection.closed:
             return
         if reason != STOPPED:

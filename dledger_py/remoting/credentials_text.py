@@ -1,7 +1,7 @@
 """Parses a credentials file and explains any errors in it.
 
 Invariant: error messages never quote the file, because any word in a malformed file may be the
-secret. For the same reason, the TOML parser's messages are not used.
+secret. For the same reason, the TOML parser's error messages are not shown.
 """
 
 import difflib

@@ -3,14 +3,15 @@
 The algorithm is start-time fair queueing. Each connection has a *tag*, which measures how much
 service it has received, in virtual time. Serving a connection increases its tag by the cost of the
 work. The current virtual time is the tag of the connection that was served last. The lowest tag is
-served first, so a lightly loaded connection goes ahead of heavily loaded connections, however many
-there are and however large their backlogs are.
+served first, so a lightly loaded connection goes ahead of heavily loaded ones, regardless of their
+number and backlog.
 
 Invariants:
 - A connection is not charged for a turn that takes less than half of the typical service time, so
-  small requests never wait behind large requests. The typical service time is an average of recent
-  turn lengths, in which longer turns have more weight.
-- A connection is not charged while no other connection is waiting, because it delays no work.
+  small requests never wait behind large requests. The typical service time is a weighted average of
+  recent turn lengths that favours longer turns.
+- A connection is not charged while no other connection is waiting, because it is not delaying any
+  other work.
 - An idle connection accumulates at most CREDIT_NS of credit, however long it has been idle.
 
 This module does no I/O and reads no clock. Costs are in nanoseconds, and the caller measures or
@@ -37,7 +38,7 @@ ahead of new ones.
 
 
 class QueuedConnection(Protocol):
-    """The attributes that the queue needs on a connection."""
+    """The attributes that a connection must have in order to be queued."""
 
     tag_ns: int
     queued: bool
@@ -59,7 +60,7 @@ class FairQueue(Generic[ConnectionT]):
         self._service_time_ns = INITIAL_SERVICE_TIME_NS
 
     def admit(self, connection: ConnectionT) -> None:
-        """Initialise a new connection's tag so that it follows the lightly loaded connections."""
+        """Initialise a new connection's tag so that lightly loaded connections go first."""
         connection.tag_ns = self._virtual_ns + 1
 
     def reset_tag(self, connection: ConnectionT) -> None:

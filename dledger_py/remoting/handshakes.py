@@ -4,12 +4,12 @@ A trusted load balancer may send a PROXY protocol header first. The next byte id
 protocol: TLS starts with 0x16, and a frame starts with 0 because it is shorter than 16 MiB.
 
 Invariants:
-- Handshakes are computed in one worker thread, a step at a time and without holding the GIL. They
-  therefore do not delay other connections, and use at most one core.
+- A single worker thread runs the handshakes one step at a time, without holding the GIL. Handshakes
+  therefore use at most one core and do not delay other connections.
 - The thread never uses a socket, and the event loop never touches the TLS state of a paused
   connection. A connection can therefore be closed at any time.
-- Client addresses are served round-robin. For each address, handshakes that the server has already
-  responded to have priority over new ones.
+- Client addresses are served round-robin. For each address, handshakes in progress have priority
+  over new ones.
 - A connection that has sent nothing counts as an unfinished handshake only if TLS is enforced,
   because plaintext clients open connections long before they use them. An incomplete PROXY protocol
   header always counts as an unfinished handshake.
@@ -92,7 +92,7 @@ class Handshakes:
         self._wakeups = trio.lowlevel.ParkingLot()
 
     async def run(self) -> None:
-        """Compute handshakes until cancelled."""
+        """Process handshakes until cancelled."""
         while True:
             while not self._steps:
                 await self._wakeups.park()
@@ -135,7 +135,7 @@ class Handshakes:
                 del self._steps[connection.remote[0]]
 
     def on_ready(self, connection: InboundConnection) -> None:
-        """Advance a connection whose socket epoll has reported as ready."""
+        """Continue the handshake when epoll reports that the connection's socket is ready."""
         try:
             if reader := self._header_readers.get(connection):
                 self._read_header(connection, reader)

@@ -4,10 +4,10 @@ A connection has no task of its own. The server reads from it, dispatches its re
 its responses. Handlers use it through the `router.Connection` protocol.
 
 For back-pressure, a connection is *full* while it has too many outstanding requests or too many
-bytes that the client has not read. The limit is the lower of the per-connection limit and the
+bytes that the client has not read. The byte limits are the per-connection limits, capped at the
 connection's share of the free memory (see `memory_budget`). The server stops reading from a full
 connection until its usage falls below half of every limit. Frames that were already received wait
-in the connection's backlog. The limit therefore holds even if one read contains many small requests
+in the connection's backlog. The limits therefore hold even if one read contains many small requests
 that have large responses.
 """
 
@@ -59,21 +59,22 @@ class ServerLimits:
     out_bytes_fatal: int = 128 * 1024 * 1024
     # A connection is closed after this long without reads or writes, as in RocketMQ.
     idle_timeout_s: float = 120.0
-    # The maximum number of unfinished TLS handshakes. Each takes a few milliseconds, so this many
+    # The maximum number of unfinished TLS handshakes. Each takes a few milliseconds, so all of them
     # can finish before the timeout.
     handshakes_max: int = 1024
     # The handshake timeout is the same as in Netty's SslHandler. It also applies to a PROXY
     # protocol header.
     handshake_timeout_s: float = 10.0
-    # The maximum number of connections that have not sent a valid signature yet, if the server
-    # requires authentication. It is high because every Java client keeps an idle connection to each
-    # name server that it is not using.
+    # The maximum number of connections that have not sent a valid signature yet. The limit applies
+    # only if the server requires authentication. It is high because Java clients keep idle
+    # connections to all the name servers that they are not using.
     unauthenticated_max: int = 4096
     # This equals the idle timeout, so enabling access control does not shorten the life of an idle
     # connection.
     unauthenticated_timeout_s: float = 120.0
-    # The total memory that unauthenticated connections may use, which is enough for 32 clients
-    # whose first request is a 4 MiB send. It is also capped at half of the memory budget.
+    # The total memory that unauthenticated connections may use. The default is enough for 32
+    # clients whose first request is a 4 MiB send. The limit is also capped at half of the memory
+    # budget.
     unauthenticated_bytes_max: int = 128 * 1024 * 1024
 
 
@@ -92,7 +93,7 @@ class ServerStatistics:
 
 @define
 class ConnectionQuota:
-    """The current limits of each connection, capped by its share of the free memory."""
+    """The current per-connection limits, capped at a connection's share of the free memory."""
 
     unanswered: int
     unanswered_bytes: int
@@ -105,7 +106,7 @@ class ConnectionQuota:
 
 
 class ServerView(Protocol):
-    """The server's attributes and methods that a connection uses."""
+    """The part of the server's interface that a connection uses."""
 
     allowed: "ConnectionQuota"
 
@@ -359,8 +360,8 @@ class InboundConnection:
     def next_chunk(self, size_max: int) -> bytes | memoryview:
         """Remove and return the data for one send call, up to about *size_max* bytes.
 
-        A large buffer is returned on its own, so that its remainder is not copied repeatedly if the
-        socket accepts only a little at a time.
+        A large buffer is never joined with others. Otherwise, its remainder would be copied again
+        after every partial write.
         """
         out = self.out
         if len(out) == 1 or len(out[0]) * 4 >= size_max:

@@ -1,4 +1,4 @@
-"""Rate-limits logging about closed connections, because rejected clients retry immediately."""
+"""Rate-limits log messages about closed connections, because rejected clients retry immediately."""
 
 from collections import Counter
 from typing import Final
@@ -35,7 +35,7 @@ class LogLimit:
         return False
 
     def advance(self, now_s: float) -> None:
-        """Close the current period if it has elapsed. The next log line starts a new period."""
+        """End the current period if it has elapsed. The next log line starts a new period."""
         if now_s < self._until_s:
             return
         if self._omitted:

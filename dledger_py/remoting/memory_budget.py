@@ -2,7 +2,7 @@
 
 The budget covers unread responses, partially received frames and requests in progress. Each
 connection may use a fraction of the remaining budget. A single client can therefore use a lot of
-memory, while even a thousand slow clients cannot use all of it. If the total reaches the limit
+memory, but even a thousand slow clients cannot exhaust the budget. If the total reaches the limit
 anyway, the server closes the connections that use the most memory and have been idle the longest.
 
 See also: `dledger_py.runtime.machine_memory` determines how much memory is available.
@@ -22,7 +22,7 @@ SHARE_MIN_BYTES: Final = 64 << 10
 """The minimum share of a connection, which is enough for one request at a time."""
 
 REQUEST_BYTES: Final = 2 << 10
-"""The memory that a request in progress, such as a long poll, uses in addition to its frame."""
+"""The memory overhead of a request in progress (such as a long poll), excluding its frame."""
 
 COUNTED_MIN_BYTES: Final = 8 << 10
 """A connection is charged to the budget only if it uses at least this much. Most use far less."""
@@ -40,7 +40,7 @@ DEFAULT_MAX_BYTES: Final = 1 << 30
 
 
 class MemoryConsumer(Protocol):
-    """The attributes and methods that the budget needs on a connection."""
+    """The interface through which the budget tracks a connection's memory use."""
 
     counted_bytes: int
 

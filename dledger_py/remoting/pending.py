@@ -2,8 +2,8 @@
 
 When a limit is reached, the server does not reject the new connection. Instead, it evicts an old
 connection from the address that has the most pending connections. A flood of connections therefore
-displaces only connections from its own address. A legitimate client at that address still gets
-through if it finishes before all the older connections have been evicted.
+displaces only connections from its own address. A legitimate client at that address can still
+connect, provided that it finishes before it becomes the oldest pending connection.
 """
 
 from collections import Counter
@@ -11,7 +11,7 @@ from typing import Generic, Protocol, TypeVar
 
 
 class PendingConnection(Protocol):
-    """The attributes that a pending connection needs, regardless of its protocol."""
+    """The attributes that a pending connection must have, regardless of its protocol."""
 
     counted_bytes: int
 
@@ -59,13 +59,13 @@ class PendingConnections(Generic[PendingT]):
             del self._by_address[address], self._bytes_by_address[address]
 
     def count(self, connection: PendingT) -> None:
-        """Record that the connection made progress and update its size, keeping its deadline."""
+        """Record the connection's progress and memory use, without changing its deadline."""
         deadline_s = self._deadlines_s[connection]
         self.discard(connection)
         self.add(connection, deadline_s)
 
     def update_address(self, connection: PendingT) -> None:
-        """Count a pending connection under the client address that a load balancer reported."""
+        """Regroup a pending connection under the client address reported by a load balancer."""
         if connection in self:
             self.count(connection)
 

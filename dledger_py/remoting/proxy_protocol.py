@@ -3,7 +3,7 @@
 Invariants:
 - A `HeaderReader` is used only for connections from `TrustedBalancers`, and only once per
   connection.
-- The reader consumes nothing beyond the header, so TLS and frames are then read as on any other
+- The reader consumes nothing beyond the header, so the rest of the stream is read as on any other
   connection.
 
 See also: `wire.proxy_header` defines the format, and docs/operations/access-control.md describes
@@ -70,9 +70,9 @@ class HeaderReader:
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock
         self.consumed_bytes = b""
-        """The bytes of an incomplete header that have been consumed so far. If the result is
-        `NO_HEADER`, these bytes (at most three) only resembled a header and are the start of the
-        client's data.
+        """The bytes of an incomplete header that have been consumed so far. If the reader returns
+        `NO_HEADER`, these bytes (at most three) are the start of the client's data, which happened
+        to resemble a header.
         """
 
     def read_nowait(self) -> ProxyHeader | None:

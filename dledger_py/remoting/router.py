@@ -6,9 +6,10 @@
             self, request: QueryMaxOffset, context: RequestContext
         ) -> Response[OffsetReply]: ...
 
-A handler returns a `Response`, returns a `DeferredResponse` from `context.deferred()` to complete
-later, or raises `Refused`. Each call of an `async` handler runs in a separate task. This suits
-requests that wait for another client or for the disk, but is too expensive for frequent requests.
+A handler either returns a `Response` or raises `Refused`. To respond later, it can instead return
+the `DeferredResponse` from `context.deferred()`. Each call of an `async` handler runs in a separate
+task. This suits requests that wait for another client or for the disk, but is too expensive for
+frequent requests.
 
     class FastSends:
         @fast_path(RequestCode.SEND_MESSAGE_V2)
@@ -18,7 +19,7 @@ A fast path is tried before the regular handler for its code. It serves common r
 creating an object per message. For any other request, it returns False and has no side effects.
 
 Invariants:
-- Routes are derived from the handlers. Two methods for the same class cause an error at startup.
+- Routes are derived from the handlers. Startup fails if two methods handle the same request class.
 - A handler does not build error responses. It raises an exception, which `refusal` converts.
 - Each request gets at most one response. No response is sent for a one-way request or on a closed
   connection.
@@ -81,8 +82,8 @@ class Refused(Exception):
 class Response(Generic[ReplyT]):
     """A response, consisting of header fields, a body and a code.
 
-    Hot paths set `rendered` instead of `header`. It contains the same fields as a JSON object with
-    string values, rendered from a template.
+    Hot paths set `rendered` instead of `header`. `rendered` contains the header fields, already
+    encoded from a template as a JSON object with string values.
     """
 
     header: ReplyT = None  # type: ignore[assignment]  # no header is the usual case
@@ -117,8 +118,9 @@ class Connection(Protocol):
         The request is one-way unless *on_reply* is given. *on_reply* is called once, with the
         response, or with None if the connection closes first.
 
-        If the connection is closed, or the client has too many outstanding requests or too much
-        unread data, nothing is sent and *on_reply* is called immediately with None.
+        Nothing is sent if the connection is closed, or if the client has too many outstanding
+        requests or too much unread data. In those cases, *on_reply* is called immediately with
+        None.
         """
 
     def forget(self, number: int) -> None:
@@ -189,7 +191,7 @@ class DeferredResponse(Generic[ReplyT]):
 
     @property
     def abandoned(self) -> bool:
-        """Whether the connection has closed, so that the response will not be sent."""
+        """Whether the connection has closed, in which case the response will not be sent."""
         return self._connection.closed
 
     def respond(self, response: Response[ReplyT]) -> None:
@@ -228,7 +230,7 @@ def render_head(response: Response[Any], opaque: int, serialization: int) -> byt
 
 
 def refusal(error: BaseException) -> Response[Any]:
-    """Convert an exception to a response, with the code SYSTEM_ERROR unless it is `Refused`."""
+    """Convert an exception to a response. Any exception other than `Refused` gives SYSTEM_ERROR."""
     if isinstance(error, Refused):
         rendered = render_fields(dict(error.fields)) if error.fields else b""
         return Response(code=error.code, remark=error.remark, rendered=rendered)
@@ -265,7 +267,7 @@ class BulkHandler(Protocol):
     def try_handle_bulk(
         self, connection: ResponseWriter, received: memoryview, requests_max: int
     ) -> tuple[int, int]:
-        """Handle frames from the start of *received*, stopping at one that needs a regular route.
+        """Handle the frames in *received*, stopping at the first that needs a regular handler.
 
         Return the number of frames and the number of bytes consumed. The responses are sent after
         this call returns.
@@ -273,7 +275,7 @@ class BulkHandler(Protocol):
 
 
 def fast_path(code: RequestCode) -> Callable[[TryHandleT], TryHandleT]:
-    """Mark a method as the fast path for *code*. It returns True if it handles a request."""
+    """Mark a method as the fast path for *code*. It must return whether it handled the frame."""
 
     def mark(method: TryHandleT) -> TryHandleT:
         setattr(method, _FAST_PATH, code)

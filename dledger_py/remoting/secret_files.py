@@ -42,8 +42,8 @@ def read_secret_file(path: Path) -> str:
 def _check_mode(path: Path, status: os.stat_result) -> None:
     """Reject a file that other users can access.
 
-    A file that root owns may be group-readable, because Kubernetes and systemd provide secrets that
-    way.
+    A file owned by root may be group-readable, because Kubernetes and systemd mount secrets with
+    those permissions.
     """
     mode = stat.S_IMODE(status.st_mode)
     if os.name == "posix" and mode & (0o037 if status.st_uid == 0 else 0o077):

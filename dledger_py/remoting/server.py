@@ -1,8 +1,8 @@
 """The remoting server, in which one task serves all sockets.
 
 In each iteration, the task polls a private epoll set and reads each ready socket once into a shared
-buffer. It dispatches every complete frame synchronously and then reports the end of the iteration,
-at which point the broker proposes everything it has collected as one batch. Finally, it writes each
+buffer. It dispatches every complete frame synchronously. It then signals the end of the iteration,
+and the broker proposes everything it has collected as one batch. Finally, the task writes each
 connection's responses with a single send call. No message needs a task switch, and batches grow
 naturally as the sockets get busier.
 
@@ -18,9 +18,10 @@ Invariants:
   affected.
 - Synchronous handlers run inside the iteration and must not block. Each call of an `async` handler
   runs in a separate task.
-- Other tasks get to run after at most ITERATIONS_MAX iterations or ITERATION_NS.
-- `flush` sends the responses that a timer or another task completes between iterations. A handler
-  may call it directly. Otherwise, a background task calls it shortly afterwards.
+- The task yields to other tasks after ITERATIONS_MAX iterations or ITERATION_NS, whichever comes
+  first.
+- Responses that a timer or another task completes between iterations are sent by `flush`. Unless a
+  handler calls `flush` directly, a background task calls it shortly afterwards.
 
 See also: `connections` accepts and closes connections, `inbound` keeps the state of each
 connection, and `handshakes` handles the PROXY protocol and TLS.
@@ -91,7 +92,7 @@ class Server(ConnectionTable):
         """Create a server. All servers in a process should share one `budget`.
 
         If `authenticates` is true, each connection is subject to the limits on unauthenticated
-        connections until a handler calls its `mark_authenticated` method.
+        connections until a handler calls `mark_authenticated` on it.
         """
         super().__init__(
             listen,
@@ -150,7 +151,7 @@ class Server(ConnectionTable):
     def flush(self) -> None:
         """Send the queued responses without blocking.
 
-        Large responses that do not fit in this flush are completed shortly afterwards.
+        If time runs out, the remaining large responses are sent shortly afterwards.
         """
         if self._flushing or not (self._dirty or self._large_senders or self._queue.waiting):
             return
@@ -187,7 +188,7 @@ class Server(ConnectionTable):
             self._close_if_idle(connection)
 
     def mark_dirty(self, connection: InboundConnection, *, wake: bool = True) -> None:
-        """Schedule a connection that has data to send, or can be resumed, for the next flush.
+        """Schedule a connection for the next flush, which sends its data or resumes reading.
 
         If `wake` is true, a background task flushes shortly afterwards.
         """
@@ -197,7 +198,7 @@ class Server(ConnectionTable):
             self._wakeups.unpark()
 
     def establish(self, connection: InboundConnection) -> None:
-        """Start serving a connection once `Handshakes` has finished with it."""
+        """Start serving a connection that has completed its handshakes."""
         self._established[connection.socket.fileno()] = connection
         if connection.tls is not None and connection.tls.has_unread:  # Epoll cannot detect this.
             self._pause(connection, queued=True)
@@ -390,7 +391,7 @@ class Server(ConnectionTable):
     def _serve_in_parts(
         self, connection: InboundConnection, received: memoryview, is_over: Callable[[], bool]
     ) -> None:
-        """Pass frames to the bulk handler, and dispatch the frames that it declines one at a time.
+        """Pass frames to the bulk handler, and individually dispatch any that it declines.
 
         If a call to the bulk handler consumes no frames, dispatch all the remaining frames
         normally.
@@ -549,7 +550,7 @@ class Server(ConnectionTable):
     # --- sending -------------------------------------------------------------------------------
 
     def _send(self, connection: InboundConnection) -> None:
-        """Write queued data to the socket, leaving the remainder until the socket is writable."""
+        """Write as much queued data as the socket accepts. The rest waits until it is writable."""
         out = connection.out
         sends = 0
         while out and not connection.blocked:

@@ -40,7 +40,7 @@ class AssignmentQuery:
 class Assignment:
     """An assigned queue and its consumption mode, which is `PULL` or `POP`.
 
-    In pop mode, queue id -1 means all of the topic's queues on that broker.
+    In pop mode, queue id -1 means all of the topic's queues on the named broker.
     """
 
     message_queue: MessageQueue

@@ -44,8 +44,8 @@ class CheckClientConfig(Request[None]):
     """Check that the broker can serve a subscription. The request body is a
     `CheckClientRequestBody`. Code 46.
 
-    The Java client sends this request before it consumes with any filter other than tags, and does
-    not start if the check fails.
+    A Java consumer that uses a filter other than tags sends this request at startup. If the check
+    fails, the consumer does not start.
     """
 
     code = RequestCode.CHECK_CLIENT_CONFIG

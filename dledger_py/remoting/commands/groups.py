@@ -69,7 +69,7 @@ class GroupConfigs:
     uses a separate key so that RocketMQ's brokers ignore these groups instead of creating them.
     """
     created_before: Int32 | None = None
-    """For a dry run, the number of new groups that would be created ahead of those in `check_only`.
+    """For a dry run, the number of new groups in the earlier batches of the same import.
     """
 
 

@@ -10,18 +10,20 @@
 The output is compact. It has no whitespace, because the Go client extracts broker addresses from
 the raw text. Members are in alphabetical order as in Java, None values are omitted, and map keys
 are quoted. The output is strict JSON, except for maps that are keyed by message queue. Their keys
-are unquoted objects, as in fastjson, because the Go client and Java clients from 5.5.0 on do not
+are unquoted objects, as in fastjson, because the Go client and Java clients 5.5.0 and later do not
 accept quoted objects.
 
 The decoder accepts the dialects of all clients:
 - Unknown members are ignored.
-- A null or missing member gets its default. If it has none, `MalformedBody` is raised.
+- A null or missing member gets its default value. If there is no default, `MalformedBody` is
+  raised.
 - Numbers may be encoded as strings, and strings as numbers.
-- Enum members may be names or ordinals. A member from a newer release gets the default.
+- Enum members may be names or ordinals. An unknown value from a newer release is replaced with the
+  default.
 - Map keys may be unquoted numbers or objects, as in fastjson.
 
-A body that is not strict JSON is rewritten token by token. For request bodies, this is done only up
-to `DIALECT_BYTES_MAX`.
+A body that is not strict JSON is rewritten token by token. Request bodies larger than
+`DIALECT_BYTES_MAX` are not rewritten.
 """
 
 import math

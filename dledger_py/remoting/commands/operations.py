@@ -158,8 +158,8 @@ class GetFeatureLevel(Request[FeatureLevelReply]):
     """Get the current feature level and the highest level that the receiving member supports. Code
     59002.
 
-    This is an extension to RocketMQ's protocol. The leader queries the other members before it
-    raises the feature level of the broker group.
+    This is an extension to RocketMQ's protocol. The leader queries the other members before raising
+    the broker group's feature level.
     """
 
     code = RequestCode.GET_FEATURE_LEVEL

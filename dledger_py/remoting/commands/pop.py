@@ -4,8 +4,8 @@ In pop mode, a consumer requests messages from a broker without owning a queue. 
 invisible to the other consumers in its group for the requested time. The consumer acknowledges each
 message with the message's *handle*, a string that encodes the location of the message and the time
 of the pop. Clients store the handle in the `POP_CK` property and treat it as opaque, with one
-exception. If the handle shows that the message is a retry, the client must name the consumer
-group's retry topic in its requests about that message.
+exception. If the handle marks the message as a retry, requests for that message must specify the
+consumer group's retry topic.
 
 Source: docs/development/protocol/transactions-delays-pop.md; ExtraInfoUtil.java,
 MQClientAPIImpl.java (processPopResponse).
@@ -29,8 +29,8 @@ IN_ORDER: Final = 999
 """The `revive_qid` of an ordered pop. Any other value means that the pop is unordered."""
 
 RENEWABLE: Final = 998
-"""The `revive_qid` of a handle that stays valid when the invisible time of its message changes. The
-proxy sets it, because clients keep the original handle while the proxy renews a message.
+"""The `revive_qid` of a handle that stays valid when the message's invisible time changes. The
+proxy uses this value, because clients keep the original handle while the proxy renews a message.
 """
 
 RETRY_V2_QID: Final = 997
@@ -45,8 +45,8 @@ for the first time.
 """
 
 NUMBER_MAX: Final = 2**63 - 1
-"""The largest Java long. The numbers in handles and acknowledgements are written to the log, which
-cannot store larger values.
+"""The largest Java long. Numbers in handles and acknowledgements must not exceed it, because the
+log cannot store larger values.
 """
 
 BATCH_BYTES_MAX: Final = 1024
@@ -93,7 +93,7 @@ class Handle:
         )
 
     def real_topic(self, group: str, topic: str) -> str:
-        """Return the topic that stores the message, given that *group* popped it from *topic*.
+        """Return the topic that actually stores a message that *group* popped from *topic*.
 
         Requests that acknowledge the message or change its invisible time must name the returned
         topic.
@@ -127,7 +127,7 @@ def decode_handle(text: str) -> Handle:
 
 
 def real_topic(group: str, topic: str, origin: Origin) -> str:
-    """Return the name of the topic that `origin` refers to when `group` pops `topic`."""
+    """Resolve `origin` to a topic name for a message that `group` popped from `topic`."""
     match origin:
         case Origin.TOPIC:
             return topic
@@ -139,7 +139,7 @@ def real_topic(group: str, topic: str, origin: Origin) -> str:
 
 @frozen(kw_only=True)
 class PoppedQueue:
-    """The messages that a pop returns from one queue, in their order in the response body."""
+    """The messages popped from one queue, in the same order as in the response body."""
 
     origin: Origin
     queue_id: int
@@ -346,7 +346,9 @@ class AckMessages(Request[None]):
 
 @frozen(kw_only=True)
 class InvisibleTimeReply(Reply):
-    """The fields of the message's new handle. Its `first_offset` is the message's own offset."""
+    """The fields of the message's new handle. In that handle, `first_offset` is the message's
+    offset.
+    """
 
     pop_time: int
     invisible_time: int

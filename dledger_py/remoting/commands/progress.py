@@ -40,7 +40,9 @@ class GetDelayOffsets(Request[None]):
 
 @frozen(kw_only=True)
 class DelayOffsets:
-    """The next offset to deliver for each delay level that has been used. Levels start at 1."""
+    """The next offset to deliver, keyed by delay level. Unused levels are omitted. Levels start at
+    1.
+    """
 
     data_version: DataVersion = DataVersion()
     offset_table: Mapping[int, int] = Factory(dict)
@@ -147,8 +149,8 @@ class GetAllConsumeStats(Request[None]):
 class AllConsumeStats:
     """The progress of all consumer groups.
 
-    Each item in the list maps the name of one consumer group to its statistics, with one
-    `ConsumeStats` per topic.
+    Each list item maps a consumer group's name to its statistics, with one `ConsumeStats` per
+    topic.
     """
 
     broker_addr: str

@@ -61,7 +61,7 @@ def decode_registration(body: bytes) -> RegisterBody:
 
 
 def registration_crc(body: bytes) -> int:
-    """Return the value of the bodyCrc32 header field for a body as it is sent."""
+    """Compute the bodyCrc32 header field from an encoded body."""
     return zlib.crc32(body) & 0x7FFFFFFF
 
 
@@ -71,7 +71,8 @@ def _decode_compressed(body: bytes) -> RegisterBody:
     topics = [_topic(reader.section()) for _ in range(reader.length())]
     raw_filters = parse(reader.section())
     filters = decode_parsed(tuple[str, ...], raw_filters if isinstance(raw_filters, list) else [])
-    # A section about static topics may follow. It is ignored, because they are not supported.
+    # A section about static topics may follow. It is ignored, because static topics are not
+    # supported.
     return RegisterBody(
         topic_config_serialize_wrapper=TopicTable(
             data_version=version,

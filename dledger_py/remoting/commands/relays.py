@@ -118,7 +118,8 @@ class GetConsumerStatus(Request[None]):
     """Get the offsets that a group's consumers have reached in a topic. The response body is a
     `ConsumerStatus`. Code 223.
 
-    Despite its name, `client_addr` is a client id. If it is omitted, all consumers are queried.
+    Despite its name, `client_addr` is a client id. If the field is omitted, all consumers are
+    queried.
     """
 
     code = RequestCode.INVOKE_BROKER_TO_GET_CONSUMER_STATUS

@@ -20,8 +20,8 @@ class ResetOffsets(Request[None]):
     an `OffsetsByQueue`. Code 222.
 
     A negative `timestamp` means the end of the queue. If `queue_id` is omitted or -1, every queue
-    is reset and `offset` is ignored. `is_force` affects only client-side resets, which never move
-    an offset forward unless it is set.
+    is reset and `offset` is ignored. A client-side reset moves an offset forward only if `is_force`
+    is set. Other resets ignore `is_force`.
     """
 
     code = RequestCode.INVOKE_BROKER_TO_RESET_OFFSET
@@ -91,8 +91,8 @@ class CloneOffsets(Request[None]):
     """Copy the offsets of one consumer group to another, either for one topic or for all topics
     that the source group has consumed. Code 314.
 
-    Unless `offline` is set, the broker skips topics that the source group's connected consumers do
-    not subscribe to.
+    Unless `offline` is set, the broker copies offsets only for topics that the source group's
+    connected consumers subscribe to.
     """
 
     code = RequestCode.CLONE_GROUP_OFFSET

@@ -1,8 +1,8 @@
 """The bodies of name server responses: routes, cluster information and topic lists.
 
-They are written in the strict, compact format of `json_bodies`, which every client can read, so
-Java's older unquoted keys are never needed. The Go client extracts `brokerAddrs` from the raw text,
-so that field must not contain whitespace.
+They use the strict, compact format of `json_bodies`. Every client can read this format, so the
+unquoted keys of older Java releases are never needed. The Go client extracts `brokerAddrs` from the
+raw text, so that field must not contain whitespace.
 """
 
 from collections.abc import Mapping
@@ -61,9 +61,9 @@ class ClusterInfo:
     broker_addr_table: Mapping[str, BrokerData] = Factory(dict)
     cluster_addr_table: Mapping[str, tuple[str, ...]] = Factory(dict)
     lost_groups: Mapping[str, BrokerData] | None = None
-    """The broker groups whose last member disappeared without unregistering, with the addresses of
-    their members. The members are numbered sequentially instead of by broker id. This is an
-    extension to RocketMQ's protocol, and is omitted if there are no such groups.
+    """The broker groups whose last member disappeared without unregistering. Each entry lists the
+    members' addresses. The members are numbered sequentially instead of by broker id. This field is
+    an extension to RocketMQ's protocol, and is omitted if there are no such groups.
     """
 
 
@@ -71,8 +71,8 @@ class ClusterInfo:
 class TopicList:
     """A list of topic names.
 
-    In a list of system topics, `broker_addr` is a broker from which the caller can get further
-    system topics.
+    In a list of system topics, `broker_addr` is the address of a broker that the caller can query
+    for more system topics.
     """
 
     topic_list: tuple[str, ...] = ()

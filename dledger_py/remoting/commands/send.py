@@ -38,8 +38,8 @@ class SendMessage(Request[SendReply]):
     """Store a message or a batch of messages. The request body is the message body or the encoded
     batch. Code 10.
 
-    This class is not frozen, because an instance is created for every message and freezing costs
-    0.8 µs.
+    This class is not frozen, because an instance is created for every message and a frozen class
+    takes 0.8 µs longer to instantiate.
     """
 
     code = RequestCode.SEND_MESSAGE

@@ -1,8 +1,8 @@
 """The text format of the requests that read and change settings: one `key=value` pair per line.
 
 This is a small subset of Java's properties syntax. It supports comments, spaces around the key, and
-`=` or `:` as the separator. Line continuations and Unicode escapes are not supported, and
-RocketMQ's servers do not use them.
+`=` or `:` as the separator. It does not support line continuations or Unicode escapes, which
+RocketMQ's servers never use.
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Requests that the members of a broker group use to exchange information about their clients.
+"""Requests that share client information between the members of a broker group.
 
 These requests are extensions to RocketMQ's protocol.
 """
@@ -30,8 +30,8 @@ class SharedClient:
     is_consumer: bool
     producer_user: str = ""
     """The user that registered this producer, if access control is enabled. Producers of different
-    users are tracked separately. If two users register the same client id, every member can
-    therefore detect the conflict and reject reply messages for that id.
+    users are tracked separately. This lets every member detect when two users register the same
+    client id, and reject reply messages for that id.
     """
     presence: Presence
     connection: str

@@ -16,8 +16,8 @@ PERM_READ = 4
 class DataVersion:
     """The version of a table. Two versions are equal only if all three fields match.
 
-    `state_version` is the term of the leader that wrote the table, so a registration from a deposed
-    leader does not replace the registration from its successor.
+    `state_version` is the term of the leader that wrote the table. It prevents a deposed leader
+    from overwriting its successor's registration.
     """
 
     state_version: int = 0
@@ -93,7 +93,7 @@ class TopicConfigs:
     separate key so that RocketMQ's brokers ignore these topics instead of creating them.
     """
     created_before: Int32 | None = None
-    """For a dry run, the number of new topics that would be created ahead of those in `check_only`.
+    """For a dry run, the number of new topics in the earlier batches of the same import.
     """
 
 

@@ -12,8 +12,8 @@ COMMIT: Final = 8
 ROLLBACK: Final = 12
 
 NOT_PENDING: Final = "find prepared transaction message failed: none is pending at log position"
-"""The start of the remark for a transaction that is not pending. It is followed by the log position
-and, if the broker knows it, the outcome of the transaction. The proxy matches this text.
+"""The prefix of the error remark for a transaction that is not pending. The rest of the remark
+gives the log position and the transaction's outcome, if known. The proxy matches this text.
 """
 
 

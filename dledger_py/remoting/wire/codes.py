@@ -138,8 +138,7 @@ class RequestCode(IntEnum):
 class ResponseCode(IntEnum):
     """The outcome of a request.
 
-    The comments describe how clients react to a code, where that affects which code a server
-    chooses.
+    The comments describe client behaviour that matters when a server chooses a code.
     """
 
     SUCCESS = 0
@@ -224,8 +223,9 @@ class LanguageCode(IntEnum):
     NODE_JS = 13
 
 
-# The version that this project reports, which is the ordinal of 5.3.3. Clients read it from the
-# heartbeat response to decide which features to enable. It must fit in the Go client's int16.
+# The version that this project reports: the MQVersion ordinal of RocketMQ 5.3.3. Clients read it
+# from the heartbeat response to decide which features to enable. It must fit in the Go client's
+# int16.
 OUR_VERSION = 479
 
 # The peer versions (MQVersion ordinals) at which the server's behaviour changes.
@@ -233,8 +233,8 @@ VERSION_3_0_7 = 28  # Older clients are not notified of offset resets.
 VERSION_MAX_RECONSUME_TIMES = 121  # For older clients, maxReconsumeTimes is ignored.
 
 # Binary headers store the code in 16 bits, so the pop-related codes arrive truncated. This table
-# restores them. RocketMQ's brokers do not restore them, and so cannot serve pops with binary
-# headers.
+# restores them. RocketMQ's brokers have no such table, so they cannot serve pop requests that use
+# binary headers.
 TRUNCATED_CODES = {
     code - 65536 * 3: code for code in (200050, 200051, 200052, 200053, 200054, 200055, 200151)
 }

@@ -2,8 +2,8 @@
 
 `Frame` is a msgspec Struct rather than an attrs class so that the JSON decoder can fill it
 directly. This was the fastest option measured: a separate envelope costs another 0.35 µs per
-message. `Frame` is mutable for the same reason, but it is never modified after the framer has
-returned it.
+message. `Frame` is also mutable for speed, but it is never modified after the framer has returned
+it.
 """
 
 from typing import Annotated, Final

@@ -1,7 +1,7 @@
 """The JSON header, with a strict fast decoder and a tolerant fallback.
 
-The fast decoder decodes directly into `Frame`, and fails on any non-standard dialect. The fallback
-then decodes the same bytes without a schema. It accepts unquoted numbers and booleans in extFields
+The fast decoder builds a `Frame` directly, and fails on any non-standard dialect. The fallback then
+decodes the same bytes without a schema. It accepts unquoted numbers and booleans in extFields
 (ali-ons and some C++ clients), null members (the Go client's empty header), a numeric language, and
 numbers encoded as strings.
 

@@ -2,7 +2,7 @@
 
 Invariants:
 - A record is encoded once. Afterwards only its two offsets change: `patch_offsets` writes them at
-  fixed positions that the body's CRC does not cover.
+  fixed positions, which are not covered by the body's CRC.
 - The IPv6 bits of sysFlag reflect the actual host addresses, regardless of what the client sent.
 - A topic name longer than 127 bytes requires a V2 record, which the Go, ali-ons and C++ clients
   cannot read. Some topics are named after consumer groups, so the broker limits the length of group
@@ -304,7 +304,7 @@ class Record:
     """A decoded stored message.
 
     Treat instances as immutable. The class is not frozen, because consumers create an instance for
-    every message and freezing costs 1 µs.
+    every message and a frozen class takes 1 µs longer to instantiate.
     """
 
     size: int
@@ -491,7 +491,7 @@ def encode_batch_body(items: Iterable[BatchItem]) -> bytes:
 
 
 def offset_message_id(host: bytes, position: int) -> str:
-    """Return the id that a client can use to look up a message by store host and log position.
+    """Return a message's offset message id, which encodes its store host and log position.
 
     Every send response includes this id, because the Go transaction producer panics if it is
     malformed.
@@ -532,7 +532,7 @@ def unique_key(host: bytes, process_id: int, salt: int, since_month_ms: int, cou
 
 
 def tags_code(tag: str) -> int:
-    """Return the hash that subscriptions match on: Java's String.hashCode, or 0 for no tag."""
+    """Return the tag hash used for filtering: Java's String.hashCode, or 0 if there is no tag."""
     return _cached_java_hash(tag) if len(tag) <= _CACHED_TAG_CHARS_MAX else _java_hash(tag)
 
 

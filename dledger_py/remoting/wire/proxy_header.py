@@ -1,8 +1,9 @@
 """Parses the PROXY protocol header, in which a load balancer reports a client's address.
 
-Version 1 is a line of text. Version 2 is binary, and consists of a 12-byte signature, a u8 version
-and command, a u8 address family and transport, a u16 length of the remainder, the addresses, the
-ports and extensions (TLVs). The extensions are skipped, including the optional checksum.
+Version 1 is a line of text. Version 2 is binary. It starts with a 12-byte signature, one byte for
+the version and command, one byte for the address family and transport, and the remaining length as
+a u16. The addresses, ports and extensions (TLVs) follow. The extensions are skipped, including the
+optional checksum.
 
 Source: "The PROXY protocol, versions 1 & 2" (HAProxy's doc/proxy-protocol.txt), section 2.
 
@@ -62,7 +63,7 @@ NO_HEADER: Final = ProxyHeader(0, None)
 
 
 def starts_header(data: bytes) -> bool:
-    """Check whether the data starts like a header and is long enough to be certain."""
+    """Check whether the data definitely starts with a header. Return False if it is too short."""
     return data[:DETECTION_BYTES] in (
         V1_SIGNATURE[:DETECTION_BYTES],
         V2_SIGNATURE[:DETECTION_BYTES],

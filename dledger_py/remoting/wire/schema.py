@@ -12,7 +12,7 @@ Invariants:
   its wire name, as in `wire("clientID")`.
 - A field without a default is required. A missing or invalid field raises `MalformedHeader`, which
   names the class and the field. All values are strings on the wire, regardless of their type here.
-- Each code belongs to one class, and declaring a second class for it fails at import.
+- Each code belongs to one class, and declaring a second class for it fails at import time.
   `add_variant` registers another code for a class, optionally with different wire names. For
   example, SEND_MESSAGE_V2 is a *variant* of `SendMessage` rather than a separate command.
 - A decoder and an encoder are generated for each class and variant, much as attrs generates
@@ -99,7 +99,7 @@ class Reply(Header):
 
 @frozen
 class RequestVariant:
-    """One code of a request class, with the wire name that each attribute has under that code."""
+    """One of a request class's codes, with the wire names that apply to that code."""
 
     code: int
     request: type[Request[Any]]
@@ -240,7 +240,7 @@ _BITS: Final[dict[Any, int]] = {int: 64, Int32: 32, Int64: 64}
 
 
 def value_type(hint: Any) -> tuple[Any, bool]:
-    """Return the type without `| None`, and whether it was optional."""
+    """Strip `| None` from a type, and return the result and whether the type was optional."""
     if get_origin(hint) in (Union, UnionType):
         members = [member for member in get_args(hint) if member is not type(None)]
         assert len(members) == 1, hint
@@ -261,8 +261,9 @@ def _generate_at_first_call(
 ) -> tuple[Decode, Encode]:
     """Return a decoder and an encoder that generate their code on the first call.
 
-    A process uses only a few of the requests that it imports. Routes keep references to these two
-    functions, so the generated code replaces their `__code__`, and later calls need no wrapper.
+    Generation is lazy because a process uses only a few of the request classes that it imports.
+    Routes keep references to the two functions, so their `__code__` is replaced in place. Later
+    calls therefore need no wrapper.
     """
 
     def generate() -> tuple[Decode, Encode]:
