@@ -57,7 +57,7 @@ async def serve_in_broker(config: ProxyConfig, listener: socket.socket) -> None:
     with listener:
         while True:
             try:
-                # Load the certificates now instead of at the first connection, when a certificate
+                # Load the certificates now. By the time of the first connection, a certificate
                 # renewal may have left the files unusable.
                 if tls is None:
                     tls = await trio.to_thread.run_sync(ClientTls.of, config.tls)
@@ -74,7 +74,7 @@ def open_port(config: ProxyConfig, setting: str) -> socket.socket:
     """Open the proxy's listening socket. This function blocks on DNS and on the disk.
 
     **Raises** CannotListen if the address is unavailable, and SettingsError if the access settings
-    do not allow it.
+    do not allow listening on that address.
     """
     host, port = config.listen_address
     config.access.check_start(host, port)

@@ -1,8 +1,8 @@
 """Authenticates a call from its `authorization` header.
 
-Clients sign only a timestamp, so an eavesdropper can reuse the header for any call until it
-expires. The timestamp must be close to either this machine's time or the brokers' time, so a single
-wrong clock does not cause clients to be rejected.
+Clients sign only a timestamp, so an eavesdropper can reuse the header for any call until the
+timestamp expires. The timestamp must be close to either this machine's time or the brokers' time,
+so a single wrong clock does not cause clients to be rejected.
 
 Source: RocketMQ's DefaultAuthenticationContextBuilder.java, which accepts any timestamp.
 """
@@ -60,7 +60,7 @@ class Authenticator:
         if not client_id.strip():
             raise ProxyError(pb.CLIENT_ID_REQUIRED, "client id cannot be empty")
         if len(client_id) > CLIENT_ID_CHARS_MAX:
-            raise ProxyError(pb.BAD_REQUEST, f"client id is too long, max is {CLIENT_ID_CHARS_MAX}")
+            raise ProxyError(pb.BAD_REQUEST, f"client id exceeds {CLIENT_ID_CHARS_MAX} characters")
         return Caller(client_id, metadata, call.remote, call.deadline, users, credentials)
 
     async def _verify(self, users: UserTables, name: str, call: GrpcCall) -> Credentials:
@@ -102,7 +102,7 @@ class Authenticator:
     async def _confirm_time(self, signed_ms: int) -> None:
         """Read the brokers' clocks again, in case they have changed, and recheck the timestamp.
 
-        **Raises** AccessDenied if the timestamp is still too far from their time.
+        **Raises** AccessDenied if the timestamp is still too far from the brokers' time.
         """
         await self._brokers.read_clocks()
         if not self._is_recent(signed_ms):
@@ -122,7 +122,7 @@ def _parse_time_ms(text: str) -> int:
     try:
         return int(datetime.fromisoformat(text).replace(tzinfo=UTC).timestamp() * 1000)
     except ValueError:
-        raise AccessDenied("x-mq-date-time is missing or is not a time") from None
+        raise AccessDenied("x-mq-date-time is missing or is not a valid time") from None
 
 
 def _is_near(signed_ms: int, now_ms: int) -> bool:

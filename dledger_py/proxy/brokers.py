@@ -49,7 +49,7 @@ _BACK_OFF: Final = BackOff(first_s=0.005, longest_s=0.1)
 
 
 class RequestSender(Protocol):
-    """The identity that a request is sent under, and its deadline."""
+    """Provides the credentials and the deadline for a request."""
 
     @property
     def deadline(self) -> float: ...
@@ -76,7 +76,7 @@ class Brokers:
         long_polls: Connections,
         pops: Connections,
     ) -> None:
-        """Long polls and pops use separate connection pools, so they have separate quotas."""
+        """Create the sender. Long polls and pops have separate connection pools and quotas."""
         self._name_servers = name_servers
         self._short_requests = short_requests
         self._long_polls = long_polls
@@ -87,7 +87,7 @@ class Brokers:
         self._clock_requested_at: dict[str, float] = {}
 
     async def run(self) -> None:
-        """Keep refreshing the broker groups, and disconnect from unresponsive former leaders."""
+        """Refresh the list of broker groups periodically, and drop unresponsive former leaders."""
         leaders: set[str] = set()
         async with trio.open_nursery() as nursery:
             while True:
@@ -135,7 +135,7 @@ class Brokers:
         return False
 
     def as_server(self) -> RequestSender:
-        """Return a sender with the server's credentials and enough time to try a second member."""
+        """Return a sender with the server's credentials, whose deadline allows for one retry."""
         return _ServerSender(
             self._short_requests.credentials, trio.current_time() + ATTEMPT_TIMEOUT_S + 0.5
         )

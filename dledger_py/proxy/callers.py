@@ -1,8 +1,8 @@
-"""The client that makes a call, and its permissions.
+"""Identifies the client behind a call, and checks its permissions.
 
-Invariant: permissions are always checked against the current accounts that match the caller's
-secret. An open stream therefore loses its permissions when the user is disabled or the secret
-changes.
+Invariant: every permission check uses the latest accounts, and considers only those that match the
+caller's secret. An open stream therefore loses its permissions when the user is disabled or the
+secret changes.
 """
 
 from collections.abc import Mapping
@@ -38,7 +38,7 @@ class Caller:
 
     @property
     def key(self) -> tuple[str, str]:
-        """The client's user and client id. The id alone is not enough, as any user can send it."""
+        """The client's user and client id. The id alone is not unique across users."""
         return self.user, self.client_id
 
     @property
@@ -46,7 +46,7 @@ class Caller:
         return f"{self.remote[0]}:{self.remote[1]}"
 
     def detached(self) -> "Caller":
-        """Return this caller without a deadline, for requests that outlive the call."""
+        """Return a copy without a deadline, for requests that outlive the call."""
         return evolve(self, deadline=inf)
 
     def topic(self, resource: pb.Resource, actions: Actions) -> str:
@@ -64,7 +64,7 @@ class Caller:
     def group(self, resource: pb.Resource) -> str:
         """Validate a consumer group and return its name.
 
-        **Raises** ProxyError if the name is invalid or the caller may not consume in the group.
+        **Raises** ProxyError if the name is invalid or the caller is not allowed to use the group.
         """
         name = resource.name
         check_group(name)

@@ -21,7 +21,7 @@ EXPRESSION_CHARS_MAX: Final = 32_767  # the brokers' limit
 
 
 def complete_for_producer(settings: pb.Settings, body_bytes_max: int) -> None:
-    """Overwrite a producer's settings with the values that the server determines."""
+    """Fill in the producer settings that the server controls."""
     settings.backoff_policy.max_attempts = SEND_ATTEMPTS
     settings.backoff_policy.exponential_backoff.CopyFrom(
         pb.ExponentialBackoff(initial=_duration(10), max=_duration(1000), multiplier=2)
@@ -32,7 +32,7 @@ def complete_for_producer(settings: pb.Settings, body_bytes_max: int) -> None:
 
 
 def complete_for_consumer(settings: pb.Settings, group: GroupConfig) -> None:
-    """Overwrite a consumer's settings with the values that the server determines."""
+    """Fill in the consumer settings that the server controls."""
     policy = retry_policy(group)
     settings.backoff_policy.CopyFrom(policy)
     if settings.user_agent.language == pb.NODE_JS and (delays := policy.customized_backoff.next):

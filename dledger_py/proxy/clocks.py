@@ -1,8 +1,8 @@
 """Tracks the brokers' clocks in the proxy.
 
 Receipt handles and delivery times refer to a broker group's clock. The proxy stores the offset
-between that clock and the local monotonic clock, so the proxy's wall clock may be wrong or jump
-without causing errors.
+between that clock and the local monotonic clock, so it is unaffected if its own wall clock is wrong
+or jumps.
 
 See also: docs/decisions/proxy-clock.md.
 """
@@ -29,7 +29,7 @@ class BrokerClocks:
     _skewed: set[str] = field(factory=set, init=False)
 
     def now_ms(self, broker: str | None = None) -> int:
-        """Return the time of the given broker group, or else the median over all groups.
+        """Return the given broker group's time, or the median across all groups by default.
 
         Until a broker has reported its time, return this machine's time.
         """

@@ -113,11 +113,12 @@ class Metadata:
         return await self._groups.current((name, broker))
 
     async def ensure_consumer_group(self, name: str, topics: Collection[str]) -> GroupConfig:
-        """Return the group settings for a consumer that is starting.
+        """Return the consumer group's settings when a consumer starts.
 
-        If the consumer group does not exist and all the topics are FIFO topics, create it as an
-        ordered group. This must happen before the consumer receives its settings, because a push
-        consumer decides only once whether to process messages sequentially.
+        If the consumer group does not exist and all the topics are FIFO topics, create the group
+        with ordered consumption enabled. This must happen before the consumer receives its
+        settings, because a push consumer decides only once whether to process messages
+        sequentially.
         """
         config = await self.current_group(name)
         if config != GroupConfig(group_name=name) or await self._find_group(name, None) is not None:
@@ -130,7 +131,7 @@ class Metadata:
         return await self.current_group(name)
 
     async def _brokers_of_fifo_topics(self, names: Collection[str]) -> list[str]:
-        """Return the broker groups of the topics if all are FIFO topics, or else an empty list."""
+        """Return the broker groups that host the topics, or [] unless all are FIFO topics."""
         brokers: set[str] = set()
         for name in names:
             try:
@@ -150,7 +151,7 @@ class Metadata:
         return max([(await self._settings.get(name)).body_bytes_max for name in names])
 
     def _prefer_groups_with_leader(self, brokers: list[str]) -> list[str]:
-        """Return the broker groups that have a leader, or all of them if none has.
+        """Return the broker groups that have a leader. If there are none, return all groups.
 
         This keeps an unavailable group from delaying the others.
         """

@@ -55,7 +55,7 @@ class NameServers:
     async def group_names(self) -> list[str]:
         """Return the sorted names of all broker groups.
 
-        **Raises** Transient if there are none, or no name server responds.
+        **Raises** Transient if there are no broker groups or if no name server responds.
         """
         if not self.groups:
             await self.refresh()

@@ -22,7 +22,7 @@ from dledger_py.remoting.commands.routes import QueueData
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 
 REPEATED_FIELDS_BYTES_MAX: Final = 4096
-"""The response repeats the topic and endpoints for each queue."""
+"""The size limit for the topic and endpoints, which the response repeats for each queue."""
 
 
 _ACCEPTED_TYPES: Final = {

@@ -22,7 +22,7 @@ SESSIONS_BYTES_MAX: Final = 256 << 20  # for all sessions, enough for about 40,0
 REJECTED_CLIENTS_MAX: Final = 10_000  # the maximum number of unsupported clients to remember
 _SESSION_BYTES: Final = 2048
 _SETTINGS_MEMORY_FACTOR: Final = 30
-"""The bytes of memory used per byte of encoded settings, if the settings consist of short tags."""
+"""The ratio of memory use to encoded size, for settings that consist of short tags."""
 
 
 _SUPPORTED_CLIENT_TYPES: Final = frozenset(
@@ -67,7 +67,7 @@ class Session:
 
 @define(eq=False)
 class Sessions:
-    """Tracks each client's current session, which is the last of its streams to send settings."""
+    """Tracks each client's current session: the stream on which it most recently sent settings."""
 
     watchers: list[Watcher] = field(factory=list)
     changed: trio.Event = field(factory=trio.Event)
@@ -110,7 +110,7 @@ class Sessions:
     def check_supported(self, caller: Caller) -> None:
         """Check that `admit` has not rejected this client.
 
-        **Raises** ProxyError if it has.
+        **Raises** ProxyError if the client was rejected.
         """
         if caller.key in self._refused:
             raise _refusal(self._refused[caller.key])
@@ -122,7 +122,7 @@ class Sessions:
         """
         growth = _SESSION_BYTES + _SETTINGS_MEMORY_FACTOR * settings.ByteSize() - session.size_bytes
         if self._size_bytes + growth > SESSIONS_BYTES_MAX:
-            raise ProxyError(pb.TOO_MANY_REQUESTS, "this proxy has reached its limit of clients")
+            raise ProxyError(pb.TOO_MANY_REQUESTS, "this proxy has reached its client limit")
         self._size_bytes += growth
         session.size_bytes += growth
         session.settings = settings

@@ -1,9 +1,9 @@
 """Keeps a copy of the users and permissions of every broker group.
 
-Invariants: the proxy enforces access control if its own settings or any broker group require it. A
-proxy with the cluster key therefore cannot be used to bypass access control, even if it is
-configured with a more lenient mode. The proxy serves no calls until it knows whether to enforce
-access control.
+Invariants: the proxy enforces access control if its own settings or any broker group require it.
+Clients therefore cannot bypass access control through a proxy that has the cluster key, even if the
+proxy's own mode is more lenient. The proxy serves no calls until it knows whether to enforce access
+control.
 """
 
 import time
@@ -30,7 +30,7 @@ log = structlog.get_logger()
 
 REFRESH_INTERVAL_S: Final = 1.0
 LOAD_TIMEOUT_S: Final = 2.5
-"""How long a call waits for the initial load, within the clients' 3 s timeout."""
+"""How long a call waits for the initial load. This is below the clients' 3 s timeout."""
 
 
 @frozen
@@ -95,7 +95,8 @@ class UserTables:
     async def refresh(self) -> None:
         """Reload the users of all broker groups.
 
-        A group that does not respond keeps its cached users as long as the name server lists it.
+        If a group does not respond, its cached users are kept for as long as the name server lists
+        the group.
 
         **Raises** Transient if the broker groups cannot be listed.
         """

@@ -1,14 +1,14 @@
 """Registers the proxy's sessions with every broker, by sending heartbeats on behalf of the clients.
 
-This makes gRPC clients visible to operators, and lets brokers send requests for those clients to
-the proxy (see `relays`).
+This makes gRPC clients visible to operators, and lets brokers reach those clients through the proxy
+(see `relays`).
 
 Invariants:
 - The heartbeats are signed with the server's credentials, so the proxy must check permissions
   itself. A heartbeat lists only the producer and consumer groups that the client may use on that
   broker.
 - The connections that carry the heartbeats are never used for pops. Otherwise, a broker would
-  release all the popped messages when one consumer left.
+  release every consumer's popped messages as soon as one consumer left.
 """
 
 from contextlib import suppress

@@ -21,8 +21,8 @@ from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
 
 NODE_DELAY_S: Final = 0.1
-"""The delay before the first settings are sent to a Node.js client. That client never starts if its
-settings arrive before all of its routes.
+"""The delay before the first settings are sent to a Node.js client. That client hangs at startup if
+it receives the settings before it has received all its routes.
 """
 
 SETTINGS_BYTES_MAX: Final = 256 * 1024  # This fits `TOPICS_MAX` long topic names with filters.
@@ -43,7 +43,7 @@ class Telemetry:
     response = rpc.TelemetryCommand
 
     async def serve(self, caller: Caller, call: GrpcCall) -> None:
-        """Respond to the client's settings, and receive its responses to commands."""
+        """Answer the client's settings messages, and collect its replies to proxy commands."""
         session = Session(caller, call)
         try:
             while await self._handle_next(session):
@@ -105,7 +105,7 @@ class Telemetry:
         self.proxy.sessions.admit(caller, settings.client_type)
         is_first = not session.size_bytes
         if len(settings.publishing.topics) + len(settings.subscription.subscriptions) > TOPICS_MAX:
-            raise ProxyError(pb.BAD_REQUEST, f"too many topics, max is {TOPICS_MAX}")
+            raise ProxyError(pb.BAD_REQUEST, f"too many topics; the limit is {TOPICS_MAX}")
         if settings.HasField("publishing"):
             topics = {caller.topic(topic, PUB) for topic in settings.publishing.topics}
             client_settings.complete_for_producer(settings, await metadata.body_bytes_max())

@@ -97,7 +97,7 @@ class AckMessageHandler:
     async def _claim_receipt(
         self, caller: Caller, group: str, topic: str, text: str
     ) -> ReceiptHandle:
-        """Decode a receipt handle, and stop renewing its message."""
+        """Decode a receipt handle, and stop renewing the message's invisible time."""
         receipt = decode_receipt(text, group=group, topic=topic)
         broker = receipt.handle.broker_name
         if not await self.brokers.exists(broker):

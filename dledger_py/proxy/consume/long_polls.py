@@ -5,8 +5,9 @@ A *receive* is one ReceiveMessage call.
 Invariants:
 - The proxy waits for messages with notification requests, never with pops. A notification request
   does not pop messages, so cancelling the wait does not use up a delivery attempt.
-- Receives that wait for the same messages share one wait list. A wait list has at most one
-  outstanding notification request per broker group, however many receives join and leave it.
+- All receives that are waiting for the same messages share one wait list. A wait list has at most
+  one outstanding notification request per broker group, regardless of how many receives are on the
+  list.
 
 See also: docs/decisions/grpc-receive-notifications.md.
 """
@@ -61,7 +62,7 @@ class _WaitList:
     """The broker groups for which a `ReceivePolls._watch` task is running."""
 
     def next_for(self, broker: str) -> Receive | None:
-        """Return the first receive that can pop from this broker group now.
+        """Return the first receive that is ready to pop from this broker group.
 
         If there is no such receive, return the first receive that is still open.
         """
@@ -87,7 +88,7 @@ class ReceivePolls:
     async def take(self, poll: Poll) -> ReceivedBatch | None:
         """Return the first batch that any broker group provides, or None on timeout.
 
-        **Raises** ProxyError if the broker groups reject the receive or none of them responds.
+        **Raises** ProxyError if the broker groups reject the receive, or if none of them responds.
         """
         receive, scope = Receive(poll), trio.CancelScope()
         waits = self._waits.setdefault(poll.caller.key, set())
@@ -114,7 +115,7 @@ class ReceivePolls:
         """Do nothing, because waiting does not depend on the Telemetry stream."""
 
     def terminated(self, caller: Caller) -> None:
-        """Cancel the receives of a client that is shutting down and would discard the messages."""
+        """Cancel the receives of a terminating client, which would discard any messages."""
         for scope in self._waits.get(caller.key, ()):
             scope.cancel()
 

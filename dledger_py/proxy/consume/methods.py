@@ -17,7 +17,7 @@ from dledger_py.proxy.statuses import LiteUnsupported
 
 
 def consumer_methods(proxy: ProxyContext) -> dict[str, Method]:
-    """Return the consumer methods by name, and start the task that renews messages."""
+    """Return the consumer methods by name, and start the task that renews leases on messages."""
     renewals = Renewals(proxy)
     polls = ReceivePolls(proxy, PopSender(proxy, renewals))
     proxy.sessions.watchers += [renewals, polls]

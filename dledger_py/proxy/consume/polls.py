@@ -34,7 +34,8 @@ class Poll:
     topic_exists: bool
     subscription: SubscriptionData
     brokers: Collection[str]
-    """The broker groups that may serve the receive, according to the route when it started."""
+    """The broker groups that may serve the receive, taken from the route at the start of the call.
+    """
     is_assigned: bool
     """Whether the receive comes from a push consumer and is limited to one broker group."""
     queue_id: int
@@ -48,11 +49,11 @@ class Poll:
     until: float
 
     def queue_for(self, config: GroupConfig) -> int:
-        """Return the queue id to pop, given the consumer group's settings in a broker group."""
+        """Return the id of the queue to pop from, based on the consumer group's settings."""
         return self.queue_id if config.consume_message_orderly else ANY_QUEUE
 
     def request_for(self, config: GroupConfig) -> PopMessage:
-        """Build the pop request, given the consumer group's settings in a broker group.
+        """Build the pop request from the consumer group's settings in the target broker group.
 
         **Raises** ProxyError if the attempt id is too long.
         """
@@ -81,7 +82,7 @@ class Poll:
 
 @frozen
 class ReceivedBatch:
-    """The messages from one pop, with the consumer group's settings in that broker group."""
+    """The messages from one pop, and the consumer group settings that applied to it."""
 
     deliveries: list[Delivery]
     config: GroupConfig
@@ -152,13 +153,13 @@ class Receive:
             await self._changed.park()
 
     def ends_at(self) -> float:
-        """Return the time at which the receive ends without messages, if nothing changes."""
+        """Return the time at which the receive will give up, unless its state changes first."""
         poll = self.poll
         if self._is_refused():
             return trio.current_time()
         if self._has_response and not (self.due or self.in_flight):
             return poll.until
-        # Wait for unfinished pops until halfway between the end of polling and the client's
+        # After polling ends, give unfinished pops half of the time that remains before the client's
         # deadline. If no broker group has responded, wait almost until the deadline, because the
         # receive would otherwise fail.
         ends_at = (poll.until + poll.caller.deadline) / 2

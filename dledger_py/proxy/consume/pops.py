@@ -2,8 +2,8 @@
 
 Invariants:
 - A receive pops from one broker group at a time, unless that group is slow to respond.
-- No pop is sent for a closed receive, but a pop that has been sent is always awaited. If its
-  receive has closed in the meantime, the messages are released, which does not count as a delivery
+- No pop is sent for a closed receive, but a pop that has been sent is always awaited. If the
+  receive closes in the meantime, the popped messages are released without using up a delivery
   attempt.
 """
 
@@ -61,10 +61,10 @@ class PopSender:
     async def start(self, receive: Receive) -> None:
         """Schedule a pop from each broker group for a new receive.
 
-        The order is random, so that all backlogs shrink evenly. A broker group that is suspected of
-        being unavailable gets only one pop at a time, which detects when it has recovered. If there
-        is only one broker group, this method makes the first attempt itself, which saves a task in
-        the common case.
+        The order is random, so that all backlogs shrink evenly. A broker group that seems
+        unavailable gets only one pop at a time, as a probe to detect its recovery. If there is only
+        one broker group, this method makes the first attempt itself, which saves a task in the
+        common case.
         """
         brokers = list(receive.poll.brokers)
         if len(brokers) == 1 and await self._pop(receive, brokers[0]):
@@ -75,7 +75,7 @@ class PopSender:
                 receive.schedule(broker)
 
     def suspect(self, broker: str) -> None:
-        """Stop receives from waiting for this broker group until it responds to a pop."""
+        """Mark a broker group as suspect. Receives do not wait for it until a pop succeeds."""
         self._health[broker].is_suspect = True
 
     async def send_next(self, receive: Receive) -> None:
@@ -102,7 +102,7 @@ class PopSender:
         self.renewals.release(poll.caller, receipts, suspend=True)
 
     def _is_avoided(self, broker: str, brokers: Collection[str]) -> bool:
-        """Check whether the broker group seems unavailable while another in `brokers` does not."""
+        """Check whether this broker group is suspect and `brokers` has a healthy alternative."""
         health = self._health
         return health[broker].is_suspect and not all(health[name].is_suspect for name in brokers)
 

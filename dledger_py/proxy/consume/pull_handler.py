@@ -106,7 +106,7 @@ class PullMessageHandler:
             reply = await self.proxy.brokers.call(caller, broker, query)
         except ProxyError as error:
             if error.broker_code == ResponseCode.QUERY_NOT_FOUND:
-                raise ProxyError(pb.OFFSET_NOT_FOUND, f"{group} has committed no offset") from error
+                raise ProxyError(pb.OFFSET_NOT_FOUND, f"{group} has no committed offset") from error
             raise
         return rpc.GetOffsetResponse(status=OK, offset=reply.header.offset)
 
@@ -115,8 +115,8 @@ class PullMessageHandler:
     ) -> rpc.QueryOffsetResponse:
         """Look up the offset at the start or end of a queue, or at a timestamp.
 
-        The request is signed with the server's credentials, because brokers require the Get
-        permission for it, whereas this gRPC call requires only Sub.
+        This gRPC call requires only the Sub permission, but the corresponding broker request
+        requires Get. That request is therefore signed with the server's credentials.
         """
         broker, topic, queue_id = await self._resolve_queue(caller, request.message_queue)
         if not caller.may(on_topic(topic, SUB), broker):

@@ -43,7 +43,7 @@ _NOT_FOUND_CODES: Final = (
     ResponseCode.MESSAGE_ILLEGAL,
     ResponseCode.TOPIC_NOT_EXIST,
 )
-"""The codes which mean that the message, its queue or its topic does not exist. They become
+"""The response codes for a message, queue or topic that does not exist. They are mapped to
 INVALID_RECEIPT_HANDLE (40013), because clients retry forever on any other status.
 """
 
@@ -65,7 +65,7 @@ class ReceiptHandle:
     position: int | None
 
     def encode(self) -> str:
-        """Return the receipt handle as the string that clients receive."""
+        """Encode the receipt handle as a string for the client."""
         return f"{self.handle.encode()} {-1 if self.position is None else self.position}"
 
     def renewable(self) -> "ReceiptHandle":
@@ -163,12 +163,13 @@ class Delivery:
     record: Record
     receipt: ReceiptHandle
     earlier_pops: int
-    """The number of earlier deliveries in an ordered pop. Other retries are stored as new records.
+    """For an ordered pop, how many times the message was delivered before. Unordered retries are
+    stored as new records instead.
     """
 
 
 def parse_deliveries(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> Iterator[Delivery]:
-    """Yield the messages in a pop response, whose header lists them in the order of the body."""
+    """Yield the messages in a pop response. Its header and body list them in the same order."""
     header = reply.header
     locations = (
         (queue, offset, count)

@@ -1,7 +1,7 @@
 """Handles ReceiveMessage, which streams a status, the messages and the delivery time.
 
-Invariants: the proxy acknowledges a message on its own only if the consumer group's filter excludes
-the message, or after moving it to the dead-letter topic. Messages that cannot be sent to the client
+Invariants: the proxy itself acknowledges only messages that the consumer group's filter excludes,
+and messages that it has moved to the dead-letter topic. Messages that cannot be sent to the client
 are released for redelivery.
 
 Source: RocketMQ's ReceiveMessageActivity.java, ReceiveMessageResponseStreamWriter.java.
@@ -106,9 +106,9 @@ class ReceiveMessageHandler:
         subscription = to_subscription(name, request.filter_expression)
         topic = await self.proxy.metadata.topic(name)
         queues = readable_queues(topic)
-        # A push consumer has one receive per assignment. A simple consumer has a single receive
-        # that names each queue in turn. Ignore the queue that a simple consumer names, so that it
-        # does not wait on an empty queue while other queues have messages.
+        # A push consumer has one receive per assignment. A simple consumer has one receive at a
+        # time, and cycles through the queues. Ignore its choice of queue, so that it does not wait
+        # on an empty queue while other queues have messages.
         assigned = queues.get(queue.broker.name) if request.auto_renew else None
         has_queue = assigned is not None and 0 <= queue.id < assigned.read_queue_nums
         return Poll(
@@ -128,7 +128,7 @@ class ReceiveMessageHandler:
 
 
 def _is_excluded(delivery: Delivery, tags: Collection[str]) -> bool:
-    """Check whether a message fails the tag filter, since brokers compare only tag hashes.
+    """Check whether a message fails the tag filter. Brokers compare only tag hashes.
 
     A retry is never excluded, because it has already passed an earlier filter.
     """

@@ -1,6 +1,6 @@
 """Keeps messages invisible while push consumers process them, and releases abandoned messages.
 
-A *lease* is the proxy's record of a message whose invisible time it keeps extending.
+The proxy keeps a *lease* for each such message, and *renews* it by extending the invisible time.
 
 Invariants:
 - Losing the leases does not lose messages, because a message that is not renewed is redelivered.
@@ -75,7 +75,7 @@ class Renewals:
         self.count += len(leases) - count_before
 
     def end(self, caller: Caller, receipt: ReceiptHandle) -> ReceiptHandle:
-        """Stop renewing a message. Return its latest handle, which saves the broker a search."""
+        """Stop renewing a message, and return its latest handle, which is faster to look up."""
         consumer = self._consumers.get(caller.key)
         lease = consumer.leases.pop(receipt, None) if consumer else None
         if lease is None:
@@ -113,9 +113,9 @@ class Renewals:
             consumer.caller, consumer.last_heartbeat_at = caller.detached(), trio.current_time()
 
     def disconnected(self, caller: Caller) -> None:
-        """Stop renewing a client's messages, but let their current invisible time run out.
+        """Stop renewing a client's messages, but keep them invisible until their time expires.
 
-        The client may never have received its latest messages, but it may also still be processing
+        The proxy cannot tell whether the client is still processing the messages or never received
         them.
         """
         if consumer := self._consumers.pop(caller.key, None):

@@ -1,4 +1,4 @@
-"""Validates a message from a producer, and builds the properties that it is stored with.
+"""Validates a message from a producer, and builds the properties to store with it.
 
 Invariant: no string from a client contains a property separator, so a client cannot inject reserved
 properties.

@@ -3,7 +3,8 @@
 Invariants:
 - All messages in a request are validated before the first one is sent. Each message then succeeds
   or fails individually.
-- The messages of one message group are stored in order, and none is stored after one that failed.
+- The messages of one message group are stored in order, and a failure prevents the group's later
+  messages in the request from being stored.
 - A message group maps to the same queue as in RocketMQ's proxy.
 
 Source: RocketMQ's SendMessageActivity.java, ProducerProcessor.java.
@@ -95,7 +96,7 @@ class SendMessageHandler:
         self, caller: Caller, topic: Topic, messages: Sequence[pb.Message]
     ) -> rpc.SendMessageResponse:
         if len(messages) > MESSAGES_MAX:
-            raise ProxyError(pb.BAD_REQUEST, f"too many messages, max is {MESSAGES_MAX}")
+            raise ProxyError(pb.BAD_REQUEST, f"too many messages; the limit is {MESSAGES_MAX}")
         response = rpc.SendMessageResponse()
         sequences: dict[str | int, list[_Send]] = {}
         for number, message in enumerate(messages):
