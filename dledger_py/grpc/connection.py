@@ -6,8 +6,8 @@ Invariants:
 - The connection's receive window is replenished without waiting for the service, because the
   streams' windows already bound the memory.
 - A GOAWAY from the client is ignored, because grpc-js completes its streams after sending one.
-- Frames that do not carry a request consume an allowance, which is replenished over time and by
-  sending responses.
+- Frames that do not carry a request count against an allowance. The allowance is replenished over
+  time, and whenever the server sends a response.
 """
 
 from __future__ import annotations
@@ -24,22 +24,24 @@ if TYPE_CHECKING:
     from dledger_py.grpc.server import GrpcServer
 
 RECEIVE_WINDOW_BYTES: Final = 8 << 20
-"""The connection's receive window. Half of it sustains 1 Gbit/s at a round-trip time of 30 ms."""
+"""The connection's receive window. Half of this size is enough for 1 Gbit/s at a round-trip time of
+30 ms.
+"""
 
 OUTPUT_BUFFER_BYTES: Final = 256 << 10
 """Outgoing messages are split into frames only while the output buffer is smaller than this."""
 
 LARGE_MESSAGES_BYTES_MAX: Final = 32 << 20
-"""The limit on the total size of the large messages that a client may send concurrently on one
-connection. A single message is always admitted, regardless of its size.
+"""The maximum total size of the large messages in transit from one connection. A single message is
+always admitted, regardless of its size.
 """
 
 CONTROL_FRAMES_PER_RESPONSE: Final = 4
 """A client may react to one response frame with two WINDOW_UPDATEs, a PING and a reset."""
 
 RAPID_RESET_S: Final = 1.0
-"""A reset counts towards the control frame allowance only if the call is younger than this. Older
-calls are exempt, because clients cancel many calls when brokers are slow.
+"""A reset counts towards the control frame allowance only if it arrives within this time of the
+call's start. Older calls are exempt, because clients cancel many calls when brokers are slow.
 """
 
 
@@ -191,7 +193,7 @@ class Http2Connection:
             self._senders[stream] = None
 
     def _find(self, stream_id: int) -> Stream | None:
-        """Return the stream, or None if it is closed (which the client may not know yet)."""
+        """Return the stream, or None if it is closed. The client may still consider it open."""
         if stream_id > self._last_stream_id or not stream_id & 1:
             raise Http2Error("received a frame for a stream that was never opened")
         return self.streams.get(stream_id)
@@ -287,8 +289,8 @@ class Http2Connection:
             if size < len(stream.unsent):
                 stream.unsent = memoryview(stream.unsent)[size:]
                 self._senders[stream] = None
-                # The credit is proportional to the frame size, so a client that keeps its window
-                # tiny runs out of allowance.
+                # The credit is proportional to the frame size, so a client with a tiny window
+                # exhausts its allowance.
                 self._allowance += CONTROL_FRAMES_PER_RESPONSE * min(1, size / 1024)
             else:
                 stream.unsent = b""

@@ -90,7 +90,7 @@ class ErrorCode(IntEnum):
 
 
 class Http2Error(Exception):
-    """The client violated the protocol or a limit. This is fatal for its connection."""
+    """The client violated the protocol or a limit. The connection must be closed."""
 
     def __init__(self, reason: str, code: ErrorCode = ErrorCode.PROTOCOL_ERROR) -> None:
         super().__init__(reason)

@@ -34,7 +34,7 @@ class HeaderDecoder:
         self._table_bytes_max = TABLE_BYTES_MAX
 
     def decode(self, block: bytes) -> tuple[dict[str, str], int]:
-        """Return the headers and their total size. A repeated name keeps its last value.
+        """Return the headers and their total size. If a name is repeated, its last value is used.
 
         **Raises** Http2Error if the block is malformed or the headers are too large.
         """
@@ -122,8 +122,8 @@ def _inflate(encoded: bytes) -> bytes:
     """Decode a Huffman-coded string with zlib, falling back to `hpack` for rare characters.
 
     DEFLATE supports codes of up to 15 bits, which cover all printable ASCII except the backslash.
-    HPACK's padding and all its longer codes start with a run of 1-bits. A run of 15 such bits is
-    defined here as the end-of-block code, so zlib stops there.
+    HPACK's padding and all its longer codes start with a run of 1-bits. This module defines a run
+    of 15 such bits as the end-of-block code, which makes zlib stop decoding.
     """
     text = _INFLATER.copy().decompress(encoded.translate(_REVERSED_BITS) + b"\xff\xff")
     padding_bits = 8 * len(encoded) - sum(text.translate(_CODE_BITS))

@@ -24,7 +24,7 @@ _UNESCAPED: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
 
 def http_error_response(headers: dict[str, str]) -> bytes | None:
-    """Return the HTTP error response for a request that is not gRPC, or None if it is gRPC."""
+    """Return None for a gRPC request, and an HTTP error response for any other request."""
     if ":path" not in headers:
         return _NO_PATH
     if headers.get(":method") != "POST":

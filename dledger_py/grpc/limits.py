@@ -17,7 +17,8 @@ class GrpcLimits:
     unauthenticated_max: int = 4096
     unauthenticated_timeout_s: float = 120.0
     unauthenticated_bytes_max: int = 128 << 20  # in total, capped at half of `memory_bytes`
-    # The memory for all calls and messages. 0 derives the limit from the machine's memory.
+    # The memory for all calls and messages. If this is 0, the limit is derived from the machine's
+    # memory.
     memory_bytes: int = 0
     # Concurrent calls per connection. A push consumer keeps one call open per queue.
     calls_max: int = 4096
@@ -34,5 +35,6 @@ class GrpcLimits:
     # If a client with open calls sends nothing for this long, the server pings it. The client then
     # has the same amount of time to respond.
     keepalive_s: float = 60.0
-    # How long open calls may continue at shutdown. Streams and long polls use the full time.
+    # How long open calls may continue at shutdown. Streams and long polls always run until this
+    # timeout.
     drain_s: float = 1.0

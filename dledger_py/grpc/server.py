@@ -1,12 +1,12 @@
 """The gRPC server, which accepts connections, performs their I/O and enforces the limits.
 
-One task reads all sockets and another writes them, so a connection's responses from one event-loop
-iteration are sent with one system call. A connection has a separate task only during its handshake.
+One task reads all sockets and another writes them, so each connection needs only one send call per
+event-loop iteration. A connection has a separate task only during its handshake.
 
 Invariants:
-- Invalid input from a client closes only that client's connection. At a server-wide limit, the
-  server closes connections from the address that has the most, or the connections that use the most
-  memory.
+- Invalid input from a client closes only that client's connection. At a server-wide connection
+  limit, the server closes connections from the address with the most connections. At the memory
+  limit, it closes those that use the most memory.
 - The reading task yields after `READ_SLICE_S`, because a broker's heartbeats may share the event
   loop.
 """
@@ -145,7 +145,7 @@ class GrpcServer:
         self._nursery.start_soon(stream.run, self._service, name="grpc call")
 
     def flush_soon(self, connection: Http2Connection) -> None:
-        """Schedule a flush of the connection's output, which also updates its memory use."""
+        """Schedule a flush, which sends the connection's output and updates its memory use."""
         if not self._dirty:
             self._flusher.unpark()
         self._dirty.add(connection)
@@ -230,8 +230,8 @@ class GrpcServer:
     async def _read_proxy_header(self, connection: Http2Connection, sock: socket.socket) -> bytes:
         """Read an optional PROXY protocol header, and return any client data that was consumed.
 
-        Client data can be consumed because the HTTP/2 preface starts with the same two letters as a
-        header.
+        The reader may consume client data by mistake, because the HTTP/2 preface and a PROXY
+        protocol header both start with "PR".
 
         **Raises** ProxyHeaderError if the header is malformed, and OSError if the connection fails.
         """

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 CALL_BYTES: Final = 8 << 10
-"""The memory that a call's task uses in addition to its headers and messages."""
+"""The memory overhead of a call's task, excluding the headers and messages."""
 
 _PREFIX: Final = Struct(">BI")  # whether the message is compressed, and its length
 _TIMEOUT_TRAILERS: Final = headers.encode_trailers(
@@ -168,7 +168,7 @@ class Stream:
             self._changes.unpark_all()
 
     def on_data(self, content: bytes, window_bytes: int, flags: int) -> None:
-        """Buffer the content of a DATA frame. `window_bytes` is its size including padding.
+        """Buffer the content of a DATA frame. `window_bytes` includes the padding.
 
         **Raises** Http2Error if the request has already ended or the frame exceeds the window.
         """

@@ -1,8 +1,8 @@
 """Serves TLS and plaintext on the same gRPC port.
 
-Some gRPC clients require TLS but accept any certificate. A server without a configured certificate
-therefore creates a self-signed one, which provides encryption but does not prove the server's
-identity.
+Some gRPC clients require TLS but accept any certificate. If no certificate is configured, the
+server therefore creates a self-signed one. This provides encryption, but does not prove the
+server's identity.
 """
 
 import socket
