@@ -1,1 +1,1 @@
-"""Metrics and probes over HTTP, and health evaluation, independent of the kind of server."""
+"""The HTTP metrics, probes and health checks that all kinds of server share."""

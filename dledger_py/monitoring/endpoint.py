@@ -3,7 +3,7 @@
 Invariants:
 - The HTTP library is imported on the first connection, and prometheus_client on the first scrape.
   Both imports run in a worker thread.
-- Only one scrape is computed at a time. Requests that arrive meanwhile share its result.
+- Only one scrape is computed at a time. Requests that arrive during a scrape share its result.
 - A failure in this module never terminates the process.
 """
 
@@ -152,7 +152,7 @@ class _StartingServer:
 async def open_name_waiter(
     open_port: Callable[[], socket.socket | None],
 ) -> AsyncIterator[NameWaiter]:
-    """Serve probes while the block waits for DNS, so that the server is not considered dead."""
+    """Serve probes while startup waits for DNS, so that the server is not considered dead."""
     names = NameWaiter()
 
     async def serve_probes() -> None:
@@ -203,6 +203,6 @@ def collect_server(out: Samples, server: ServerStatistics, *, ready: bool) -> No
 
 
 def collect_expiry(out: Samples, used_for: str, at_s: float) -> None:
-    """Add the expiry time of the certificate that is used for clients or for peers."""
+    """Add the expiry time of the certificate for client connections or peer connections."""
     name = "dledger_certificate_expiry_timestamp_seconds"
     out.gauge(name, "When the certificate or its issuer expires.", at_s, used_for=used_for)

@@ -1,7 +1,7 @@
 """Renders samples in the Prometheus text format, yielding to other tasks between small batches.
 
 Rendering runs on the event loop. A worker thread would compete for the GIL, and would delay the
-event loop by 5 ms after every system call that the loop makes.
+event loop by 5 ms after each of the loop's system calls.
 """
 
 from collections.abc import Iterator

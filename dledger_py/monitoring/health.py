@@ -61,7 +61,7 @@ class MemberReport:
     """
     leads: bool
     is_active: bool
-    """Whether the member responds and, if there is a leader, follows it."""
+    """Whether the member is responding and is following the leader, if there is one."""
     failure: str | None = None
     lag: int = 0
     """The number of committed entries that the member does not have yet."""
@@ -77,7 +77,7 @@ Routes = Mapping[str, Mapping[int, str]]
 
 
 def evaluate_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Finding, ...]:
-    """Return the health problems of the broker group that consists of these members."""
+    """Return the health problems of a broker group, based on its members' reports."""
     leader = next((member for member in members if member.leads), None)
     voters = voting_members(members)
     findings = [_check_quorum_and_leader(members[0].broker_name, voters, leader)]
@@ -100,7 +100,7 @@ def voting_members(members: Sequence[MemberReport]) -> list[MemberReport]:
 def _check_quorum_and_leader(
     name: str, voters: Sequence[MemberReport], leader: MemberReport | None
 ) -> Finding | None:
-    """Return a finding if the group cannot store messages because it has no quorum or no leader."""
+    """Return a finding if the group cannot store messages because it lacks a quorum or a leader."""
     is_active = any(voter.is_active for voter in voters)
     old = [voter for voter in voters if voter.membership != "joining"]
     new = [voter for voter in voters if voter.membership != "leaving"]
@@ -188,7 +188,7 @@ def _check_clock(member: MemberReport) -> Finding | None:
 
 
 def describe_skew(skew_ms: int) -> str:
-    """Describe a clock skew, as the end of a sentence that starts with "the clock"."""
+    """Describe a clock skew. The result completes a sentence that starts with "the clock"."""
     direction = "ahead of" if skew_ms > 0 else "behind"
     return (
         f"is {describe_span(abs(skew_ms))} {direction} the group time;"
@@ -207,7 +207,7 @@ def describe_span(span_ms: int) -> str:
 def _check_routes(
     leader: MemberReport, members: Sequence[MemberReport], routes: Routes
 ) -> list[Finding]:
-    """Report the name servers that do not route to the leader or omit a running member."""
+    """Report each name server whose route is missing the leader or a running member."""
     name = leader.broker_name
     correct_name_servers = [
         address for address, ids in routes.items() if ids.get(0) == leader.address

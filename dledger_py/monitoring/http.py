@@ -4,8 +4,8 @@ Invariants: the number of connections, the size of a request and the lifetime of
 all limited. At the connection limit, the oldest connection is closed, so idle connections cannot
 lock out a probe.
 
-A PROXY protocol header from any sender is skipped. Some load balancers add one to their HTTP health
-checks, and nothing here depends on the client's address.
+PROXY protocol headers are ignored, regardless of the sender. Some load balancers add one to their
+HTTP health checks, and nothing here depends on the client's address.
 """
 
 import socket

@@ -10,7 +10,7 @@ from attrs import define, field, frozen
 from dledger_py.runtime.histogram import Distribution
 
 STEPS_MAX: Final = 250
-"""The number of steps, each a few microseconds long, between two checkpoints."""
+"""The number of steps between checkpoints. Each step takes a few microseconds."""
 
 Kind = Literal["counter", "gauge", "histogram"]
 
@@ -33,7 +33,7 @@ class Samples:
     labels: Mapping[str, str] = field(factory=dict)
 
     def labelled(self, **labels: str) -> "Samples":
-        """Return a view that adds to the same scrape with additional labels."""
+        """Return a view of the same scrape that applies additional labels to each value."""
         return Samples(self.families, {**self.labels, **labels})
 
     def gauge(self, name: str, help_text: str, value: float, **labels: str) -> None:

@@ -32,7 +32,7 @@ class MetricsSettings:
             raise ValueError(f"listen = {self.listen!r}: expected host:port")
 
     def given_addresses(self) -> list[ListenAddress]:
-        """Return the address in `listen`, or an empty list if it is unset or metrics are off."""
+        """Return a list with the `listen` address, or [] if it is unset or metrics are off."""
         if not (self.enabled and self.listen):
             return []
         host, _, port = self.listen.rpartition(":")
