@@ -1,11 +1,10 @@
-"""The compiled hot path, which consists of C functions for the loops that run once per message.
+"""The compiled hot path: C implementations of the code that runs for every message.
 
 `compiled` is the extension module, or None if it was not built or `DLEDGER_PURE=1` is set.
 
 Invariants:
 
-- Each C function replaces Python code that gives the same result, and the Python code is the
-  reference implementation.
+- Each C function has a Python equivalent, which is the reference implementation.
 - A C function declines unusual or invalid input before it changes anything. The Python code then
   handles the input and reports any error.
 - The C code keeps no state and does no I/O.

@@ -31,8 +31,9 @@ class HotPath(Protocol):
 
         This is equivalent to `Framer.feed` followed by `FastSends.try_handle`, or by
         `SendHandler.send` for a batch. Return the number of frames handled, their total size, and
-        the total size of their records. If `publisher_secret` is given, a request is declined
-        unless it is signed with the secret that this function returns. (sends.c, signatures.c)
+        the total size of their records. If `publisher_secret` is given, it is called to get the
+        secret, and requests that are not signed with that secret are declined. (sends.c,
+        signatures.c)
         """
 
     def render_answers(
