@@ -1,8 +1,8 @@
 """Controls a cluster that was started by another process.
 
 This module can inspect the cluster, kill its members and stop it. The state file lists the
-cluster's processes. A signal is never sent to a process whose start time differs from the one in
-the file. The functions are meant for the command line and block the calling thread.
+cluster's processes. A process is signalled only if its start time matches the one in the file. The
+functions are meant for the command line and block the calling thread.
 """
 
 import signal
@@ -75,7 +75,7 @@ class AttachedCluster:
         return process.pid
 
     def node_at(self, address: str) -> str | None:
-        """Return the node that uses this address in one of its broker groups, or None."""
+        """Return the name of the node that has this client address, or None."""
         return next((s.name for s in self.state.brokers if address in s.groups.values()), None)
 
     def down(self, *, wait_s: float = SHUTDOWN_TIMEOUT_S) -> bool:

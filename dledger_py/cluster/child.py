@@ -1,12 +1,12 @@
-"""The entry point of a child process, which ties its lifetime to its parent and runs a server.
+"""The entry point of a child process, which runs a server and exits when its parent does.
 
     python -m dledger_py.cluster.child PARENT-PID dledger_py.broker --config n0.toml
 
-No server may outlive the process that started it. If a child sets PR_SET_PDEATHSIG, Linux kills it
-when its parent dies. This also works for a stopped child, which could not watch a pipe. Setting the
-option here, after exec, avoids running code between fork and exec, which is unsafe in a process
-with threads. The signal is sent when the parent's *thread* exits, so the parent must start the
-child from the thread that runs its event loop.
+No server may outlive the process that started it. With PR_SET_PDEATHSIG, Linux kills a child when
+its parent dies. Unlike watching a pipe, this works even if the child has been stopped with SIGSTOP.
+Setting the option here, after exec, avoids running code between fork and exec, which is unsafe in a
+process with threads. The signal is sent when the parent's *thread* exits, so the parent must start
+the child from the thread that runs its event loop.
 """
 
 import ctypes
@@ -31,7 +31,7 @@ def main() -> None:
 
 
 def die_with_parent(parent: int) -> None:
-    """Arrange to be killed when the parent's thread exits, or exit if it already has."""
+    """Arrange to be killed when the parent's thread exits. If the parent is gone, exit now."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         _give_up(f"prctl: {os.strerror(ctypes.get_errno())}")

@@ -1,7 +1,7 @@
 """The control socket, through which other commands ask a cluster to restart a server.
 
-A server must be a child of the cluster's parent process, so only that process can start it. All
-other commands use signals (see `attached`). The socket is in the cluster's directory. Each
+A server must be a child of the cluster's parent process, so only that process can start servers.
+All other commands use signals (see `attached`). The socket is in the cluster's directory. Each
 connection carries one request and one response, each a single line of JSON:
 
     {"start": "n0"}    →    {"ok": true}    or    {"error": "…", "hint": "…"}

@@ -29,14 +29,14 @@ GRPC_BASE_PORT = 8081
 METRICS_BASE_PORT = 5557
 NAMESRV_METRICS_PORT = 5558
 PORT_STEP = 10
-"""The distance between the ports of two members.
+"""The difference between the port numbers of consecutive members.
 
 Each member also needs a VIP channel port below its client port and a peer port above it. The first
 member uses 10909, 10911 and 10912, and the second starts at 10919.
 """
 
 GROUP_STEP = 100
-"""The distance between the ports of two broker groups.
+"""The difference between the port numbers of consecutive broker groups.
 
 For example, the first node uses 10911, 11011 and 11111 for three groups.
 """
@@ -45,7 +45,7 @@ NODES_MAX = 9
 """The maximum number of nodes. Raft groups are small, and nine members tolerate four failures."""
 
 GROUPS_MAX = 9
-"""The maximum number of broker groups. With more groups than nodes, a node would lead several."""
+"""The maximum number of broker groups. Beyond this, some node would always lead several."""
 
 NAMESRV = "namesrv"
 
@@ -177,7 +177,7 @@ class Layout:
         return {member.node: member.addresses[number] for member in self.members}
 
     def with_joined(self, member: MemberPorts) -> "Layout":
-        """Return this layout with a new member that has not yet joined its broker groups."""
+        """Return a copy of the layout with a new member that has yet to join its broker groups."""
         return evolve(self, members=(*self.members, member), joined=(*self.joined, member.node))
 
     def broker_toml(self, member: MemberPorts) -> str:
@@ -323,8 +323,8 @@ def reserve_free_member(
 def fixed_grpc_ports(members: tuple[MemberPorts, ...]) -> dict[str, int]:
     """Return the preferred gRPC port of each node.
 
-    With the default broker ports, these are 8081, 8082 and so on. Otherwise, each is the port after
-    the node's peer port.
+    With the default broker ports, these are 8081, 8082 and so on. Otherwise, each node uses its
+    peer port plus 1.
     """
     if members[0].port == BROKER_BASE_PORT:
         return {member.node: GRPC_BASE_PORT + number for number, member in enumerate(members)}
@@ -334,9 +334,9 @@ def fixed_grpc_ports(members: tuple[MemberPorts, ...]) -> dict[str, int]:
 def reserve_grpc(
     reservations: PortReservations, member: MemberPorts, preferred_port: int = 0
 ) -> MemberPorts:
-    """Return the member with a reserved gRPC port, which is *preferred_port* if that port is free.
+    """Reserve a gRPC port, using *preferred_port* if it is free, and return the updated member.
 
-    The fallback is needed because many programs use port 8081.
+    Many programs use port 8081, so any free port is accepted as a fallback.
     """
     return evolve(member, grpc_port=reservations.take_preferred_or_any(preferred_port))
 

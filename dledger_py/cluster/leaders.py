@@ -1,4 +1,4 @@
-"""Queries a name server for registered members, which is the only request a local cluster makes."""
+"""Queries a name server for registered members. A local cluster makes no other requests."""
 
 from collections.abc import Mapping
 
@@ -15,7 +15,7 @@ A running name server on this machine responds within a millisecond.
 async def addresses_by_group(
     namesrv_address: str, security: SecurityFiles | None = None
 ) -> Mapping[str, Mapping[int, str]]:
-    """Return each broker group's addresses by broker id, where id 0 is the leader.
+    """Return each broker group's addresses, keyed by broker id. The leader has id 0.
 
     The result is empty if the name server does not respond.
 

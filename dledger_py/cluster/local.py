@@ -11,10 +11,10 @@ running, each group has a different node as its leader. A node is a single proce
 are started, killed and paused together.
 
 Invariants:
-- No server outlives the `async with` block, or this process if it is killed.
+- No server outlives the `async with` block. If this process is killed, the servers die too.
 - Only one cluster runs in a directory at a time. The kernel releases the directory's lock when the
   process exits.
-- Ports stay reserved while a server is down, so that it restarts at the same address.
+- Ports stay reserved while a server is down, so that the server can restart at the same address.
 - Every wait has a deadline, and the resulting error includes the end of the relevant log.
 
 The data remains in the directory, and the next cluster in that directory uses it.
@@ -85,12 +85,13 @@ class FixedPorts:
     namesrv: int = NAMESRV_PORT
     """The port of the name server."""
     brokers: int = BROKER_BASE_PORT
-    """The client port of the first broker. Each further node adds 10, and each group adds 100."""
+    """The client port of the first broker. The port increases by 10 per node and by 100 per group.
+    """
 
 
 @frozen(kw_only=True)
 class FreePorts:
-    """Selects ports that the kernel chooses, so that any number of clusters can run at once."""
+    """Lets the kernel choose the ports, so that any number of clusters can run at once."""
 
 
 @frozen(kw_only=True)
@@ -137,8 +138,8 @@ class LocalCluster:
     flush: Literal["sync", "async"] = field(default="sync", kw_only=True)
     """When a message is acknowledged.
 
-    With `sync`, a majority of members must have the message on disk. With `async`, they need to
-    have it only in memory.
+    With `sync`, a majority of members must have the message on disk. With `async`, having it in
+    memory is enough.
     """
     settings: Mapping[str, str] = field(factory=dict, kw_only=True)
     """Additional settings for every broker, with the keys and values that `--set` accepts."""
@@ -241,7 +242,7 @@ class LocalCluster:
         return leaders
 
     async def leader(self, *, group: str | None = None) -> str | None:
-        """Return the leader of *group*, or None. The default is the first broker group."""
+        """Return the leader of *group*, or None. *group* defaults to the first broker group."""
         return (await self.leaders())[self._group(group)]
 
     async def wait_leaders(
@@ -249,7 +250,7 @@ class LocalCluster:
     ) -> Mapping[str, str]:
         """Wait until every broker group has a leader, and return the leaders by group.
 
-        If *other_than* is given, also wait until that node does not lead any group.
+        If *other_than* is given, also wait until that node is not the leader of any group.
 
         **Raises** NoLeader if *timeout_s* expires first.
         """
@@ -260,8 +261,8 @@ class LocalCluster:
     ) -> str:
         """Wait until *group* has a leader, and return the leader's node name.
 
-        The default is the first broker group. If *other_than* is given, wait until a different node
-        is the leader.
+        *group* defaults to the first broker group. If *other_than* is given, wait until a different
+        node is the leader.
 
         **Raises** NoLeader if *timeout_s* expires first.
         """
@@ -303,9 +304,9 @@ class LocalCluster:
     async def add_broker(self, node: str) -> MemberPorts:
         """Start an additional broker on ports that the kernel chooses, and return its ports.
 
-        The broker serves clients once it has been added to its broker group with
-        `Admin.add_member`. When you next start a cluster in this directory, include the new broker
-        in `nodes`.
+        The broker does not serve clients until you add it to the broker group with
+        `Admin.add_member`. The next time you start a cluster in this directory, increase `nodes` to
+        include the new broker.
 
         **Raises** ServerFailed if the broker does not start, or ClusterError if the node already
         exists.
@@ -349,7 +350,7 @@ class LocalCluster:
     async def kill_leader(self, *, group: str | None = None) -> str:
         """Wait until *group* has a leader, kill that node with SIGKILL, and return its name.
 
-        The default is the first broker group.
+        *group* defaults to the first broker group.
         """
         leader = await self.wait_leader(group=group)
         await self.kill(leader)
@@ -481,7 +482,7 @@ class LocalCluster:
     def _lock(self) -> Iterator[None]:
         """Lock the directory, creating it if necessary.
 
-        A directory that was created here is removed again if nothing was stored in it.
+        If this method created the directory and it is still empty on exit, it is removed.
         """
         created = not self.directory.exists()
         self.directory.mkdir(parents=True, exist_ok=True)

@@ -1,15 +1,14 @@
 """Reserves ports, so that they stay available while a server restarts.
 
 A port is reserved by a bound socket that never listens. If both sockets set SO_REUSEADDR, the
-server can still bind to the port and listen on it. Meanwhile, the kernel neither assigns the port
-to processes that bind to port 0 nor uses it for outgoing connections. SO_REUSEPORT would have the
-same effect, but it would also let two servers listen on one port and share its connections, which
-must be an error.
+server can still bind to the port and listen on it. While the port is reserved, the kernel does not
+use it as an ephemeral port, either for a bind to port 0 or for an outgoing connection. SO_REUSEPORT
+would have the same effect, but it would also let two servers share a port without an error.
 
 Setting SO_REUSEADDR before binding would also let two reservations share a port while no process is
-listening on it. A port that this module chooses is therefore bound without the option, which fails
-if any process is using the port, and the option is set afterwards. A port that the user chose is
-bound with the option, because connections from the previous run may still be in TIME_WAIT.
+listening on it. When this module chooses a port, it therefore binds first and sets the option
+afterwards, so that the bind fails if the port is in use. For a port that the user chose, it sets
+the option first, because connections from the previous run may still be in TIME_WAIT.
 """
 
 import errno
@@ -23,7 +22,7 @@ from dledger_py.remoting.listeners import BACKLOG
 from dledger_py.runtime.owner_lookup import port_owner
 
 VIP_PORT_OFFSET = 2
-"""The distance from a broker's client port down to the port of RocketMQ's "VIP channel"."""
+"""RocketMQ's "VIP channel" uses the broker's client port minus this offset."""
 
 PORT_MAX = 65_535
 
@@ -39,7 +38,7 @@ class PortReservations:
 
     host: str = "127.0.0.1"
     listeners: list[socket.socket] = field(factory=list, init=False)
-    """The reserved sockets that are listening, which the brokers inherit."""
+    """The listening sockets that the brokers inherit."""
     _sockets: dict[int, socket.socket] = field(factory=dict, init=False)
 
     def take(self, port: int, *, what: str) -> int:
@@ -91,7 +90,7 @@ class PortReservations:
                 continue
             return port
         raise PortTaken(
-            f"found no pair of free ports on {self.host} in {ATTEMPTS_MAX} attempts",
+            f"could not find a pair of free ports on {self.host} in {ATTEMPTS_MAX} attempts",
             hint="nearly all ports may be in use; specify fixed ports instead.",
         )
 

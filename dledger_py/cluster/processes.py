@@ -1,9 +1,9 @@
 """Identifies processes so that a signal never reaches the wrong process.
 
 A process is identified by its id *and* its start time, because ids are reused and
-`dledger cluster down` must not kill an unrelated process. Signals are sent through a pidfd that is
-opened before the start time is compared, so the process that was checked is the one that receives
-the signal.
+`dledger cluster down` must not kill an unrelated process. Signals are sent through a pidfd. The
+pidfd is opened before the start time is checked, so the signal always reaches the process that was
+checked.
 """
 
 import os
@@ -95,7 +95,7 @@ class ProcessId:
 
 
 def _state_and_start(pid: int) -> tuple[str, int]:
-    """Return the kernel's state letter (X if the process does not exist) and its start time."""
+    """Return a process's state letter (X if the process does not exist) and start time."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:

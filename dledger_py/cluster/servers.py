@@ -1,9 +1,9 @@
 """Starts, monitors and stops one server process.
 
 Invariants:
-- A server counts as started when it is ready to serve. It then writes one line of JSON to an
-  inherited pipe, whose descriptor is in DLEDGER_READY_FD, so no port needs to be polled. If the
-  pipe closes without a line, startup has failed.
+- A server counts as started when it is ready to serve. It reports this by writing one line of JSON
+  to an inherited pipe, so no port needs to be polled. DLEDGER_READY_FD contains the pipe's
+  descriptor. If the pipe closes without a line, startup has failed.
 - A server never outlives this process (see `child`). It runs in a separate process group, so it
   does not receive Ctrl-C.
 - Every wait has a deadline, and errors include the end of the process's log.
@@ -29,16 +29,16 @@ from dledger_py.runtime.inherited_listeners import LISTENER_FDS
 READY_FD = "DLEDGER_READY_FD"
 
 READY_LINE_MAX_BYTES = 4096
-"""The maximum size of a server's ready line, which lists its addresses in about 200 bytes."""
+"""The size limit for a server's ready line. A typical line has about 200 bytes of addresses."""
 
 TAIL_LINES = 15
 TAIL_BYTES = 8192
-"""The maximum amount of a log that an error includes."""
+"""The maximum number of bytes of log output to include in an error."""
 
 KILL_WAIT_S = 10.0
 """How long a killed process may take to exit.
 
-It takes longer only if it is stuck in the kernel, for example on a failed disk.
+A process exceeds this time only if it is stuck in the kernel, for example on a failed disk.
 """
 
 
@@ -74,8 +74,8 @@ class ServerProcess:
     async def start(self, nursery: trio.Nursery, *, timeout_s: float) -> None:
         """Start the server and wait until it is ready. A task in `nursery` watches for its exit.
 
-        **Raises** ServerFailed if the server exits or does not become ready in time. In the latter
-        case, it is killed.
+        **Raises** ServerFailed if the server exits or does not become ready in time. A server that
+        times out is killed.
         """
         if self.running:
             raise ClusterError(f"{self.name} is already running (pid {self.pid})")

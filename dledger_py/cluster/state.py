@@ -133,7 +133,7 @@ def running_state(directory: Path) -> ClusterState:
 
 
 def _is_locked(directory: Path) -> bool:
-    """Check whether a process holds the lock, and is therefore running a cluster here."""
+    """Check whether the directory is locked, which means that a cluster is running in it."""
     try:
         fd = os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -197,7 +197,7 @@ def _earlier_state(directory: Path) -> ClusterState | None:
 
 
 def _server(document: Mapping[str, Any], only_group: str | None) -> ServerState:
-    """Parse one server. A file that lists no groups has a single group, named `only_group`."""
+    """Parse one server's state. If the file lists no groups, assume one named `only_group`."""
     groups = {} if only_group is None else {only_group: document["address"]}
     process = document["process"]
     return ServerState(
