@@ -78,7 +78,7 @@ REQUEST_TIMEOUT_S: Final = 60
 async def open_app(
     name_servers: str, tls: Tls, host_names: Sequence[str]
 ) -> AsyncIterator[Starlette]:
-    """Provide the ASGI application, and run its connections and sampling tasks."""
+    """Provide the ASGI application, and run its background tasks for connections and sampling."""
     templates = await trio.to_thread.run_sync(assets.load_templates)
     async with trio.open_nursery() as nursery:
         dispatcher = _Dispatcher(

@@ -1,4 +1,4 @@
-"""Computes chart geometry as percentages of width and height, which templates render as SVG."""
+"""Computes chart coordinates as percentages of width and height, for the SVG templates."""
 
 from collections.abc import Iterator, Sequence
 from math import floor, inf, log10
@@ -61,8 +61,8 @@ def periods(
 ) -> list[Period]:
     """Return the timeline of one broker group, given its events in chronological order.
 
-    A member's events are lost when it fails. A period without an end event therefore extends to the
-    present only if its member is currently the *leader* or is *down*.
+    A member loses its events when it fails, so the event that ends a period may be missing. Such a
+    period extends to the present only if the member is still the *leader* or is still *down*.
     """
     spans = [("leader", *span) for span in _terms(events, leader, end_ms)]
     spans += [("down", *span) for span in _outages(events, down, end_ms)]

@@ -1,4 +1,4 @@
-"""The checks that run before a page handles a request, and the headers of every response."""
+"""The checks that run before each page handler, and the headers added to every response."""
 
 import hmac
 import re

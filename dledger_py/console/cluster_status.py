@@ -39,7 +39,7 @@ class BrokerGroupStatus:
 
     @property
     def spare_voters(self) -> int:
-        """The number of additional voters that may fail, which is negative without a quorum."""
+        """How many more voter failures the group can tolerate. Negative if there is no quorum."""
         return self.health.voters_ready - self.majority
 
     @property
@@ -65,7 +65,7 @@ class BrokerGroupStatus:
 
 @frozen
 class ClusterStatus:
-    """The responses of the name servers and members, and the health derived from them."""
+    """The responses from the name servers and members, and the resulting health status."""
 
     health: Health
     groups: tuple[BrokerGroupStatus, ...]

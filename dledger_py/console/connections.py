@@ -125,5 +125,5 @@ class Reader(Admin):
     async def members_known_to(
         self, name_servers: Sequence[NameServerState]
     ) -> tuple[MemberState, ...]:
-        """Return the same result as `cluster_list`, but from existing name server responses."""
+        """Like `cluster_list`, but reuse name server responses instead of querying again."""
         return await self._members(name_servers, None)

@@ -18,8 +18,8 @@ QUEUES_MAX: Final = 50  # The number of a consumer group's queues that fit on on
 class Series:
     """A series of values with monotonic timestamps.
 
-    Values are kept about one sampling interval apart. If the last two values are closer together
-    than that, the next value replaces the last one.
+    Stored values are about one sampling interval apart. If the last two are closer than that, a new
+    value overwrites the last one instead of being appended.
     """
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Series:
 
 
 def largest_first(progress: GroupProgress) -> list[QueueLag]:
-    """Return the queues in their usual order if they fit on one page, and otherwise by lag."""
+    """Return the queues, sorted by descending lag if they do not fit on one page."""
     queues = sorted(progress.queues, key=lambda queue: queue.topic.startswith("%"))
     return queues if len(queues) <= QUEUES_MAX else sorted(queues, key=lambda queue: -queue.lag)
 

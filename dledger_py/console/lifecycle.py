@@ -51,7 +51,7 @@ class Lifecycle:
 async def follow(admin: Admin, message: Message) -> Lifecycle:
     """Return the history of a message.
 
-    The result includes only the steps that the user may see and that are found within `TIMEOUT_S`.
+    The search stops after `TIMEOUT_S`, and omits any steps that the user is not permitted to see.
     """
     search = _Search(admin, message)
     with trio.move_on_after(TIMEOUT_S) as deadline:

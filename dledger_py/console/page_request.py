@@ -1,4 +1,4 @@
-"""A request for a page, with its fields, its user and helpers that build the response."""
+"""A page request, with its fields and user, and helpers for building the response."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -128,7 +128,7 @@ class PageRequest:
 
     @contextmanager
     def changing(self, action: str, **log_fields: object) -> Iterator[dict[str, object]]:
-        """Log the change that the block makes, whatever its outcome.
+        """Log the change that the block attempts, whether or not it succeeds.
 
         The block may add fields to the dictionary that it receives.
         """

@@ -3,8 +3,8 @@
 Invariants:
 - Each request is signed with this user's keys. Viewers do not share connections, responses or
   samples.
-- Before a page shows stored samples, it repeats the request that produced them, to confirm that the
-  user still has permission.
+- Before showing stored samples, a page confirms that the user still has permission by repeating the
+  request that produced them.
 """
 
 import secrets
@@ -101,7 +101,7 @@ class Viewer:
     async def recent(
         self, name: str, age_s_max: float, ask: Callable[[], Awaitable[T]], version: Hashable = None
     ) -> T:
-        """Return the cached response for this name and *version*, or fetch one if it is too old."""
+        """Return the cached response for this name and *version*, fetching it again if stale."""
         at_s, known_version, response = self._responses.get(name, (-inf, None, None))
         if trio.current_time() - at_s > age_s_max or known_version != version:
             self._responses.pop(name, None)
@@ -113,7 +113,7 @@ class Viewer:
         self._responses.clear()
 
     async def cluster_status(self) -> ClusterStatus:
-        """Return the cluster status, in which unresponsive servers are reported as findings.
+        """Return the cluster status. Unresponsive servers are reported as health findings.
 
         **Raises** AccessDenied if the user is not permitted to see it.
         """

@@ -95,9 +95,7 @@ async def resend(ctx: PageRequest) -> Response:
 def _body(ctx: PageRequest) -> bytes:
     body = ctx.fields.get("body", "").replace("\r\n", "\n").encode()  # Browsers send CR LF.
     if not 0 < len(body) <= BODY_BYTES_MAX:
-        raise Rejected(
-            f"The body has {len(body):,} bytes, but it must have 1 to {BODY_BYTES_MAX:,}."
-        )
+        raise Rejected(f"The body must have 1 to {BODY_BYTES_MAX:,} bytes, not {len(body):,}.")
     return body
 
 
