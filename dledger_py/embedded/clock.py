@@ -1,4 +1,4 @@
-"""Virtual time: advances the members' wall clock from one due time to the next.
+"""Virtual time: advances the members' wall clock, stopping whenever scheduled work is due.
 
 Invariants:
 
@@ -31,7 +31,7 @@ from dledger_py.embedded.virtual_time import ClockOffset, time_controls
 from dledger_py.storage.formats import End
 
 CALLER: Final[ContextVar[Caller]] = ContextVar("caller")
-"""The task or thread outside this event loop on whose behalf the current task runs."""
+"""The external task or thread that the current task is serving."""
 
 REACTION_TIMEOUT_S: Final = 2.0
 CERTAIN_TIMEOUT_S: Final = 10.0  # Long enough for a client to find a new topic or leader.
@@ -74,12 +74,12 @@ class Clock:
     ) -> None:
         """Advance the clock, and wait until all work that became due has been applied.
 
-        The clock advances by *span* plus *days*, *hours*, *minutes* and *seconds*, and stops at
-        each due time on the way. *patience_s* is how long each stop waits, in real time, for a
-        handler or a client in another process to respond to that work.
+        The clock advances by the sum of *span*, *days*, *hours*, *minutes* and *seconds*, and stops
+        whenever scheduled work is due. At each stop, it waits up to *patience_s* of real time for
+        handlers and for clients in other processes to respond.
 
         **Raises** TypeError if *span* is not a `timedelta`, ValueError if the total is negative or
-        exceeds 10 years, and ClusterError if no majority of members is available.
+        exceeds 10 years, and ClusterError if a majority of the members is not available.
         """
         extra_span = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
         left_ms = span_ms(span + extra_span if isinstance(span, timedelta) else span)
@@ -111,7 +111,7 @@ class Clock:
             return True
 
     async def advance_to_next(self, limit_ms: int) -> int:
-        """Advance to the next due time within *limit_ms*, and return the step in ms, or 0."""
+        """Advance to the next work due within *limit_ms*. Return the step in ms, or 0 if none."""
         async with self._advancing():
             broker = await self._run_due()
             if (step_ms := _next_due_in_ms(broker, limit_ms + 1)) > limit_ms:
@@ -145,8 +145,8 @@ class Clock:
         context = broker.context
         end = End(context.ledger.applied_index, 0, context.ledger.committed_position, 0)
         self._marks.setdefault(end, context.now_ms())
-        # Withhold messages from idle consumers, or their prefetched messages would expire at every
-        # step.
+        # Withhold messages from idle consumers. Otherwise, their prefetched messages would expire
+        # at every step.
         time_controls(broker).selection.pause(self._reactions(broker).idle_groups())
         self._offset.ms += step_ms
         self.watch.advanced_to_ms = context.now_ms()
@@ -231,7 +231,7 @@ def _finished_work(broker: Broker) -> int:
 
 
 def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:
-    """Return the milliseconds until the next due time, between 1 and *limit_ms*."""
+    """Return the time until more work is due, clamped to between 1 and *limit_ms* ms."""
     now_ms = broker.context.now_ms()
     times_ms = [
         scheduler.due.first()[0]

@@ -86,7 +86,7 @@ class Cluster:
         return leader
 
     async def kill(self, node: str) -> None:
-        """Stop a member abruptly. Its connections break, and its ports refuse new ones."""
+        """Stop a member abruptly. Its connections break, and new connections are refused."""
         member = self.group.member(node)
         member.kill()
         await member.wait_ended()
@@ -97,7 +97,7 @@ class Cluster:
         await self._nursery.start(self.group.member(node).run)
 
     async def pause(self, node: str) -> None:
-        """Stop a member from reading and sending until `heal`. Its connections stay open."""
+        """Suspend a member's network I/O until `heal` is called. Its connections stay open."""
         self._network.pause(self.group.member(node).name)
         await trio.lowlevel.checkpoint()
 

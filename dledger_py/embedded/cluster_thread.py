@@ -1,7 +1,7 @@
 """A Trio thread that keeps a context manager open and accepts calls from other threads.
 
-`client.transport.loop_thread` is not suitable here. Its callers always block, and a failure inside
-its context manager is reported only on exit.
+`client.transport.loop_thread` is not suitable here, because it always blocks the caller and reports
+failures only on exit.
 """
 
 import asyncio

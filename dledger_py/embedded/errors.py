@@ -5,5 +5,5 @@ class ClusterError(Exception):
     """An embedded cluster failed or rejected an operation.
 
     The error is fatal if the cluster could not start or a member failed. Otherwise, the operation
-    is not possible in the cluster's current state, and was refused.
+    was refused because of the cluster's current state.
     """

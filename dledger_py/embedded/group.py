@@ -15,7 +15,8 @@ from dledger_py.embedded.network import Network
 TIMEOUT_S: Final = 30.0
 """The timeout for operations on the broker group.
 
-They normally take at most one election, so the timeout expires only if the machine stalls.
+An operation normally takes no longer than one election, so this timeout expires only if the machine
+stalls.
 """
 
 POLL_INTERVAL_S: Final = 0.001
@@ -78,7 +79,7 @@ class Group:
         raise ClusterError(f"no leader was elected within {TIMEOUT_S:g} s")
 
     async def wait_applied(self) -> Broker:
-        """Return the leader once all reachable members have applied its pending requests."""
+        """Wait for all reachable members to apply the pending requests, and return the leader."""
         with trio.move_on_after(TIMEOUT_S):
             for _ in range(2):  # Requests may be queued behind an entry in flight.
                 flushed_view, last_index = None, 0

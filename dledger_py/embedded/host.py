@@ -33,7 +33,7 @@ JOIN_TIMEOUT_S: Final = 1.0  # Enough for a worker to finish, unless the disk ha
 
 
 class EmbeddedHost(RealHost):
-    """The `Host` for one run of a server."""
+    """The `Host` of a server. Each restart of the server gets a new instance."""
 
     def __init__(
         self, name: str, network: Network, offset: ClockOffset, *, in_memory: bool

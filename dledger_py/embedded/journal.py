@@ -16,7 +16,7 @@ from dledger_py.remoting.wire.message import decode_records
 
 READ_MESSAGES: Final = 512
 HIDDEN_TOPICS: Final = DELAY_TOPICS | {names.HALF_TOPIC, names.CHECKS_EXHAUSTED_TOPIC}
-"""The internal topics whose messages are destined for another topic."""
+"""The internal topics that hold messages on their way to another topic."""
 
 
 @define(eq=False)
@@ -77,7 +77,7 @@ def _is_retry_of(group: str, copy: Message, stored_in: str) -> bool:
 
 
 def is_readable_by(group: str, copy: Message) -> bool:
-    """Check whether *group* would read this copy, given a subscription to `copy.topic`."""
+    """Check whether *group* would read this copy if it subscribed to `copy.topic`."""
     return copy.queue.topic == copy.topic or _is_retry_of(group, copy, copy.queue.topic)
 
 

@@ -1,7 +1,7 @@
 """Redirects the servers' logs to the standard library logger `dledger_py.embedded`.
 
 By default, structlog prints every line to standard output. While a cluster runs, an extra processor
-therefore intercepts the events from the cluster's tasks, and passes on all others.
+intercepts the events from the cluster's tasks and leaves other events unchanged.
 """
 
 import logging
@@ -47,7 +47,7 @@ def diverted_logs() -> Iterator[None]:
 
 @contextmanager
 def logged_as(source: LogSource) -> Iterator[None]:
-    """Attribute the block's log events to *source*, for application tasks that call a server."""
+    """Attribute the block's log events to *source* when an application task calls a server."""
     token = SOURCE.set(source)
     try:
         yield

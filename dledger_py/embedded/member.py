@@ -1,4 +1,4 @@
-"""One member of an embedded broker group, across kills and restarts."""
+"""A member of an embedded broker group, which can be killed and restarted."""
 
 import trio
 

@@ -44,7 +44,7 @@ class MemoryFile:
 
 @define(eq=False)
 class MemoryFiles:
-    """The disk of one member. It survives restarts of the member."""
+    """A member's in-memory disk, whose contents survive when the member restarts."""
 
     _files: dict[str, bytearray] = field(factory=dict, init=False)
     _directories: set[str] = field(factory=set, init=False)

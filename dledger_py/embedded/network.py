@@ -13,8 +13,8 @@ from dledger_py.runtime.port_checks import ListenAddress, listen_at
 ATTEMPTS_MAX: Final = 20
 
 _recent_ports: Final[deque[int]] = deque(maxlen=2_000)
-"""The ports that this process does not reuse, because clients left over from earlier tests may
-still connect to them.
+"""Recently used ports. They are not reused, because clients left over from earlier tests may still
+connect to them.
 """
 
 
@@ -23,7 +23,7 @@ class Network:
     """Keeps each port reserved while its server is down, so that no other program can bind it."""
 
     local_host: str
-    """The host at which the servers reach each other, regardless of the host they advertise."""
+    """The host that the servers use to reach each other, regardless of the host they advertise."""
     owners: dict[int, str] = field(factory=dict, init=False)
     """The name of the server that owns each port."""
     _reservations: dict[int, socket.socket] = field(factory=dict, init=False)

@@ -35,7 +35,7 @@ class Options:
 
     By default, the cluster has one member, keeps its data in memory, and listens on free ports of
     127.0.0.1. `nodes` is the number of members: 1, 3 or 5. `namesrv_port` and `grpc_port` are the
-    ports of the name server and the gRPC proxy, where 0 selects a free port.
+    ports of the name server and the gRPC proxy. A value of 0 selects a free port.
 
     **Raises** ValueError if an option is invalid.
     """
@@ -44,7 +44,7 @@ class Options:
     data_dir: str | PathLike[str] | None = None
     """The directory in which data is stored durably, or None to keep it in memory."""
     settings: Mapping[str, object] = field(factory=dict)
-    """Broker settings for all members, named as for `dledger broker --set`."""
+    """Broker settings for all members, with the same names as in `dledger broker --set`."""
     namesrv_settings: Mapping[str, object] = field(factory=dict)
     """Name server settings. `access.*` and `tls.*` are inherited from `settings`."""
     host: str = LOOPBACK
@@ -75,7 +75,7 @@ class Options:
 
     @property
     def local_host(self) -> str:
-        """The host at which this machine reaches the servers."""
+        """The host that local clients use to reach the servers."""
         return LOOPBACK if self.host in ("0.0.0.0", "::") else self.host
 
 

@@ -2,8 +2,8 @@
 
 A reaction is something that a client is expected to do, such as acknowledging a message. A retry
 delay starts at the nack, so the clock must not advance between a delivery and its outcome. A
-reaction is *certain* if it depends only on the client library in this process. If it depends on
-application code or on another process, it may never happen.
+reaction is *certain* if it depends only on the client library in this process. A reaction that
+depends on application code or on another process may never happen.
 """
 
 from collections.abc import Hashable, Iterator
@@ -30,7 +30,7 @@ class Reaction:
 
 @frozen
 class Reactions:
-    """Finds the expected reactions while the task or thread `caller` is waiting for the clock."""
+    """Finds the expected reactions. `caller` is the task or thread that is advancing the clock."""
 
     broker: BrokerContext
     watch: Watch

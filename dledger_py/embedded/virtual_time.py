@@ -1,6 +1,6 @@
 """Subclasses of the broker's components that let a test move the clock.
 
-`components` gives them to each embedded broker, and `Clock` controls them.
+Each embedded broker gets these subclasses from `components`, and `Clock` controls them.
 
 See also: docs/decisions/virtual-time.md.
 """
@@ -113,12 +113,12 @@ class SteppedCheckBack(CheckBack):
 
 
 class MarkedRetention(Retention):
-    """Retention that can also trim within a segment, because a test never fills a segment."""
+    """A `Retention` that can trim part of a segment, because tests never fill a whole one."""
 
     async def trim_with_marks(self, marks: dict[End, int]) -> End | None:
         """Apply the retention limits, and return the position up to which the log was trimmed.
 
-        `marks` maps earlier ends of the log to the times at which they were recorded.
+        `marks` maps earlier log end positions to their timestamps.
         """
         log = self.broker.ledger.log
         segment_ends = log.boundaries
@@ -144,7 +144,7 @@ def components(offset: ClockOffset) -> Components:
 
 @frozen
 class TimeControls:
-    """The components of an embedded broker, with the types that `components` gave them."""
+    """The components of an embedded broker, typed as the subclasses in this module."""
 
     selection: PausableSelection
     schedulers: tuple[SteppedDeliveries, SteppedRedelivery]
