@@ -81,15 +81,15 @@ class Assertions:
     ) -> Message:
         """Wait until a matching message is available in *topic*, and return it.
 
-        - *body*, *key*, *tag*: what the message must have. None matches anything.
+        - *body*, *key*, *tag*: the values to match. None matches anything.
         - *to*: a consumer group that must also have acknowledged the message.
         - *within*: how far the cluster's clock may be advanced. It is advanced only as far as
           needed.
         - *timeout_s*: how long to wait in real time. The default is pytest's `rocketmq_timeout`
           setting.
 
-        **Raises** AssertionError, with the history of the stored messages, if no message matches in
-        time.
+        **Raises** AssertionError if no message matches in time. The error includes the history of
+        the stored messages.
         """
         message_filter = _MessageFilter(topic, to, body, key, tag)
         failure_text = f"no {message_filter} {_delivery(topic, to)}"
@@ -129,7 +129,7 @@ class Assertions:
         within: timedelta = timedelta(0),
         timeout_s: float | None = None,
     ) -> Message:
-        """Wait until a matching message is a dead letter of consumer group *group*, and return it.
+        """Wait until consumer group *group* has a matching dead letter, and return it.
 
         The other arguments and the errors are the same as for `assert_delivered`.
         """
@@ -164,7 +164,7 @@ class Assertions:
             if matches := find(snapshot):
                 return matches[0]
             if left_ms and cluster and await cluster.clock.wait_for_step(left_ms):
-                # Do not advance the clock if a client's reaction has produced the message.
+                # Do not advance the clock if a client produced the message in the meantime.
                 if not find(await self.backend.read(message_filter.topic, message_filter.group)):
                     left_ms -= await cluster.clock.advance_to_next(left_ms)
                 deadline = trio.current_time() + timeout_s

@@ -80,7 +80,7 @@ class Backend(ABC):
         keys: Iterable[str] = (),
         properties: Mapping[str, str] | None = None,
     ) -> Receipt:
-        """Store a half message and return its receipt, as if a producer died in a transaction.
+        """Simulate a producer that dies mid-transaction, and return the half message's receipt.
 
         The broker then checks the transaction with the clients of *producer_group*. The other
         arguments are the same as for `Client.send`.
@@ -160,7 +160,8 @@ class ExternalBackend(Backend):
         offsets = {}
         if topic and group:
             topics += retry_topics(group, topic)
-            # Read the offsets first, because a message is sent back before the offset passes it.
+            # Read the offsets first, because a consumer sends a message back before it commits an
+            # offset beyond that message.
             for name in set(topics).intersection(existing):
                 for queue in await self._client.queues(name):
                     offsets[queue] = await self._client.committed_offset(

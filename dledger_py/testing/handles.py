@@ -37,12 +37,12 @@ class RocketMQ(_Fixture, BlockingCluster):
 
     @property
     def blocking(self) -> "RocketMQ":
-        """The blocking interface, for synchronous fixtures that any kind of test may use."""
+        """The blocking interface, for synchronous fixtures shared by sync and async tests."""
         return self
 
     @property
     def awaitable(self) -> "AsyncRocketMQ":
-        """The async interface, for async code that any kind of test may run."""
+        """The async interface, for async code shared by sync and async tests."""
         return AsyncRocketMQ(self._thread, self._target)
 
     def report(self) -> str:
@@ -69,18 +69,18 @@ class AsyncRocketMQ(_Fixture, AsyncCluster):
 
     @property
     def blocking(self) -> RocketMQ:
-        """The blocking interface, for synchronous fixtures that any kind of test may use."""
+        """The blocking interface, for synchronous fixtures shared by sync and async tests."""
         return RocketMQ(self._thread, self._target)
 
     @property
     def awaitable(self) -> "AsyncRocketMQ":
-        """The async interface, for async code that any kind of test may run."""
+        """The async interface, for async code shared by sync and async tests."""
         return self
 
 
 @contextmanager
 def running(backend: AbstractAsyncContextManager[Backend], timeout_s: float) -> Iterator[RocketMQ]:
-    """Run *backend* for one test, and fail the test if it did not await a call."""
+    """Run *backend* for one test, and fail the test if an async call was not awaited."""
     thread = ClusterThread(backend)
     opened = thread.wait_opened()
     try:

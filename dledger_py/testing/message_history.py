@@ -1,4 +1,4 @@
-"""Formats the history of messages, with one line for each time a message was stored."""
+"""Formats the history of messages, with one line per stored copy."""
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
@@ -67,7 +67,7 @@ def _step(copy: Message, snapshot: ClusterSnapshot) -> str:
     topic, target = copy.queue.topic, destination(copy)
     if topic in DELAY_TOPICS:
         what = f"retry {copy.reconsume_times}" if names.is_retry_topic(target) else "delayed,"
-        return f"{what} waits for {target} until {_time(_due(copy), snapshot)}"
+        return f"{what} scheduled for {_time(_due(copy), snapshot)} in {target}"
     if topic == names.HALF_TOPIC:
         return f"half message for {target} of group {copy.properties.get(props.PRODUCER_GROUP)}"
     if topic == names.CHECKS_EXHAUSTED_TOPIC:
