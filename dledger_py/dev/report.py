@@ -33,7 +33,7 @@ class Report:
     console: str
     metrics: str
     external_address: str | None
-    """The name server's address for other machines, or None if they cannot reach it."""
+    """The name server's address for other machines, or None if it is reachable only locally."""
     is_unprotected: bool
 
     def as_json(self) -> str:
