@@ -1,5 +1,6 @@
 """Tests of the assertion helpers and their failure messages."""
 
+import re
 from datetime import timedelta
 
 import pytest
@@ -28,11 +29,11 @@ def test_a_failure_shows_the_history_of_the_message(rocketmq, mq):
         messages.receive(30).nack()
         rocketmq.clock.advance(minutes=1)
         text = failure(rocketmq.assert_delivered, "Orders", key="o-1", to="billing")
-    steps = [line.split("  ")[2].split(" until")[0] for line in text.splitlines()[2:-1]]
+    steps = [re.sub(r"\+\S+", "TIME", line.split("  ")[2]) for line in text.splitlines()[2:-1]]
     assert [
-        "delayed, waits for Orders",
+        "delayed, scheduled for TIME in Orders",
         "in Orders, queue 0, offset 0; failed in billing",
-        "retry 1 waits for %RETRY%billing",
+        "retry 1 scheduled for TIME in %RETRY%billing",
         "in %RETRY%billing, queue 0, offset 0; not acknowledged by billing",
     ] == steps
 
