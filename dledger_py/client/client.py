@@ -3,8 +3,9 @@
     async with connect("127.0.0.1:9876") as mq:
         receipt = await mq.send("Orders", b"...", tag="paid", keys=["o-1"], group="o-1")
 
-The client keeps one connection per server, and all tasks of a program may share it. Its background
-tasks run only for the duration of the `async with` block. See docs/client.md for the guarantees.
+The client keeps one connection per server, and can be shared by all tasks in a program. Its
+background tasks run only for the duration of the `async with` block. See docs/client.md for the
+guarantees.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -181,16 +182,16 @@ class Client:
         - *body*: the payload, at most 4 MiB.
         - *tag*: a label that consumers can filter by.
         - *keys*: search keys for finding the message later. They must not contain whitespace.
-        - *group*: the message group (FIFO key). Messages with the same group go to the same queue,
-          and keep their order if each send completes before the next one starts.
+        - *group*: the message group (FIFO key). Messages in the same group go to the same queue.
+          They stay in order as long as each send completes before the next one starts.
         - *properties*: string names and values that consumers can read and filter by.
         - *queue*: the id of the queue to send to. By default the client chooses one.
-        - *delay*: a `timedelta`, or a `datetime` with a time zone. Consumers see the message only
+        - *delay*: a `timedelta` or a timezone-aware `datetime`. Consumers see the message only
           after that delay or at that time. Until then, `recall` can cancel it.
-        - *timeout_s*: the timeout for all attempts together. The default is the client's timeout.
+        - *timeout_s*: the total timeout across all attempts. The default is the client's timeout.
 
         **Durability**: when this method returns, the broker has acknowledged the message. With the
-        default settings, the message is on disk on a majority of the broker group.
+        default settings, a majority of the broker group's members have written the message to disk.
 
         **Raises** SendRefused if the message was not stored, and SendUncertain if it may have been
         stored. Raises NoQueue if *queue* does not exist, and ValueError or TypeError if an argument
@@ -237,8 +238,8 @@ class Client:
     ) -> tuple[Receipt, ...]:
         """Send several messages atomically, and return one `Receipt` for each, in order.
 
-        Either all messages are stored, at consecutive offsets of one queue, or none is. Each item
-        of *messages* is either a body or an `Outgoing`, which adds a tag, keys and properties. The
+        The messages are stored at consecutive offsets in one queue, or not at all. Each item of
+        *messages* is either a body or an `Outgoing`, which adds a tag, keys and properties. The
         other arguments are the same as for `send`.
 
         **Raises** the same errors as `send`, TypeError if *messages* is a single message, and
@@ -333,7 +334,7 @@ class Client:
         queue: int | None = None,
         timeout_s: float | None = None,
     ) -> Message:
-        """Send a request message, and return the reply from one of its consumers.
+        """Send a request message, and return a consumer's reply.
 
         The consumer replies with `Message.reply`. A broker forwards the reply without storing it.
         The arguments are the same as for `send`, and *timeout_s* covers both the send and the
@@ -374,14 +375,14 @@ class Client:
         On entry, the broker stores a *half message*, which consumers cannot see, and the block
         receives a `Transaction`. The message is committed when the block exits normally. It is
         rolled back if the block calls `roll_back()`, raises or is cancelled; exceptions propagate.
-        The arguments are the same as for `send`, and *timeout_s* applies separately to the entry
-        and to the commit.
+        The arguments are the same as for `send`, and *timeout_s* applies separately to sending the
+        half message and to committing it.
 
-        If the broker receives neither a commit nor a rollback, it requests the outcome from a
-        connected client of the producer group after 6 s, and then every 30 s. The client that sent
-        the message remembers the outcome. Other clients call the function passed to
-        `connect(check=...)`, which must determine whether the block's work was done. Give the
-        message a key that `check` can use to look up that work.
+        If the broker receives neither a commit nor a rollback, it asks a connected client in the
+        producer group for the outcome. The first check comes after 6 s, and is repeated every 30 s.
+        The client that sent the message remembers the outcome. Other clients call the function
+        passed to `connect(check=...)`, which must determine whether the block's work was done. Give
+        the message a key that `check` can use to look up that work.
 
         **Raises** the same errors as `send` on entry. In that case the block does not run, and any
         stored half message is rolled back. Raises CommitUncertain on exit if the commit was not
@@ -445,13 +446,13 @@ class Client:
         - *concurrency*: the maximum number of unacknowledged messages that the application can hold
           at a time. This option starts no tasks. To handle messages concurrently, iterate over the
           consumer in several tasks.
-        - *from_*: where to start in a queue for which the group has never committed an offset:
-          `"last"`, `"first"`, or a `datetime` with a time zone.
+        - *from_*: where to start reading a queue that has no committed offset: `"last"`, `"first"`,
+          or a `datetime` with a time zone.
         - *ordered*: deliver the messages of each queue one at a time, which keeps each message
           group in order. A message is delivered only after the previous one has been acknowledged,
-          and no other consumer reads the queue meanwhile. A failed message blocks its queue and is
-          retried after 1 s, 2 s and so on up to 60 s, or after `retry_after`. Retries are unlimited
-          unless *max_reconsume_times* is set.
+          and no other consumer reads the queue meanwhile. A failed message blocks its queue while
+          it is retried. Unless `retry_after` is given, the delay starts at 1 s and grows to at most
+          60 s. Retries are unlimited unless *max_reconsume_times* is set.
         - *broadcast*: deliver all messages to every consumer, starting at *from_*. The group
           commits no offsets, and the broker does not redeliver messages.
         - *max_reconsume_times*: how many times a failed message is redelivered before it becomes a
@@ -504,8 +505,8 @@ class Client:
         - *from_*: where a new group starts: `"first"` or `"last"`.
         - *invisible_s*: how long a popped message is hidden from other consumers, from 1 to 300
           seconds. If it is not acknowledged in that time, the broker redelivers it to any consumer.
-        - *ordered*: if true, the broker delivers no further messages from a queue while a popped
-          message from that queue is unacknowledged.
+        - *ordered*: if true, the broker withholds the rest of a queue until the messages already
+          popped from it have been acknowledged.
 
         **Raises** the same errors as `consumer`.
         """
@@ -563,7 +564,7 @@ class Client:
         - *broker*: the name of the broker group. It is required if several broker groups have a
           queue with this id.
         - *tags*: a tag expression or a `Sql` filter.
-        - *group*: the consumer group to name in the request.
+        - *group*: the consumer group on whose behalf the request is sent.
         - *wait_s*: how long to wait for a message if none is available.
         - *timeout_s*: the timeout, which applies only if *wait_s* is 0. The default is the client's
           timeout.
@@ -584,15 +585,15 @@ class Client:
     async def min_offset(self, topic: str, queue_id: int, *, broker: str | None = None) -> int:
         """Return the offset of the oldest message that the queue still stores.
 
-        The queue is identified as for `pull`, and the same errors are raised.
+        See `pull` for how the queue is selected and which errors are raised.
         """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.min_offset(queue, self._timeout_s)
 
     async def max_offset(self, topic: str, queue_id: int, *, broker: str | None = None) -> int:
-        """Return the offset that the queue's next message will get.
+        """Return the offset at which the queue's next message will be stored.
 
-        The queue is identified as for `pull`, and the same errors are raised.
+        See `pull` for how the queue is selected and which errors are raised.
         """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.max_offset(queue, self._timeout_s)
@@ -602,9 +603,8 @@ class Client:
     ) -> int:
         """Return the offset of the first message that was stored at or after *at*.
 
-        *at* must have a time zone. If there is no such message, the result is the offset that the
-        next message will get. The queue is identified as for `pull`, and the same errors are
-        raised.
+        *at* must have a time zone. If there is no such message, the result is the same as
+        `max_offset`. See `pull` for how the queue is selected and which errors are raised.
         """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.search_offset(queue, at, self._timeout_s)
@@ -614,8 +614,8 @@ class Client:
     ) -> int | None:
         """Return the offset that *group* has committed for a queue, or None if there is none.
 
-        The result reflects every commit that was confirmed before this call. The queue is
-        identified as for `pull`, and the same errors are raised.
+        The result reflects every commit that was confirmed before this call. See `pull` for how the
+        queue is selected and which errors are raised.
         """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.committed_offset(queue, checked_group(group), self._timeout_s)
@@ -627,7 +627,7 @@ class Client:
 
         This method is meant for applications that use `pull`. The offset may move forwards or
         backwards. If the group has connected consumers, their next commit overwrites the offset.
-        The queue is identified as for `pull`, and the same errors are raised.
+        See `pull` for how the queue is selected and which errors are raised.
 
         **Durability**: when this method returns, the offset is as durable as an acknowledged
         message.
@@ -640,8 +640,8 @@ class Client:
     async def reset_offset(self, group: str, topic: str, to: From) -> dict[Queue, int]:
         """Reset the offsets of *group* in all queues of *topic*, and return the new offsets.
 
-        *to* is `"first"`, `"last"`, or a `datetime` with a time zone. Connected consumers move to
-        the new offset on their next pull, and their commits are ignored until then.
+        *to* is `"first"`, `"last"`, or a `datetime` with a time zone. Connected consumers switch to
+        the new offsets on their next pull. Until then, their commits are ignored.
 
         **Durability**: when this method returns, the offsets are as durable as an acknowledged
         message.

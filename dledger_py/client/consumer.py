@@ -9,9 +9,9 @@ Invariants:
 
 * Delivery is at least once. A queue's committed offset never passes an unacknowledged message, so a
   crash or a rebalance may repeat messages but never skips any.
-* A failed message is sent back to the broker, which counts the retry and later redelivers the
-  message to any consumer, or moves it to the dead-letter queue. The message is complete once the
-  broker has accepted it. If the broker does not accept it, this consumer redelivers it locally.
+* A failed message is sent back to the broker, which counts the retry. The broker either redelivers
+  the message later, possibly to another consumer, or moves it to the dead-letter queue. The message
+  is complete once the broker has accepted it. Otherwise this consumer redelivers it locally.
 * In broadcast mode, a failed message is retried locally. If it exceeds the consumer's retry limit,
   it is logged and dropped.
 * In ordered mode, a failed message blocks its queue and is retried locally. If it exceeds the
@@ -74,7 +74,7 @@ SHORTEST_DELAY_LEVEL = 1
 """The shortest delay level: 1 s."""
 
 UNLIMITED_RETRIES = 2**31 - 1
-"""The retry limit for sending back a message that did not fail.
+"""The retry limit to use when a message is sent back without having failed.
 
 It is high enough that the message never becomes a dead letter.
 """
@@ -84,7 +84,7 @@ class Consumer:
     """An async iterator over the messages of a consumer, created by `Client.consumer`.
 
     Any number of tasks may iterate over it. Iteration ends after `stop`, or when the `async with`
-    block exits. It raises ConsumerFailed if the consumer cannot continue.
+    block exits. ConsumerFailed is raised if the consumer cannot continue.
     """
 
     def __init__(
@@ -315,7 +315,7 @@ class Consumer:
         """Send back the unfinished messages that precede acknowledged ones in their queue.
 
         This lets the offset advance, so that the acknowledged messages are not redelivered. If the
-        broker rejects a message, the messages after it are redelivered with it.
+        broker rejects a message, that message and all later ones are redelivered.
         """
         if not self._assignment.has_retries():
             return  # Without a retry topic, the broker drops messages that are sent back.

@@ -1,4 +1,4 @@
-"""The client's exceptions. Each derives from one of two subclasses of `ClientError`.
+"""The client's exceptions, which all derive from either `Refused` or `Indefinite`.
 
 * `Refused` means that the operation definitely did not happen.
 * `Indefinite` means that it may have happened, as after a timeout or a lost connection. For a send,
@@ -88,7 +88,7 @@ class ResponseError(Refused):
 
 
 class AccessDenied(ResponseError):
-    """Access control rejected the request, because of wrong keys or a missing permission."""
+    """The request was denied because of invalid credentials or a missing permission."""
 
     def __init__(self, address: str, remark: str | None, access_key: str | None) -> None:
         hint = f"the request was sent to {address} as user {access_key!r}"
@@ -104,8 +104,8 @@ class AccessDenied(ResponseError):
 def is_denial(code: int, remark: str | None) -> bool:
     """Check whether a response reports an access control or TLS failure (`NOT_ADMITTED`).
 
-    Brokers use the same response code when an operator has disabled a topic or consumer group. That
-    does not count as a denial, and consumers keep retrying.
+    Brokers use the same response code when an operator has disabled a topic or consumer group. Such
+    a response does not count as a denial, so consumers keep retrying.
     """
     return code == ResponseCode.NO_PERMISSION and _DENIAL.search(remark or "") is not None
 
@@ -154,7 +154,7 @@ class InvalidSetting(Refused, ValueError):
 
 
 class NoRoute(Refused):
-    """The name servers have no route to a broker for `topic`."""
+    """The name servers have no usable route for `topic`."""
 
     retryable = True
 
@@ -197,7 +197,7 @@ class ClientIdTaken(ConsumerFailed):
 
 
 class ClientClosed(Refused):
-    """The client was used after it was closed, usually by leaving its `connect` block."""
+    """The client was used after it was closed, usually outside its `connect` block."""
 
     def __init__(self) -> None:
         super().__init__("the client is closed", hint="use it inside its `with` block")
@@ -218,7 +218,7 @@ class ConnectionLost(Indefinite):
 
 
 class GarbageReceived(ConnectionLost):
-    """The server sent data that is not valid in RocketMQ's protocol, so the client disconnected."""
+    """The server sent data that violates the RocketMQ protocol, so the client disconnected."""
 
     def __init__(
         self,
@@ -280,10 +280,10 @@ class SendUncertain(Indefinite):
 class CommitUncertain(Indefinite):
     """A transaction's block succeeded, but the commit was not confirmed in time.
 
-    The half message is stored, and the broker will request the outcome in a transaction check. As
-    long as this client is connected, it responds with a commit. If it disconnects, another process
-    in the producer group responds using its `check` function. Do not undo the block's work, and do
-    not resend the message. `topic` and `unique_id` identify the message.
+    The half message is stored, and the broker will request the outcome in a transaction check. If
+    this client is still connected, it responds with a commit. Otherwise, another process in the
+    producer group calls its own `check` function to determine the outcome. Do not undo the block's
+    work, and do not resend the message. `topic` and `unique_id` identify the message.
     """
 
     retryable = False
@@ -332,7 +332,7 @@ def ambiguous_queue(topic: str, queue_id: int, found: list[Queue]) -> NoQueue:
 
 
 def consumer_not_admitted(group: str, error: ClientError) -> ConsumerFailed:
-    """Return the error that fails a consumer because of a `NOT_ADMITTED` *error*."""
+    """Convert a `NOT_ADMITTED` *error* to a fatal consumer error."""
     failure = ConsumerFailed(f"group {group!r} cannot consume: {error}")
     failure.__cause__ = error
     return failure

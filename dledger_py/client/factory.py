@@ -43,7 +43,7 @@ async def connect(
     """Return a context manager that connects to a cluster and yields a `Client`.
 
     Use it as `async with connect("127.0.0.1:9876") as mq`. The client is closed when the block
-    exits. Credentials and TLS settings that are omitted come from environment variables, as
+    exits. If credentials or TLS settings are omitted, they are read from environment variables, as
     described in docs/client.md.
 
     - *name_servers*: the name server addresses, as `"host:port;host:port"` or as a list.
@@ -53,10 +53,12 @@ async def connect(
       `Client.transaction`.
     - *trace*: whether to record message traces in the topic `RMQ_SYS_TRACE_TOPIC`.
     - *metrics*: a prometheus_client registry to add metrics to, or True for the default registry.
-    - *client_id*: the id under which brokers know this client. By default a unique id is generated.
+    - *client_id*: the id that identifies this client to brokers. By default a unique id is
+      generated.
     - *timeout_s*: the default timeout for each call, and the timeout for finding a name server.
-    - *startup_wait_s*: how long to keep trying if all addresses refuse connections, so that a name
-      server may start shortly after its clients. The default is the smaller of 3 s and *timeout_s*.
+    - *startup_wait_s*: how long to keep trying if all addresses refuse connections. This allows a
+      name server to start shortly after its clients. The default is the smaller of 3 s and
+      *timeout_s*.
     - *access_key*, *secret_key*: the credentials for signing requests.
     - *credentials_file*: a file that contains those two keys.
     - *tls*: True, False, the path of a CA file, or an `ssl.SSLContext`.
@@ -128,9 +130,8 @@ def _check_options(
         raise TypeError(f"check must be a function that returns a TransactionState, not {check!r}")
     if check is not None and producer_group == PRODUCER_GROUP:
         raise ValueError(
-            f"check= requires an explicit producer_group=, because other programs may use the"
-            f" default {PRODUCER_GROUP!r}, and a broker may ask any producer in a group"
-            " about any of its transactions"
+            "check= requires an explicit producer_group=. Other programs may share the default "
+            f"group {PRODUCER_GROUP!r}, and a broker may ask this client about their transactions"
         )
 
 

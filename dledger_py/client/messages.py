@@ -112,8 +112,8 @@ class Outgoing:
 class Receipt(Struct, frozen=True, kw_only=True, gc=False):
     """The broker's acknowledgement of a message.
 
-    The message is stored at `queue_offset` in queue `queue_id` of `topic`, on the broker group
-    named `broker`.
+    `broker` (the broker group), `topic`, `queue_id` and `queue_offset` identify where the message
+    is stored.
     """
 
     # This is a msgspec struct because a frozen attrs class would add about 10% to the cost of a
@@ -140,7 +140,7 @@ class Receipt(Struct, frozen=True, kw_only=True, gc=False):
 
 
 class MessageSource(Protocol):
-    """The consumer that delivered a message, and to which the outcome is reported.
+    """The consumer that delivered a message and receives its outcome.
 
     Only the first outcome reported for a delivery takes effect.
     """
@@ -260,7 +260,7 @@ class Received:
     """The number of times the message was sent back to the broker."""
 
     delivery_attempt: int = 1
-    """The number of this delivery, starting at 1.
+    """The delivery attempt number, starting at 1.
 
     It increases with each failure that this consumer knows about.
     """
@@ -295,8 +295,8 @@ class Received:
         grows with each failure. The delay is rounded up to one of the broker's delay levels: 1 s,
         5 s, 10 s, 30 s, 1 to 10 min, 20 min, 30 min, 1 h or 2 h.
 
-        The broker counts the retries. When they exceed the limit of the consumer group or the
-        consumer, the message becomes a dead letter.
+        The broker counts the retries. Once the consumer's or the group's retry limit is exceeded,
+        the message becomes a dead letter.
 
         **Raises** ValueError if *retry_after* is negative.
         """
@@ -331,9 +331,9 @@ class Message(Received):
         """Return a context manager that acknowledges the message if its block succeeds.
 
         If the block raises an `Exception`, the exception is logged and suppressed so that the
-        surrounding loop continues, and the message is redelivered as if `nack(retry_after)` had
-        been called. A cancellation propagates, and the message is redelivered without counting a
-        failure.
+        surrounding loop continues. The message is then redelivered as if `nack(retry_after)` had
+        been called. If the block is cancelled, the cancellation propagates, and the redelivery does
+        not count as a failure.
         """
         return _AckScope(self, self._checked_source(), as_seconds(retry_after))
 
@@ -388,8 +388,8 @@ def render_properties(
 ) -> str:
     """Return the encoded property string of an outgoing message.
 
-    **Raises** ValueError if a name is reserved, or a value is empty or contains a separator or a
-    lone surrogate. Raises TypeError if a value is not a string.
+    **Raises** ValueError for a reserved name, an empty value, or a value that contains a separator
+    or a lone surrogate. Raises TypeError if a value is not a string.
     """
     text = f"UNIQ_KEY\x01{unique_id}\x02WAIT\x01true\x02"
     if tag is not None:
@@ -453,10 +453,10 @@ def checked_text(what: str, text: str) -> str:
     except UnicodeEncodeError as error:
         excerpt = text[max(0, error.start - 40) : error.start + 40]
         raise ValueError(
-            f"{what} {excerpt!r} contains the lone surrogate U+{ord(text[error.start]):04X} at"
-            f" index {error.start}, which UTF-8 cannot encode. It usually comes from a file name or"
-            " an argument in another encoding, or from half of an emoji: decode the source with"
-            " its real encoding, or remove the character"
+            f"{what} {excerpt!r} contains the lone surrogate U+{ord(text[error.start]):04X} at "
+            f"index {error.start}, which UTF-8 cannot encode. The usual cause is a truncated "
+            "emoji, or a file name or argument in another encoding. Decode the source with the "
+            "correct encoding, or remove the character"
         ) from None
     return text
 
@@ -530,8 +530,8 @@ def checked_tag(tag: str) -> str:
         raise not_a_string("tag", tag)
     if not tag or tag != tag.strip() or "||" in tag or tag == "*":
         raise ValueError(
-            f"invalid tag {tag!r}; a message has a single tag, which must not be empty or '*', "
-            "contain '||', or start or end with whitespace"
+            f"invalid tag {tag!r}; a tag cannot be empty or '*', and cannot contain '||' or "
+            "leading or trailing whitespace"
         )
     return tag
 
@@ -546,7 +546,8 @@ def checked_number(name: str, value: float) -> float:
 def timeout_or_default(timeout_s: float | None, default_s: float) -> float:
     """Return *timeout_s*, or *default_s* if it is None.
 
-    Negative values are allowed, because callers may pass the time left until a past deadline.
+    Negative values are allowed, because callers may pass a timeout computed from a deadline that
+    has already expired.
 
     **Raises** TypeError if *timeout_s* is not a number.
     """

@@ -12,7 +12,7 @@ Invariants:
 * Each message is acknowledged once, using its handle (see `pop_acks`). If the acknowledgement is
   missing or lost, the broker redelivers the message to any consumer after its invisible time.
 * A message does not expire before the application has seen it (see `pop_prefetch`). If an unseen
-  message has to be returned, the consumer requests that the broker not count a delivery attempt.
+  message has to be returned, the consumer asks the broker not to count a delivery attempt.
 * In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
   rest of the queue meanwhile. If a message fails, the messages popped after it are returned with
   it. If a pop's response is lost, the pop is repeated with the same attempt id to recover its
@@ -107,7 +107,7 @@ class PopConsumer:
     """An async iterator over popped messages, created by `Client.pop_consumer`.
 
     Any number of tasks may iterate over it. Iteration ends after `stop`, or when the `async with`
-    block exits. It raises ConsumerFailed if the consumer cannot continue.
+    block exits. ConsumerFailed is raised if the consumer cannot continue.
     """
 
     def __init__(
@@ -366,7 +366,7 @@ class PopConsumer:
     # --- popping ---------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Pop from every broker group of every topic until cancelled."""
+        """Pop from every broker group that hosts a subscribed topic, until cancelled."""
         with self._loops:
             await self._run()
 
@@ -390,7 +390,7 @@ class PopConsumer:
             self._prefetch.keep_invisible()
 
     async def _brokers(self, topic: str) -> list[Queue]:
-        """Return one queue from each broker group of *topic*, for addressing pop requests."""
+        """Return one queue per broker group that hosts *topic*, for addressing pop requests."""
         try:
             route = await self._services.routes.get(topic)
         except ClientClosed:
@@ -408,15 +408,15 @@ class PopConsumer:
             return []
         if any(queue.topic == topic for queue in self._popping):
             await self._services.membership.register_with(route.addresses)
-        else:  # The brokers may know this client without knowing that it has joined the group.
+        else:  # The client may be registered with the brokers, but not yet in this group.
             await self._services.membership.heartbeat(route.addresses)
         return [Queue(topic, name, 0) for name in sorted({q.broker for q in route.read_queues})]
 
     async def _pop_loop(self, queue: Queue, subscription: Subscription) -> None:
         """Pop until the consumer stops.
 
-        This runs as a task of the client, so it can wait for its last response after the consumer
-        has closed.
+        This task belongs to the client, so it can still wait for its last response after the
+        consumer has closed.
         """
         try:
             await self._pop_until_stopped(queue, subscription)
@@ -473,8 +473,9 @@ class PopConsumer:
             max_msg_nums=min(POP_MESSAGES, self._capacity()),
             invisible_time=self._invisible_ms,
             poll_time=int(POLL_TIMEOUT_S * 1000),
-            # With 0, the broker uses its own clock. Early RocketMQ 5 brokers interpret 0 as 1970
-            # and respond immediately. In that case, the next pop carries this machine's time.
+            # A timestamp of 0 makes the broker use its own clock. Early RocketMQ 5 brokers
+            # interpret 0 as 1970 and respond immediately. In that case, the next pop carries this
+            # machine's time.
             born_time=int(self._now_s() * 1000) if queue in self._needs_client_time else 0,
             init_mode=self._init_mode,
             exp_type=subscription.expression_type,
@@ -546,8 +547,8 @@ class PopConsumer:
         """Return undelivered messages, wait for pending acknowledgements, and leave the group.
 
         A broker may still have a suspended pop from this consumer, and would deliver the returned
-        messages to that pop. The messages therefore stay invisible until all pops have completed,
-        but for at most `POLL_TIMEOUT_S`.
+        messages to that pop. The messages therefore stay invisible until all pops have completed or
+        `POLL_TIMEOUT_S` has passed.
         """
         self.stop()
         self._loops.cancel()

@@ -42,7 +42,7 @@ PULL_CODES = (
     ResponseCode.PULL_RETRY_IMMEDIATELY,
     ResponseCode.PULL_OFFSET_MOVED,
 )
-"""The pull response codes that come with an offset to continue from."""
+"""The response codes for which a pull response includes the next offset."""
 
 LONG_POLL_MARGIN_S = 7.0
 """The timeout margin for long polls. Apache's brokers may respond up to 5 s late."""
@@ -81,7 +81,7 @@ class PullResult:
 
     min_offset: int
     max_offset: int
-    """The offset that the queue's next message will get."""
+    """The offset at which the queue's next message will be stored."""
 
 
 class Puller:
@@ -152,7 +152,7 @@ class Puller:
         return (await self._requester.ask(queue, request, timeout_s)).header.offset
 
     async def max_offset(self, queue: Queue, timeout_s: float) -> int:
-        """Return the offset that the next message will get."""
+        """Return the offset at which the next message will be stored."""
         request = GetMaxOffset(topic=queue.topic, queue_id=queue.queue_id)
         return (await self._requester.ask(queue, request, timeout_s)).header.offset
 
@@ -216,8 +216,8 @@ def pull_request(
 ) -> PullMessage:
     """Build a pull request that includes its subscription.
 
-    This lets a broker respond before it has received a heartbeat from this client, as a newly
-    elected leader must.
+    A broker can then respond even if it has not received a heartbeat from this client, as may
+    happen after a leader change.
     """
     return PullMessage(
         consumer_group=group,

@@ -27,7 +27,7 @@ Longer names would produce retry topics that clients in other languages cannot r
 """
 
 From = Literal["last", "first"] | datetime
-"""Where a consumer group starts in a queue for which it has no committed offset."""
+"""Where a consumer group starts reading a queue that has no committed offset."""
 
 
 def _validate_expression(_sql: "Sql", _attribute: object, expression: str) -> None:
@@ -40,7 +40,7 @@ def _validate_expression(_sql: "Sql", _attribute: object, expression: str) -> No
 class Sql:
     """A filter that selects messages with an SQL92 `expression` over their properties.
 
-    An example is `Sql("amount > 5")`. See docs/features/filters.md for the syntax.
+    For example: `Sql("amount > 5")`. See docs/features/filters.md for the syntax.
 
     **Raises** ValueError if the expression is empty or not a string.
     """
@@ -92,7 +92,9 @@ class ConsumeOptions:
     concurrency: int
     from_: From
     max_reconsume_times: int | None
-    """None means the group's setting on the broker (usually 16), or no limit in ordered mode."""
+    """The retry limit. If None, the group's setting on the broker applies (usually 16), except in
+    ordered mode, where retries are unlimited.
+    """
 
     ordered: bool = False
     """Whether each queue is read by one consumer, one message at a time."""

@@ -76,8 +76,8 @@ def _same_signature_as(
 ) -> Callable[[Callable[..., T]], Callable[Concatenate["Client", P], T]]:
     """Declare that a method accepts the same arguments as *method* of the async client.
 
-    Type checkers, editors and `help` then show those arguments, and `help` also shows the
-    docstring.
+    This makes the arguments visible to type checkers, editors and `help`. The docstring is copied
+    too.
     """
 
     def declare(function: Callable[..., T]) -> Callable[Concatenate["Client", P], T]:
@@ -88,7 +88,7 @@ def _same_signature_as(
 
 @frozen
 class _ThreadedSource:
-    """Forwards a message's outcome to its consumer in the event loop thread."""
+    """Forwards a message's outcome to the consumer, which runs in the event loop thread."""
 
     thread: LoopThread
     source: MessageSource
@@ -298,7 +298,7 @@ class Client:
 
     @_same_signature_as(AsyncClient.request)
     def request(self, *arguments: Any, **options: Any) -> Message:
-        """Send a request message, and return the reply from one of its consumers."""
+        """Send a request message, and return a consumer's reply."""
         reply = self._call(AsyncClient.request, *arguments, **options)
         return _wrapped(reply, self._thread, from_consumer=False)
 
@@ -350,7 +350,7 @@ class Client:
 
     @_same_signature_as(AsyncClient.max_offset)
     def max_offset(self, *arguments: Any, **options: Any) -> int:
-        """Return the offset that the queue's next message will get."""
+        """Return the offset at which the queue's next message will be stored."""
         return int(self._call(AsyncClient.max_offset, *arguments, **options))
 
     @_same_signature_as(AsyncClient.search_offset)

@@ -6,10 +6,9 @@
 Invariants:
 
 * The half message is stored before the block starts. Consumers see it only after the commit.
-* The client records the outcome before reporting it to the broker, and responds to the broker's
-  checks from that record. A lost commit or rollback is therefore recovered as long as this client
-  stays connected, even without a `check` function. Checks that arrive while the block is running
-  get no response.
+* The client records the outcome before reporting it, and uses that record to answer the broker's
+  checks. A lost commit or rollback is therefore recovered as long as this client stays connected,
+  even without a `check` function. Checks that arrive while the block is running get no response.
 * The `check` function determines the outcome of the producer group's other transactions, such as
   those of an earlier process. If that function is missing or fails, the outcome stays unknown and
   the broker checks again.
@@ -65,7 +64,7 @@ ROLLBACK_TIMEOUT_S = 2.0
 """The timeout for a rollback. If it expires, the broker checks the transaction later."""
 
 ENDED_MAX = 10_000
-"""The number of transaction outcomes to remember, which use about 2 MB.
+"""The number of transaction outcomes to remember. They take about 2 MB of memory.
 
 The `check` function determines the outcome of older transactions.
 """
@@ -76,9 +75,8 @@ CHECKS_MAX = 64
 RESPONSE_TIMEOUT_S = 3.0
 
 REFUSALS_MAX = 3
-"""How many SYSTEM_ERROR responses to accept before giving up. The code means either that the broker
-just lost leadership, which is temporary, or that the half message is not pending, which is
-permanent.
+"""How many SYSTEM_ERROR responses to accept before giving up. This code is ambiguous: either the
+broker has just lost leadership (temporary), or the half message is not pending (permanent).
 """
 
 
@@ -244,8 +242,8 @@ class TransactionProducer:
     async def _is_committed(self, half: _HalfMessage, timeout_s: float) -> bool:
         """Check whether the committed message is in its topic.
 
-        If a commit's response is lost and the leader changes, the next attempt is rejected. The
-        transaction has already ended at that point, and the new leader does not know its outcome.
+        If a commit's response is lost and the leader changes, the next attempt is rejected because
+        the transaction has already ended. The new leader does not know how it ended.
         """
         request = QueryMessage(
             topic=half.queue.topic,

@@ -1,4 +1,4 @@
-"""Context manager wrappers whose errors show the correct usage, for example after `await`.
+"""Wrappers that raise a helpful error when a context manager is misused.
 
 Without these wrappers, the error for `await connect()` would name an internal class. The public
 functions are annotated with the standard context manager types, so type checkers still report such
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class _UsageErrors:
-    """Raises an error that shows `_usage` when a context manager is used without entering it."""
+    """Raises an error that shows `_usage` if a context manager is used without being entered."""
 
     _usage = ""
 

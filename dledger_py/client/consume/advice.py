@@ -13,7 +13,7 @@ from dledger_py.client.consume.tag_filters import SHOWN_MAX, tag_filter_advice
 logger = logging.getLogger(__name__)
 
 STALL_WARNING_S = 10.0
-"""How long a consumer at its concurrency limit waits for an acknowledgement before warning."""
+"""How long a consumer may be blocked at its concurrency limit before a warning is logged."""
 
 LOOP_LAG_WARNING_S = 3.0
 """The event loop delay that triggers a warning.
@@ -22,7 +22,7 @@ Heartbeats and queue locks tolerate a delay of about 30 s.
 """
 
 UNMATCHED_MAX = 1000
-"""How many messages a filter may skip, without matching any, before a warning is logged."""
+"""Warn when a filter has skipped this many messages without a single match."""
 
 
 def check_tag_filter(topic: str, expression: str) -> None:
@@ -97,7 +97,7 @@ class FilterMonitor:
             group, topic, expression = self._subscription
             logger.warning(
                 "consumer group %s: none of %d messages in topic %r matched the filter %r. "
-                "Check that it spells the tags or properties as the producers do",
+                "Check that the filter uses the same tag or property names as the producers",
                 group,
                 self._skipped_count,
                 topic,

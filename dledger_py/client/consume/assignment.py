@@ -11,9 +11,9 @@ Invariants:
 * When a queue is revoked, the consumer stops reading it and waits for the messages that are being
   handled (up to `DRAIN_TIMEOUT_S`, or indefinitely in ordered mode). The consumer then commits the
   final offset, after which the next consumer may read the queue (see `handover`).
-* If a message is still unfinished at that point, it is sent back to the broker if any later message
-  was acknowledged. The later messages are then not delivered again.
-* A consumer that leaves the group first gives up all its queues in the same way.
+* Before that final commit, unfinished messages that precede an acknowledged message are sent back
+  to the broker. This prevents the acknowledged messages from being redelivered.
+* Before leaving the group, a consumer releases all its queues in the same way.
 * In broadcast mode, every consumer reads every queue and keeps its positions in memory.
 
 See also: `queue_reader` reads one queue, and `transport.heartbeats` sends the heartbeats.
@@ -65,7 +65,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 logger = logging.getLogger(__name__)
 
 REBALANCE_INTERVAL_S = 20.0
-"""How often to rebalance without a notification from a broker. Java and Go use the same period."""
+"""The interval between periodic rebalances. The Java and Go clients use the same value."""
 
 REBALANCE_RETRY_S = 1.0
 """The delay before retrying an incomplete rebalance. Java uses the same value."""
@@ -220,9 +220,9 @@ class QueueAssignment:
             self._consumer.fail(consumer_not_admitted(self.group, error))
 
     async def _fetch_routes(self) -> None:
-        """Fetch the routes of the subscribed topics, to find the brokers that need a heartbeat.
+        """Fetch the routes of the subscribed topics to find out which brokers need heartbeats.
 
-        The brokers of topics that do not exist yet receive a heartbeat later.
+        If a topic does not exist yet, the heartbeat is sent after the topic has been created.
         """
         for topic in self._subscriptions:
             if topic.startswith(RETRY_PREFIX):
@@ -459,7 +459,7 @@ class QueueAssignment:
             )
 
     def _on_unregistered(self) -> None:
-        """Handle a broker that does not know this client, by triggering a rebalance.
+        """Trigger a rebalance after a broker reports that this client is not registered.
 
         The rebalance sends a heartbeat to any broker that does not list the client.
         """

@@ -7,8 +7,8 @@ until its final commit is confirmed, and the next reader waits for the lock.
 
 Invariants:
 
-* The locks use a separate group name (`lock_group`), because brokers assume that a group which
-  locks queues under its own name consumes in order.
+* The locks use a separate group name (`lock_group`), because brokers treat any group that locks
+  queues under its own name as an ordered consumer group.
 * Locks are advisory. The broker may not support them, and the previous reader may be hung or use
   another client library. In these cases, reading starts after at most `HANDOVER_TIMEOUT_S`, and
   some messages may be delivered twice.
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 LOCK_GROUP_PREFIX = "%HANDOVER%"
 
 DRAIN_TIMEOUT_S = 10.0
-"""How long a consumer that gives up a queue waits for the messages that are being handled."""
+"""How long a consumer waits for running handlers before it releases a queue."""
 
 HANDOVER_TIMEOUT_S = DRAIN_TIMEOUT_S + 5.0
 """How long the next reader waits for the previous one to finish its messages and commit."""
@@ -63,7 +63,7 @@ class Handover:
         self._members: dict[str, tuple[str, ...]] = {}
 
     async def wait_free(self, queue: Queue) -> None:
-        """Wait until no other consumer is reading *queue*, for at most `HANDOVER_TIMEOUT_S`."""
+        """Wait up to `HANDOVER_TIMEOUT_S` for other consumers to stop reading *queue*."""
         self._reading.add(queue)
         due = anyio.current_time() + HANDOVER_TIMEOUT_S
         pause_s = FIRST_PAUSE_S
@@ -90,7 +90,7 @@ class Handover:
         except ClientClosed:
             raise
         except ClientError as error:
-            # The broker may not support locks, or not for this group name.
+            # The broker may not support locks, or may reject this group name.
             logger.debug(
                 "consumer group %s is reading %s without a lock: %s", self._group, queues[0], error
             )

@@ -21,7 +21,7 @@ class OffsetTracker:
     _completed: set[int] = field(factory=set)
 
     def record_read(self, offsets: list[int], next_offset: int) -> None:
-        """Record the ascending *offsets* that were read, and where the next pull starts."""
+        """Record the *offsets* that were read, in ascending order, and the next offset to pull."""
         for offset in offsets:
             assert not self._open or offset > self._open[-1], (offset, self._open[-1])
             self._open.append(offset)

@@ -38,6 +38,6 @@ async def find_by_pulls(
         found = records(queue, (await pull(middle)).body)
         if found and found[0].store_timestamp_ms < as_timestamp_ms(where):
             low = middle + 1
-        else:  # An empty result also moves the search back, as starting early skips no messages.
+        else:  # An empty result also moves the search back, since starting early is harmless.
             high = middle
     return low

@@ -3,8 +3,8 @@
 Invariants:
 
 * At most one request is in flight to each broker group. Acknowledgements made in the meantime go
-  into the next batch (request code 200151). No acknowledgement waits for a batch to fill, and a
-  single acknowledgement is sent as an ordinary request.
+  into the next batch (request code 200151). The client never waits for a batch to fill. A lone
+  acknowledgement is sent as an ordinary request.
 * Each caller receives the result of its request. In a batch, the broker silently skips expired
   handles, because the client could not act on such an error.
 * If a broker does not support batches (before RocketMQ 5.1), the client falls back to one request
@@ -139,7 +139,7 @@ def _span(handle: Handle) -> int:
 
 
 def _rows(group: str, batch: Iterable[_PendingAck]) -> Iterable[BatchAck]:
-    """Yield one row for each set of messages from the same pop and queue."""
+    """Group the messages by pop and queue, and yield one row per group."""
     pops: dict[tuple[object, ...], list[_PendingAck]] = {}
     for ack in batch:
         handle = ack.handle

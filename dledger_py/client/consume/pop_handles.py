@@ -25,8 +25,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
 StoredQueue = tuple[Queue, Origin]
-"""Identifies where a popped message is stored: a queue, and whether that queue belongs to the
-original topic or to a retry topic.
+"""The queue that stores a popped message, and its origin (the original topic or a retry topic).
 """
 
 

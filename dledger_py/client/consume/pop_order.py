@@ -4,7 +4,7 @@ Invariants:
 
 * The broker withholds the rest of a queue until every popped message is acknowledged or visible
   again. The buffered messages of a queue therefore all come from one pop. A later pop replaces
-  them, because another consumer may have read the queue in between.
+  them, because another consumer may have read the queue between the two pops.
 * Only the first message of each queue is delivered, and the others follow one at a time.
 * If the first message is not handled, all messages of the queue are returned to the broker, which
   redelivers them in order.
@@ -51,7 +51,7 @@ class PopOrder(Generic[ItemT]):
         return waiting[0]
 
     def release(self, queue: Hashable, item: ItemT) -> list[ItemT]:
-        """Drop the unhandled *item*, and remove and return the messages queued after it."""
+        """Drop the unhandled *item* and the messages queued after it, and return the latter."""
         waiting = self._by_queue.get(queue)
         if waiting is None or waiting[0] is not item:
             return []

@@ -7,11 +7,11 @@ Invariants:
   attempt.
 * A delivered message is not renewed, because its invisible time is the handler's time limit.
 * Renewals indicate that too many messages were prefetched. Each renewed message halves the prefetch
-  window, down to zero, and each message that the application receives promptly increases the window
-  by one.
-* If the application receives nothing for a full invisible time, the waiting messages are released
-  to other consumers (see `overdue`). In ordered mode, if a handler exceeds the invisible time, the
-  later messages of its queue are released too.
+  window, which can shrink to zero. The window grows by one for each message that is delivered
+  promptly.
+* If an entire invisible time passes without the application receiving a message, the waiting
+  messages are released to other consumers (see `overdue`). In ordered mode, if a handler exceeds
+  the invisible time, the later messages of its queue are released too.
 * An expired message is never delivered, because another consumer may have received it.
 """
 
@@ -63,12 +63,12 @@ class Prefetch:
     """The number of messages that may be prefetched."""
     _ready: deque[PoppedMessage] = field(factory=deque, init=False)
     _waiting: dict[PoppedMessage, None] = field(factory=dict, init=False)
-    """The ready messages and, in ordered mode, the messages queued after an earlier one."""
+    """All undelivered messages, including those that ordered mode is holding back."""
     _delivered_by_queue: dict[StoredQueue, PoppedMessage] = field(factory=dict, init=False)
     _awaited: PoppedMessage | None = field(default=None, init=False)
-    """The last message that was renewed because the application was about to receive it."""
+    """The most recent message that had to be renewed just before delivery."""
     _progress_at: float = field(default=0.0, init=False)
-    """When a message was last delivered, or last arrived in an empty buffer."""
+    """The last time that a message was delivered or arrived in an empty buffer."""
     _delivered_at: float = field(default=0.0, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -84,7 +84,7 @@ class Prefetch:
 
     @property
     def is_limited(self) -> bool:
-        """Whether the prefetch window has shrunk, so that pops depend on waiting receivers."""
+        """Whether the prefetch window has shrunk, so that messages are popped on demand."""
         return self._window < self.waiting_max
 
     def demand(self, receivers: int) -> int:

@@ -2,8 +2,8 @@
 
 Invariants:
 
-* A consumer owns a queue for `LEASE_S` from the moment it *requested* the lock. That is half the
-  time that the broker grants, so no other consumer can own the queue while this one relies on it.
+* A consumer owns a queue for `LEASE_S` from the moment it *requested* the lock. The broker holds
+  the lock for twice as long, so two consumers never believe that they own the same queue.
 * A lock that has lapsed, however briefly, is not renewed. The consumer acquires it again and
   resumes from the committed offset, because another consumer may have read the queue meanwhile.
 
@@ -123,7 +123,7 @@ class QueueLocks:
             )
 
     async def ask(self, queues: Sequence[Queue]) -> frozenset[Queue]:
-        """Lock *queues* of one broker group, and return the queues that this consumer holds.
+        """Lock *queues*, which must be in one broker group, and return those that were locked.
 
         **Raises** ClientError if the request fails.
         """

@@ -13,7 +13,7 @@ Invariants:
 * In broadcast mode, nothing is committed. Reading starts at `from_`, or where this consumer's
   previous reader stopped.
 * A stopped reader never delivers or completes another message.
-* In ordered mode (with `locks`), nothing is read, delivered, completed or committed unless this
+* In ordered mode (with `locks`), the reader reads, delivers, completes and commits only while this
   consumer owns the queue. After regaining ownership, the reader waits for the messages that are
   being handled, and then resumes from the committed offset.
 * A retiring reader delivers no new messages, but the messages that are being handled can still be
@@ -75,7 +75,7 @@ UNFINISHED_MAX = 1000
 """The maximum number of unfinished messages per queue. Java has the same limit."""
 
 UNFINISHED_BYTES_MAX = 32 * 1024 * 1024
-"""The maximum total size of those messages. Java allows 100 MiB."""
+"""The maximum total size of a queue's unfinished messages. Java allows 100 MiB."""
 
 SPAN_MAX = 2000
 """The maximum distance from the oldest unfinished message to the read position, as in Java."""
@@ -169,7 +169,7 @@ class QueueReader:
     # --- completing messages ---------------------------------------------------------------------
 
     def complete(self, message: Message) -> bool:
-        """Mark *message* as complete. Return False if this reader does not hold it any more."""
+        """Mark *message* as complete. Return False if this reader has already dropped it."""
         if not self._forget(message):
             return False
         assert self._progress is not None
@@ -185,7 +185,7 @@ class QueueReader:
         return True
 
     def holds(self, message: Message) -> bool:
-        """Check whether *message* is unfinished and this consumer still has its queue."""
+        """Check whether *message* is unfinished and its queue has not been revoked."""
         return (
             not self.stopped
             and self._unfinished.get(message.queue_offset) is message
@@ -449,7 +449,7 @@ class QueueReader:
             await self._commit()
 
     async def commit_unless_superseded(self) -> None:
-        """Commit the offset, unless another consumer has committed one since the last commit.
+        """Commit the offset, unless another consumer has overwritten this reader's last commit.
 
         This preserves the progress of a consumer that did not wait for the handover.
         """

@@ -1,9 +1,9 @@
 """Computes which queues a consumer reads. All consumers independently get the same result.
 
 Invariants: the order of the input queues and consumers does not matter. Each queue has exactly one
-reader. The shares are contiguous, and differ by at most one queue. A group may include clients in
-other languages, so this module implements RocketMQ's AVG strategy (`AllocateMessageQueueAveragely`
-in Java).
+reader. Each consumer gets a contiguous range of queues, and the ranges differ in size by at most
+one. A group may include clients in other languages, so this module implements RocketMQ's AVG
+strategy (`AllocateMessageQueueAveragely` in Java).
 
 See also: `assignment`, which applies the result.
 """
@@ -20,7 +20,7 @@ def allocate_evenly(
 ) -> tuple[Queue, ...] | None:
     """Return the queues that are assigned to the consumer *member*.
 
-    With seven queues and three consumers, the shares are 0-2, 3-4 and 5-6. Return None if *member*
+    With seven queues and three consumers, the ranges are 0-2, 3-4 and 5-6. Return None if *member*
     is not in *members*, in which case the consumer should keep its current queues.
     """
     ranked = sorted(set(members))
@@ -46,7 +46,7 @@ class AssignmentChange:
 
 
 def diff_assignment(current: Collection[Queue], target: Collection[Queue]) -> AssignmentChange:
-    """Return the queues that are lost and gained between *current* and *target*, in queue order."""
+    """Return the queues to remove from and add to *current* to obtain *target*, in queue order."""
     current, target = set(current), set(target)
     return AssignmentChange(
         lost=tuple(sorted(current - target)), gained=tuple(sorted(target - current))

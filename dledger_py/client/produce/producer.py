@@ -2,8 +2,8 @@
 
 Invariants:
 
-* Every attempt of a send carries the same unique id, so a broker or a consumer can recognise
-  duplicates.
+* Every attempt to send a message carries the same unique id, so a broker or a consumer can
+  recognise duplicates.
 * One deadline covers the whole send, including the route lookup, connecting, and all attempts and
   delays. Before the deadline, every transient failure is retried after refreshing the route.
 * A failed send raises `SendUncertain` if any attempt had an unknown outcome, and `SendRefused` if
@@ -125,7 +125,7 @@ class _Attempts:
         self.reason = reason
 
     def not_admitted(self, encoded: EncodedSend, error: ClientError, attempts_max: int) -> None:
-        """Record an access or TLS error, and raise the final error after *attempts_max* of them.
+        """Record an access or TLS error, and fail the send after *attempts_max* such errors.
 
         After such an error, a retry can succeed only on a different server.
         """

@@ -29,7 +29,7 @@ class RoundRobin:
     _next: int
 
     def choose(self, queues: Sequence[Queue], avoid_broker: str | None = None) -> Queue:
-        """Return the next queue, avoiding *avoid_broker* if another broker group has a queue."""
+        """Return the next queue, avoiding *avoid_broker* if another broker group is available."""
         count = len(queues)
         for _ in range(count):
             queue = queues[self._next % count]

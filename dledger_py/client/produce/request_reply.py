@@ -6,12 +6,12 @@ stopped waiting.
 
 Invariants:
 
-* The sender registers with the leader of each of the topic's broker groups before sending the
-  request.
+* Before sending the request, the sender registers with the leader of every broker group that hosts
+  the topic.
 * Replies are matched by a single-use correlation id. A late reply is rejected, and the replier
   receives an error.
-* A reply first goes to the broker group that delivered the request. If that group does not know the
-  sender, the others are tried.
+* A reply first goes to the broker group that delivered the request. If the sender is not registered
+  with that group, the others are tried.
 
 Source: request codes 324 and 326; docs/client.md.
 """
@@ -84,7 +84,9 @@ class Requests:
         }
 
     async def register_for_replies(self, topic: str) -> None:
-        """Send a heartbeat to the brokers of *topic*, so that they can route replies here."""
+        """Send a heartbeat to the brokers of *topic*, so that they can route replies to this
+        client.
+        """
         self._membership.heartbeat_everywhere()
         route = await self._routes.get(topic, publish=True)
         await self._membership.register_with(

@@ -62,7 +62,7 @@ class UniqueIds:
 
     def _start_month(self) -> None:
         now = time.localtime(self._now_s())
-        # With -1, the C library determines whether daylight saving time applied at that midnight.
+        # With -1, the C library determines whether daylight saving time was in effect.
         started_s = time.mktime((now.tm_year, now.tm_mon, 1, 0, 0, 0, 0, 0, -1))
         ends_s = time.mktime((now.tm_year, now.tm_mon + 1, 1, 0, 0, 0, 0, 0, -1))
         self._month_started_ms, self._month_ends_ms = int(started_s * 1000), int(ends_s * 1000)

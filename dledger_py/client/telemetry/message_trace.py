@@ -1,7 +1,7 @@
 """Records message events in a trace topic, as RocketMQ's clients do.
 
-The records are sent as messages to `RMQ_SYS_TRACE_TOPIC`. They are keyed by the ids and keys of the
-traced messages, which is how `dledger admin queryTrace`, `mqadmin` and consoles find them.
+The records are sent as messages to `RMQ_SYS_TRACE_TOPIC`. They are indexed by the ids and keys of
+the traced messages, so that `dledger admin queryTrace`, `mqadmin` and consoles can look them up.
 
 Invariants:
 
@@ -181,7 +181,7 @@ class Tracer:
         )
 
     def delivery_ended(self, message: Received, group: str, success: bool) -> None:
-        """Record that *message* was acknowledged or failed."""
+        """Record whether *message* was handled successfully."""
         delivery = self._deliveries.pop(id(message), None)
         if delivery is None:
             return
@@ -268,7 +268,7 @@ class Tracer:
 
 
 class TracedProducer(Producer):
-    """A producer that traces its sends. As a subclass, it adds no cost to untraced sends."""
+    """A producer that traces its sends. Using a subclass keeps untraced sends fast."""
 
     tracer: Tracer
 

@@ -1,8 +1,8 @@
 """Exposes the state of in-process clients to an embedded cluster.
 
 The cluster uses this state to avoid advancing its clock while a client is still processing
-messages. Clients of other clusters are not watched. The cluster reads from another thread, so it
-copies each collection before iterating over it.
+messages. Clients of other clusters are not watched. The cluster reads the state from another
+thread, so it copies each collection before iterating over it.
 
 See also: `dledger_py.embedded.reactions`.
 """
@@ -83,7 +83,7 @@ class Watch:
     subscriptions: dict[str, Mapping[str, Subscription]] = field(factory=dict)
     """The subscriptions of each consumer group. They remain after its consumers have left."""
     checks: Counter[int] = field(factory=Counter)
-    """The number of the last completed check of each transaction.
+    """The sequence number of each transaction's last completed check.
 
     The key is the log position of the half message.
     """

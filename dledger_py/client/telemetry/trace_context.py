@@ -12,7 +12,7 @@ _API: Final = "opentelemetry.trace"
 
 
 def with_context(properties: Mapping[str, str] | None) -> Mapping[str, str] | None:
-    """Return *properties* with the current trace context added, unless they already have one."""
+    """Return *properties* plus the current trace context, unless a context is already set."""
     if _API not in sys.modules:
         return properties
     from opentelemetry import propagate

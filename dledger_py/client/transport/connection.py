@@ -7,18 +7,19 @@ Invariants:
 
 * Any number of tasks may make concurrent calls. Responses arrive in any order, and are matched by
   the request id (the "opaque").
-* Requests written in one event loop iteration are sent together. A separate send per request would
-  cost several times as much as the rest of this module.
+* Requests written in one event loop iteration are sent together. Sending each request separately
+  would cost several times as much as all the other work in this module.
 * One task checks all deadlines every `SWEEP_INTERVAL_S`, because a cancel scope per call would cost
   as much as the call itself. A call may therefore time out up to `SWEEP_INTERVAL_S` late.
 * A cancelled call leaves the connection usable, and its response is dropped on arrival.
-* The connection is aborted if a call times out after at least `SILENCE_TIMEOUT_S` and the server is
-  silent. A server is silent if it has sent nothing since the call was made, or nothing in the last
-  `LIVENESS_WINDOW_S`. Aborting ends long polls to a dead server, and prevents undelivered requests
-  from arriving late. It also lets the next attempt at a stable address reach another member.
+* The connection is aborted when a call to a silent server times out, provided that the call waited
+  at least `SILENCE_TIMEOUT_S`. A server is silent if it has sent nothing since the call was made,
+  or nothing in the last `LIVENESS_WINDOW_S`. Aborting ends long polls to a dead server, and
+  prevents undelivered requests from arriving late. With a stable address, it also lets the next
+  attempt reach another member.
 * When the connection breaks, every pending call fails with `ConnectionLost`, and its outcome is
   unknown. `Unreachable` and `ClientClosed` mean that the request was not sent.
-* Data that is invalid in this protocol closes the connection immediately with `GarbageReceived`.
+* If the server violates the protocol, the connection closes immediately with `GarbageReceived`.
 
 See also: `pool` reopens connections, and `retry` decides which requests to repeat.
 """
@@ -87,7 +88,7 @@ CALL_TIMEOUT_S = 3.0
 """The default request timeout, as in Java and Go."""
 
 SILENCE_TIMEOUT_S = 2.0
-"""The minimum duration of a timed-out call that causes the connection to be aborted.
+"""A call that times out aborts the connection only if it has waited at least this long.
 
 Java's client is stricter, and closes the socket whenever a synchronous call times out.
 """
@@ -106,7 +107,7 @@ READ_BYTES = 256 * 1024
 """The maximum size of one read, which matches a large pull response."""
 
 OUT_BYTES_MAX = 8 * 1024 * 1024
-"""The number of unsent bytes at which callers block. It equals two maximum-size messages."""
+"""Callers block when this many bytes are unsent. There is room for two maximum-size messages."""
 
 PENDING_MAX = 65_535
 """The number of pending calls at which further callers block, as in Java."""
@@ -117,16 +118,16 @@ FLUSH_TIMEOUT_S = 1.0
 _OPAQUE_MAX = 2**31 - 1
 
 _LINGER_ABORT = struct.pack("ii", 1, 0)
-"""The SO_LINGER value that makes closing discard undelivered data and reset the connection."""
+"""The SO_LINGER value that makes `close` discard undelivered data and reset the connection."""
 
 _STREAM_ENDED = (anyio.EndOfStream, anyio.BrokenResourceError, anyio.ClosedResourceError)
 
 HeaderT = TypeVar("HeaderT", bound="schema.Header | None")
 
 OnRequest = Callable[["Connection", Frame], None]
-"""A callback for requests from the server. It runs in the event loop and must not block. An
-exception propagates out of the connection's block. Use `Connection.respond_nowait` to respond,
-either immediately or later.
+"""A callback for requests from the server. It runs in the event loop and must not block. Any
+exception that it raises propagates out of the `open_connection` block. Use
+`Connection.respond_nowait` to respond, either immediately or later.
 """
 
 

@@ -2,16 +2,16 @@
 
 Invariants:
 
-* Every broker in this client's routes receives a heartbeat every `HEARTBEAT_INTERVAL_S`, and
-  immediately when the client joins a group or opens a connection. As in Java, this includes
-  followers, because the next leader must already know the consumers. Brokers forget a client when
-  its connection closes.
+* Every broker in this client's routes receives a heartbeat every `HEARTBEAT_INTERVAL_S`. A
+  heartbeat is also sent as soon as the client joins a group or opens a connection. As in Java,
+  followers receive heartbeats too, so that consumers are already registered with the next leader.
+  Brokers forget a client when its connection closes.
 * If another client uses the same id, both clients receive every message, and the broker reports the
   conflict in its response. Both clients log the error. A consumer that joined within the last
   `NEW_CONSUMER_WINDOW_S` also fails, so that only the older consumer continues.
-* A transactional producer sends heartbeats to every broker in the cluster. A new leader can check
-  transactions only with producers that it knows, and a process that restarts after a crash must be
-  reachable before it has sent anything.
+* A transactional producer sends heartbeats to every broker in the cluster. A new leader can send
+  transaction checks only to registered producers. In addition, a process that restarts after a
+  crash must be reachable before it has sent any messages.
 """
 
 import logging
@@ -99,7 +99,7 @@ class Heartbeats:
             self._wake.set()
 
     async def register_with(self, addresses: Iterable[str]) -> None:
-        """Send a heartbeat to each address whose current connection has not had one.
+        """Send a heartbeat to each address, unless one was already sent on its connection.
 
         Failures are only logged.
         """
@@ -161,7 +161,7 @@ class Heartbeats:
     ) -> None:
         """Send one heartbeat to each of *addresses*, or by default to all brokers.
 
-        If *group* is given, a broker that already knows the other groups receives only that group.
+        If *group* is given, the heartbeat omits any other groups that are already registered.
         Failures are only logged.
         """
         # Keep the order of the routes, so that simulations are reproducible.
@@ -253,8 +253,8 @@ class Heartbeats:
     def _brokers(self) -> tuple[str, ...]:
         """Return the brokers that need a heartbeat.
 
-        For a consumer, these are all brokers in its routes. For a producer, they are the connected
-        ones.
+        For a consumer, these are all brokers in its routes. For a producer, they are the brokers
+        that it is connected to.
         """
         route_addresses = dict.fromkeys(self._routes.addresses())
         if self._everywhere:

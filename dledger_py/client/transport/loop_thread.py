@@ -88,7 +88,7 @@ class LoopThread:
             self._portal.start_task_soon(function)
 
     def open(self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
-        """Wrap *manager* so that one task in the event loop enters and exits it."""
+        """Wrap *manager* so that the same event loop task both enters and exits it."""
         return _BlockingContext(self, self._portal, manager)
 
 

@@ -2,8 +2,8 @@
 
 Requests normally go to the leader that the route names. After a failure, they go to the next
 member. This works because followers forward writes and serve reads, and one of them will be the
-next leader. A failed member is avoided until the route names another leader, but for at most
-`AVOID_DURATION_S`, so that requests eventually return to the leader.
+next leader. A failed member is avoided until the route names another leader or `AVOID_DURATION_S`
+has passed. The time limit ensures that requests eventually return to the leader.
 
 The member is still avoided if the new route has no leader, because such a route often lists the
 deposed leader first. It is also still avoided if the new route names a leader that has just failed,
@@ -29,7 +29,7 @@ Members register with the name servers as soon as they see a new leader.
 
 @define
 class _FailedMembers:
-    """A broker group's failed members, oldest failure first, and its leader at that time."""
+    """A broker group's failed members, oldest failure first, and its leader when they failed."""
 
     leader: str | None
     until: dict[str, float] = field(factory=dict)

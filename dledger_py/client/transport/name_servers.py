@@ -2,7 +2,7 @@
 
 Invariants:
 
-* The client uses the first address that responds as a name server. An open port is not enough,
+* The client uses the first address that turns out to be a name server. An open port is not enough,
   because brokers, web servers and TLS ports also accept connections.
 * If every address fails immediately (closed port, unknown host, closed connection), the name server
   may still be starting, so the client logs a warning and retries for `STARTUP_WAIT_S`. A server
@@ -55,8 +55,8 @@ HINT = (
 LINE_END = b"\r\n\r\n"
 """The body of the probe request, which name servers ignore.
 
-A server with a line-based protocol, such as HTTP, responds to it with an error immediately instead
-of waiting for the end of the line.
+A server with a line-based protocol, such as HTTP, sees a complete line and returns an error
+immediately instead of waiting for more input.
 """
 
 
@@ -80,12 +80,12 @@ _PERMANENT_ERRORS = (_NotANameServer, *NOT_ADMITTED)
 async def find_name_server(
     pool: Pool, addresses: Sequence[str], timeout_s: float, startup_wait_s: float | None = None
 ) -> Connection:
-    """Return a connection to the first of *addresses* that responds as a name server.
+    """Return a connection to the first name server among *addresses* that responds.
 
     **Raises** NoNameServer if no name server responds within *timeout_s*. The error is raised
     immediately if all addresses belong to other kinds of server, and after *startup_wait_s* if all
-    refuse connections. Raises AccessDenied or TlsFailed instead if an address failed for that
-    reason.
+    refuse connections. If a server denied access or the TLS handshake failed, AccessDenied or
+    TlsFailed is raised instead.
     """
     wait_s = min(timeout_s, STARTUP_WAIT_S) if startup_wait_s is None else startup_wait_s
     started = anyio.current_time()
@@ -158,7 +158,7 @@ async def _connect_and_verify(pool: Pool, address: str) -> Connection:
 async def _speaks_http2(pool: Pool, address: str) -> bool:
     """Check on a new connection whether the server speaks HTTP/2, as gRPC servers do.
 
-    Such a server may close a connection in another protocol without sending anything.
+    Such a server may close the connection silently if the client speaks another protocol.
     """
     with (
         anyio.move_on_after(RESPONSE_TIMEOUT_S),

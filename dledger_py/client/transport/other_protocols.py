@@ -20,7 +20,7 @@ HTTP2_GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 
 
 def is_http2_settings(first_bytes: bytes) -> bool:
-    """Check for the SETTINGS frame on stream 0 with which every HTTP/2 server starts."""
+    """Check for a SETTINGS frame on stream 0, which every HTTP/2 server sends first."""
     return first_bytes[3:9] == b"\4\0\0\0\0\0"
 
 

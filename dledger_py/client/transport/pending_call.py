@@ -1,4 +1,4 @@
-"""Provides pending requests and a clock that use the running event loop directly.
+"""Pending calls and a clock, implemented directly on the running event loop.
 
 AnyIO's events and clock look up the running loop on every use, which would account for a third of
 the cost of a send. With this module, a connection looks up the loop only once.
@@ -23,10 +23,10 @@ class PendingCall(Protocol):
         """Return an awaitable for the response or error. It must be awaited immediately."""
 
     def set_response(self, frame: Frame) -> None:
-        """Wake the waiting task with the response, unless it was cancelled or already woken."""
+        """Deliver the response, unless the waiting task was cancelled or already woken."""
 
     def fail(self, error: Exception) -> None:
-        """Wake the waiting task with an exception, unless it was cancelled or already woken."""
+        """Raise *error* in the waiting task, unless the task was cancelled or already woken."""
 
 
 def for_running_loop() -> tuple[type[PendingCall], Callable[[], float]]:

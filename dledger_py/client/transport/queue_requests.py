@@ -47,8 +47,8 @@ class QueueRequester:
     ) -> Reply[HeaderT]:
         """Send the request once, and return the response.
 
-        If it fails and another member might succeed, switch to that member and refresh the route
-        before raising the error.
+        If the request fails and another member might succeed, the client switches to that member
+        and refreshes the route. The error is still raised.
         """
         route = await self._routes.get(queue.topic)
         group = route.groups.get(queue.broker)

@@ -8,8 +8,8 @@ Invariants:
 * One deadline covers all attempts of a call, and the number of attempts is unlimited. A call
   therefore survives an election if its timeout is long enough.
 * Delays start at 20 ms and double up to 200 ms. An election takes a few hundred milliseconds, so
-  longer delays would prolong the outage. Each delay is randomised between 50% and 100%, so that
-  waiting producers do not all retry at the same moment.
+  longer delays would prolong the outage. Each delay is multiplied by a random factor between 0.5
+  and 1, so that waiting producers do not all retry at the same moment.
 
 The codes are RocketMQ's. Like the Java 5 client, this module retries after codes 1, 2, 14, 16, 17,
 204, 205 and 1500. However, it retries 16 (NO_PERMISSION) only on another *broker group*.
@@ -36,8 +36,8 @@ CALL_TIMEOUT_S = 10.0
 """The default timeout for a call, which is long enough for several elections."""
 
 UNKNOWN_TOPIC_TIMEOUT_S = 3.0
-"""How long to retry an unknown topic. A newly started name server knows no topics until the brokers
-register, but a misspelt topic should not use up the whole timeout.
+"""How long to keep retrying when a topic is unknown. A newly started name server knows no topics
+until the brokers register, but a misspelt topic should not use up the whole timeout.
 """
 
 
@@ -96,7 +96,7 @@ def classify_read(code: int) -> RetryDecision:
 
 @frozen
 class BackOff:
-    """Exponential backoff from `first_s` to `longest_s`, randomised between 50% and 100%."""
+    """Exponential backoff from `first_s` to `longest_s`, with up to 50% jitter."""
 
     first_s: float = FIRST_PAUSE_S
     longest_s: float = LONGEST_PAUSE_S

@@ -91,7 +91,7 @@ def parse_route(topic: str, body: bytes) -> TopicRoute:
 
 
 def inherit(topic: str, template: TopicRoute) -> TopicRoute:
-    """Return the route that *topic* will have once the *template*'s brokers have created it."""
+    """Derive the route that *topic* will have once it has been created from *template*."""
     counts = {
         name: min(DEFAULT_TOPIC_QUEUES, sum(queue.broker == name for queue in template.read_queues))
         for name in template.groups

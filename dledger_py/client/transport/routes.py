@@ -6,7 +6,7 @@ Invariants:
   has just started does not invalidate it.
 * Every cached route is refreshed every `REFRESH_INTERVAL_S`, and immediately after a request
   that used it has failed. Concurrent callers share one lookup.
-* The client uses one name server until it stops responding, and then moves to the next.
+* The client moves to the next name server only when the current one stops responding.
 * Only producers may use the template topic's route for a topic that does not exist yet.
 """
 
@@ -173,7 +173,7 @@ class RouteCache:
         raise NoRoute(topic, "it does not exist")
 
     async def all_brokers(self) -> tuple[str, ...]:
-        """Return the routable addresses of all broker groups. **Raises** the errors of `get`."""
+        """Return the routable addresses of all broker groups. See `get` for the errors."""
         return tuple(
             address
             for group in await self._first_response(self._query_groups, "")
@@ -191,7 +191,7 @@ class RouteCache:
         )
 
     async def _query(self, topic: str) -> TopicRoute | None:
-        """Return the route from the first name server that responds, or None if it has none."""
+        """Return the route from the first name server that responds, or None if there is none."""
         return await self._first_response(self._query_route, topic)
 
     async def _first_response(

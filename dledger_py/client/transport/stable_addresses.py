@@ -5,8 +5,9 @@ with a reply or a transaction check. With a stable address (one load-balanced ad
 broker group), the client has only one connection. This module reopens that connection when it
 closes, and aborts it when the connected member stops responding.
 
-If a route lists only one address for a broker group, that may or may not be a stable address. The
-client queries a name server once to find out. Other addresses cause no additional requests.
+If a route lists only one address for a broker group, the route does not say whether that address is
+stable. The client queries a name server once to find out. No query is needed for groups with
+several addresses.
 
 See also: `heartbeats`, which sends a heartbeat on each new connection.
 """
@@ -32,8 +33,8 @@ logger = logging.getLogger(__name__)
 PROBE_INTERVAL_S: Final = 2.0
 """The idle time after which a connection is probed with a small request.
 
-A silent member is detected within this interval plus `SILENCE_TIMEOUT_S`. The cost is one request
-per interval from an idle client.
+A silent member is detected within this interval plus `SILENCE_TIMEOUT_S`. An idle client sends one
+request per interval.
 """
 
 
