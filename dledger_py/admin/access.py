@@ -1,9 +1,9 @@
 """The methods of `Admin` that manage users and their policies.
 
 Each broker group stores a separate copy of this data, so every change is sent to all broker groups
-of the cluster. Changes are idempotent and can be repeated after `PartlyChanged`, or after a broker
-group has been added. A new broker group has no users, so changes to it must be signed with the
-cluster key (see `Admin.with_cluster_key`).
+of the cluster. Changes are idempotent, so it is safe to retry them after a `PartlyChanged` error or
+to reapply them after adding a broker group. A new broker group has no users, so changes to it must
+be signed with the cluster key (see `Admin.with_cluster_key`).
 """
 
 from collections import defaultdict
@@ -48,7 +48,7 @@ class User:
 
 @frozen(kw_only=True, order=True)
 class PolicyEntry:
-    """A rule that allows or denies a user certain actions on a resource."""
+    """A rule that allows or denies certain actions by a user on a resource."""
 
     user: str
     """The name of the user to whom the entry applies."""
@@ -88,7 +88,7 @@ class AccessAdmin(Requester):
     ) -> dict[PolicyEntry, tuple[str, ...]]:
         """Return the policy entries of one user, or of all users.
 
-        Each entry maps to the names of the broker groups that do not have it.
+        Each entry maps to the names of the broker groups from which it is missing.
         """
         entries = await _compare_groups(await all_groups(self, cluster), _entries_of)
         return {
@@ -141,7 +141,7 @@ class AccessAdmin(Requester):
         return tuple(await change_all(groups, lambda group: group.ask(request, body)))
 
     async def delete_user(self, name: str, *, cluster: str | None = None) -> tuple[str, ...]:
-        """Delete a user and its policies, and return the broker groups that had the user.
+        """Delete a user and its policies, and return the broker groups in which it existed.
 
         The result is empty if the user did not exist.
         """
@@ -182,7 +182,7 @@ class AccessAdmin(Requester):
         source_ips: Sequence[str] = (),
         cluster: str | None = None,
     ) -> tuple[str, ...]:
-        """Forbid a user to perform *actions* on *resources*.
+        """Deny a user permission to perform *actions* on *resources*.
 
         The arguments and the result are the same as for `allow`.
         """

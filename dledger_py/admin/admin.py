@@ -10,10 +10,10 @@ Invariants:
 - Brokers are queried in parallel, and each request uses a separate connection that is closed after
   the response. Administrative requests are rare, and a broker that hangs must not delay the others.
 - A request goes to the broker group's stable address if it has one. Otherwise it goes to the
-  leader, or to any member if there is currently no leader. Only the methods in the `members` module
-  need to reach individual members.
-- Errors are the client's error classes. `Unreachable` and `ResponseError` have a definite outcome,
-  and `Indefinite` does not.
+  leader. If there is no leader, any member is used. Only the methods in the `members` module need
+  to reach individual members.
+- Errors are the client's error classes. After `Unreachable` or `ResponseError`, the outcome of the
+  request is known. After `Indefinite`, it is not.
 
 The class works under Trio and asyncio, and uses the same request codes as RocketMQ's mqadmin.
 
@@ -251,7 +251,7 @@ class Admin(MemberAdmin):
     async def delete_topic(self, topic: str, *, cluster: str | None = None) -> tuple[str, ...]:
         """Delete a topic from the brokers of a cluster, and then from every name server.
 
-        Return the addresses of the brokers that had the topic. If the topic did not exist, the
+        Return the addresses of the brokers that hosted the topic. If the topic did not exist, the
         result is empty and no error is raised.
         """
         cluster = cluster or await self.only_cluster()
@@ -269,9 +269,8 @@ class Admin(MemberAdmin):
         """Return the names of the consumer groups that have a retry topic.
 
         A group's retry topic is created when its first consumer connects. The name `%RETRY%a_b` is
-        ambiguous. It can be the retry topic of group `a_b`, or the topic through which group `a`
-        retries messages that it popped from topic `b`. In such cases, the method asks the brokers
-        which consumer groups exist.
+        ambiguous. It can be the retry topic of group `a_b`, or the pop retry topic of group `a` for
+        topic `b`. In such cases, the method asks the brokers which consumer groups exist.
         """
         topics = set(await self.topic_list())
         group_names: set[str] = set()
@@ -303,7 +302,7 @@ class Admin(MemberAdmin):
         """Return the progress of a consumer group in all its topics, or only in *topic*.
 
         The method queries every broker group, not only those that have the consumer group's retry
-        topic. It therefore also finds a consumer group whose consumers have never been online.
+        topic. As a result, it also finds groups whose consumers have never connected.
 
         **Raises** UnknownName if the consumer group has neither offsets nor connected consumers.
         """
@@ -353,7 +352,7 @@ class Admin(MemberAdmin):
         return {name for table in tables for name in table.subscription_group_table}
 
     async def topic_config(self, address: str, topic: str) -> TopicConfig | None:
-        """Return a topic's settings on the broker at *address*, or None if it does not exist."""
+        """Return a topic's settings on the broker at *address*, or None for an unknown topic."""
         try:
             reply = await self.ask(address, GetTopic(topic=topic))
         except ResponseError as error:

@@ -1,9 +1,9 @@
-"""Sends requests to every broker group of a cluster, for state that each group stores separately.
+"""Sends requests to every broker group in a cluster, to manage state that they do not share.
 
 Invariants:
 - If one broker group fails, the others still apply the change. The error lists the groups that
   succeeded and those that failed.
-- Broker groups that are down are included if a name server remembers them, so that a change does
+- Broker groups that are down are included if a name server still lists them, so that a change does
   not silently skip them.
 - Requests are safe to repeat. A request that fails because of an election is retried on the next
   member.
@@ -38,7 +38,7 @@ This gives the group time to elect a leader.
 class PartlyChanged(Indefinite):
     """Indefinite: some broker groups applied a change, and others did not confirm it.
 
-    Repeat the call to complete the change.
+    Retry the call to complete the change.
     """
 
 
@@ -144,7 +144,8 @@ async def change_all(
 ) -> dict[str, ResultT]:
     """Apply *change* to every broker group, and return the results by group name.
 
-    **Raises** PartlyChanged if some groups failed, or one group's error if all failed.
+    **Raises** PartlyChanged if only some groups failed. If all failed, one of their errors is
+    raised.
     """
     results: dict[str, ResultT] = {}
     failures: dict[str, ClientError] = {}
@@ -162,5 +163,6 @@ async def change_all(
         raise max(failures.values(), key=lambda error: isinstance(error, Indefinite))
     failed = "; ".join(f"failed in {name}: {error}" for name, error in sorted(failures.items()))
     raise PartlyChanged(
-        f"applied in {', '.join(sorted(results))}; {failed}", hint="repeat the change"
+        f"the change was applied only in {', '.join(sorted(results))}; {failed}",
+        hint="run the command again",
     )

@@ -42,7 +42,7 @@ _EXCLUDED_PROPERTIES: Final = frozenset(
 )
 """The properties that are not copied.
 
-They are either set again on the copy, or describe how the message became a dead letter.
+Some are set again on the copy, and the others describe how the message became a dead letter.
 """
 
 
@@ -80,7 +80,8 @@ async def resend_dead_letter(
         properties.pop(props.FIRST_POP_TIME, None)
     if len(props.encode(dead_letter.properties).encode()) > props.PROPERTIES_SIZE_MAX // 2:
         # This property marks the message as resent, so that the broker does not reject it for
-        # having large properties. It may have been dropped from the dead letter to save space.
+        # having large properties. The property may have been dropped from the dead letter to save
+        # space.
         properties.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
     return await client.send(
         to or RETRY_PREFIX + group,

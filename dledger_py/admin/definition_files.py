@@ -31,7 +31,7 @@ An export with the maximum number of topics and consumer groups per broker group
 """
 
 PROBLEMS_MAX: Final = 20
-"""The maximum number of problems in one error message, so that it fits on a screen."""
+"""The maximum number of problems to list, so that the error message fits on a screen."""
 
 _FORMAT_HINT: Final = "expected JSON in the format that dledger export writes"
 
@@ -164,7 +164,7 @@ class _Reader:
         return entries
 
     def _value(self, value: Any, example: Any, line: int, subject: str) -> Any:
-        """Convert the value to the type of the example, or return None if that is not possible.
+        """Convert *value* to the type of *example*, or return None if that is not possible.
 
         As in RocketMQ, numbers and booleans may be quoted.
         """

@@ -4,8 +4,8 @@ The file format is the JSON that `mqadmin exportMetadata` writes, so definitions
 between RocketMQ and this broker. System topics, system consumer groups, retry topics and
 dead-letter topics are omitted, because each broker creates them.
 
-An import has three steps. First, `plan` compares the file with each broker group. Then `check` lets
-every broker group validate its changes. Finally, `apply` makes the changes.
+An import has three steps. First, `plan` compares the file with each broker group. Then `check` asks
+every broker group to validate its changes. Finally, `apply` makes the changes.
 
 See also: `definition_files` parses the file.
 """
@@ -59,12 +59,12 @@ BUILT_IN_GROUPS: Final = frozenset(
 SYSTEM_TOPICS: Final = frozenset(
     {"TBW102", "RMQ_SYS_TRACE_TOPIC", "CHECKPOINT_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"}
 )
-"""System topics that may be missing from a broker's list because it has not created them."""
+"""System topics that may be missing from a broker's list because they do not exist yet."""
 
 INTERNAL_TOPIC_PREFIXES: Final = ("%RETRY%", "%DLQ%", "rmq_sys_")
 
 BATCH_SIZE: Final = 100
-"""The number of topics or consumer groups per request. A broker creates them together."""
+"""The number of topics or consumer groups per request. A broker creates each batch at once."""
 
 
 @frozen(kw_only=True)
@@ -144,7 +144,7 @@ async def plan(
     """Compare the definitions with each broker group, and return the necessary changes.
 
     A setting that the definitions omit keeps its current value. For a new topic or consumer group,
-    the value comes from another broker group, or else from RocketMQ's defaults.
+    the value is copied from another broker group if possible. Otherwise RocketMQ's default is used.
 
     **Raises** DefinitionsError if a setting has an invalid value.
     """

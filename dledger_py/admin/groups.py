@@ -1,8 +1,8 @@
 """The settings, connected clients and offsets of consumer groups and producer groups.
 
 Each broker group stores a consumer group's settings separately. These functions therefore read and
-change the settings in all broker groups, or in all broker groups of the specified cluster. Settings
-that an update does not mention keep their values.
+change the settings in all broker groups, or in all broker groups of the specified cluster. An
+update changes only the settings that it specifies.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -148,7 +148,7 @@ async def delete(
     cluster: str | None = None,
     broker_address: str | None = None,
 ) -> tuple[str, ...]:
-    """Delete a consumer group, and return the addresses of the brokers that had data for it.
+    """Delete a consumer group, and return the addresses of the brokers that stored its data.
 
     If *clean* is true, also delete its offsets, retry topic and dead letters. If the group did not
     exist, the result is empty and no error is raised.
@@ -222,7 +222,7 @@ def _differences(responses: Iterable[ConsumerConnections]) -> dict[str, dict[str
 
 
 async def running(admin: Admin, group: str, client_id: str, *, stacks: bool = False) -> Any:
-    """Return the state that a consumer reports about itself, as parsed JSON.
+    """Return a consumer's self-reported runtime state as parsed JSON.
 
     A broker relays the request. The structure of the result depends on the client's language.
 
@@ -248,7 +248,7 @@ async def running(admin: Admin, group: str, client_id: str, *, stacks: bool = Fa
 
 
 async def producers_of(admin: Admin, group: str, topic: str) -> tuple[ClientConnection, ...]:
-    """Return the producers of a group that are connected to a broker of the topic."""
+    """Return the group's producers that are connected to any broker that hosts the topic."""
     addresses = [
         preferred_address(broker) for broker in (await admin.topic_route(topic)).broker_datas
     ]
@@ -293,7 +293,7 @@ async def reset(
     The target is a point in time, the end of each queue, or an offset in one queue. Connected
     consumers move to the new offsets with their next pull.
 
-    **Raises** NoRoute if the topic has no route to the broker group, or ResponseError if a broker
+    **Raises** NoRoute if *broker_name* does not host the topic, or ResponseError if a broker
     rejects the reset.
     """
     request = ResetOffsets(
@@ -310,7 +310,7 @@ async def reset(
         if broker_name in (None, candidate.broker_name)
     ]
     if not brokers:
-        raise NoRoute(topic, f"it has no broker group {broker_name!r}")
+        raise NoRoute(topic, f"it does not exist on broker group {broker_name!r}")
 
     async def reset_at(broker: BrokerData) -> OffsetsByQueue:
         address = leader_of(broker)

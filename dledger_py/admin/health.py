@@ -52,7 +52,7 @@ class GroupHealth:
     reached_node: str = ""
     """The member that responded at the stable address.
 
-    This is empty if no member responded there, or if the address was not checked.
+    This is empty if no member responded or the address was not checked.
     """
 
     @property
@@ -98,8 +98,8 @@ def evaluate_health(
     """Evaluate the health of a cluster.
 
     *members* is the result of `Admin.cluster_list`, and *stable* is the result of
-    `Admin.stable_address_states`. *expected* names the broker groups that must exist, whether or
-    not a name server knows them.
+    `Admin.stable_address_states`. *expected* names the broker groups that must exist, even if no
+    name server lists them.
     """
     responsive_servers = [server for server in name_servers if server.info is not None]
     findings = [
@@ -187,7 +187,7 @@ def _evaluate_from_outside(
 ) -> GroupHealth:
     """Evaluate a broker group that is reachable only at its stable address.
 
-    The group is available if the member at that address knows a leader. The state of the other
+    The group is available if the member at that address reports a leader. The state of the other
     voters cannot be determined.
     """
     name, leader = group.broker_name, state.runtime.get("raftLeader", "")

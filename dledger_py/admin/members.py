@@ -1,8 +1,8 @@
 """The methods of `Admin` that show and change the members of broker groups.
 
 These methods connect to the addresses of individual members. If a broker group responds only at its
-stable address, they raise an `Unreachable` error that explains the problem. The `health` method is
-an exception, because it reports the problem as a finding.
+stable address, they raise an `Unreachable` error that explains the problem. Only `health` does not
+raise, and reports the problem as a finding instead.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -91,7 +91,7 @@ class MemberAdmin(AccessAdmin):
         return raft_states(await self.cluster_list(cluster=cluster))
 
     async def name_server_states(self) -> tuple[NameServerState, ...]:
-        """Return each name server's registrations, or the reason why it did not respond."""
+        """Return each name server's registrations, or the reason it did not respond."""
         return await map_concurrently(
             await expand_names(self.name_servers), self._name_server_state
         )
@@ -99,8 +99,7 @@ class MemberAdmin(AccessAdmin):
     async def health(
         self, *, groups: Sequence[str] = (), try_stable_addresses: bool = True
     ) -> Health:
-        """Check that every broker group has a leader, that all voters are ready, and that it is
-        routed.
+        """Check the leader, the voters and the route of every broker group.
 
         *groups* names broker groups that must exist. This is useful because a restarted name server
         does not know about groups that have no running member. A server that does not respond is
@@ -146,9 +145,9 @@ class MemberAdmin(AccessAdmin):
 
         Members that do not respond are skipped.
 
-        **Raises** UnknownName if *broker_name* is not registered, AccessDenied or TlsFailed if a
-        server does not accept the caller, or MembersOutOfReach if a broker group is reachable only
-        at its stable address.
+        **Raises** UnknownName if *broker_name* is not registered, AccessDenied or TlsFailed if
+        authentication fails, or MembersOutOfReach if a broker group is reachable only at its stable
+        address.
         """
         info = await self.cluster_routes()
         groups = groups_of(info, None) if broker_name is None else [_only_group(info, broker_name)]
@@ -253,9 +252,9 @@ class MemberAdmin(AccessAdmin):
 
     @asynccontextmanager
     async def _group(self, broker_name: str | None) -> AsyncIterator[BrokerData]:
-        """Provide the members of the named broker group, or of the only group.
+        """Yield the members of the named broker group, or of the only group.
 
-        **Raises** UnknownName if no single group matches.
+        **Raises** UnknownName unless exactly one group matches.
         """
         async with self.reaching_members() as info:
             yield _only_group(info, broker_name)
@@ -348,7 +347,8 @@ class MemberAdmin(AccessAdmin):
     ) -> StableAddressState:
         """Check a stable address.
 
-        This connects once per member, because a load balancer may choose the members in turn.
+        This makes as many connections as there are members, because the load balancer may use
+        round-robin.
         """
         state = StableAddressState(broker_name=members[0].broker_name, address=address)
         for _ in members:
@@ -395,7 +395,7 @@ class MemberAdmin(AccessAdmin):
 def _only_group(info: ClusterInfo, broker_name: str | None) -> BrokerData:
     """Return the named broker group, or the only group.
 
-    **Raises** UnknownName if no single group matches.
+    **Raises** UnknownName unless exactly one group matches.
     """
     groups = [group for group in groups_of(info, None) if broker_name in (None, group.broker_name)]
     if len(groups) != 1:

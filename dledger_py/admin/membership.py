@@ -26,7 +26,7 @@ class ListedMember:
 def merge_cluster_info(responses: Iterable[ClusterInfo]) -> ClusterInfo:
     """Merge the registrations of several name servers.
 
-    If two name servers disagree about a member, the first one takes precedence. A stable address
+    If two name servers disagree about a member, the first server takes precedence. A stable address
     takes precedence over member addresses.
     """
     groups: dict[str, BrokerData] = {}
@@ -73,8 +73,8 @@ def leader_among(members: Iterable[MemberState]) -> MemberState | None:
 def members_in_log(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
     """Return the members that are recorded in a broker group's log.
 
-    This uses the leader's log, or else the log of the member with the highest term and the most
-    entries. The result is empty if no member reports the membership.
+    The leader's log is used if there is a leader. Otherwise, the member with the highest term and
+    the most entries is consulted. The result is empty if no member reports the membership.
     """
     reporters = [member for member in members if member.runtime.get("raftMembership")]
     if not reporters:

@@ -1,6 +1,6 @@
 """Finds messages by id or key, and reports their consumption status and traces.
 
-These functions query every broker group that has the topic. A message is identified either by its
+These functions query every broker group that hosts the topic. A message is identified either by its
 offset message id, which encodes its position in one broker group's log, or by the unique id that
 its producer assigned. The two look alike, so an id is treated as an offset message id only if it
 contains a stable address or the address of a registered member.
@@ -139,7 +139,7 @@ async def search(
 async def _search_group(
     admin: Admin, group: BrokerData, request: QueryMessage, limit: int
 ) -> KeyedMessages:
-    """Return the newest matching messages of one broker group, using as many requests as needed."""
+    """Return the newest matches in one broker group, using as many requests as needed."""
     address = preferred_address(group)
     matches: dict[int, Message] = {}  # by log position
     is_incomplete = False
@@ -170,7 +170,7 @@ async def _search_group(
 def _next_page(
     request: QueryMessage, page: Mapping[int, Message], *, is_new: bool
 ) -> tuple[QueryMessage | None, bool]:
-    """Return the request for the next older page, and whether that request skips messages.
+    """Return the request for the next page of older messages, and whether it skips any.
 
     The request is None if there can be no older messages. *is_new* is true if *page* contains
     messages that earlier pages did not.
@@ -218,12 +218,12 @@ async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...
 
 
 async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
-    """Return the status of a message in each consumer group of its topic, sorted by group name."""
+    """Return a message's status in each of the topic's consumer groups, sorted by group name."""
     broker, topic = message.queue.broker, message.queue.topic
     route = await admin.topic_route(topic)
     broker_groups = [group for group in route.broker_datas if group.broker_name == broker]
     if not broker_groups:
-        raise NoRoute(topic, f"it currently has no broker group {broker!r}")
+        raise NoRoute(topic, f"it is not currently available on broker group {broker!r}")
     address = preferred_address(broker_groups[0])
     reply = await admin.ask(address, QueryTopicGroups(topic=topic))
     groups = decode_response(GroupList, reply.body, address).group_list
@@ -323,7 +323,7 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
 async def _connected_consumers(
     admin: Admin, addresses: Iterable[str], group: str
 ) -> ConsumerConnections | None:
-    """Return the group's consumers from the first member that reports any, or None."""
+    """Return the first non-empty consumer list that a member reports for the group, or None."""
     for address in addresses:
         try:
             reply = await admin.ask(address, GetConsumerConnections(consumer_group=group))

@@ -105,9 +105,9 @@ def from_text(text: str) -> PlainAcl:
 async def apply(
     admin: AccessAdmin, accounts: Sequence[PlainAccount], cluster: str | None = None
 ) -> None:
-    """Create or update a user for each account, and remove any entries that the account lacks.
+    """Create or update a user for each account, and remove policy entries not in the file.
 
-    A disabled user stays disabled. The call can be repeated after a failure.
+    A disabled user stays disabled. It is safe to retry the call after a failure.
     """
     disabled = {user.name for user in await admin.users(cluster=cluster) if not user.enabled}
     existing_entries: defaultdict[str, list[PolicyEntry]] = defaultdict(list)

@@ -1,7 +1,7 @@
 """Reads messages by their queue offset.
 
-Unlike a pull, this method of reading requires only the Get permission on the topic and does not
-count as a delivery. It also reveals the size of a message before the message is fetched.
+Unlike a pull, browsing requires only the Get permission on the topic and does not count as a
+delivery. It also reveals the size of a message before the message is fetched.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import MalformedRecord, parse_offset_message_id
 
 LISTED_BYTES_MAX: Final = 256 * 1024
-"""The maximum size of a message that is fetched for a list.
+"""The maximum size of a message whose contents are included in a list.
 
 Larger messages appear in the list without their contents.
 """
@@ -38,7 +38,7 @@ class ListedMessage:
     message: Message | None = None
     """The message, or None if it is too large for a list or has been deleted."""
     withheld: bool = False
-    """Whether the user is not permitted to read the message.
+    """Whether the message was withheld because the user does not have permission to read it.
 
     This can happen if the message was originally sent to another topic, as with dead letters.
     """

@@ -22,7 +22,7 @@ class UnknownName(Refused):
 
 
 class MembersOutOfReach(Unreachable):
-    """The call must connect to a group's members, but only its stable address is reachable."""
+    """The call needs a group's members, but only the group's stable address is reachable."""
 
     def __init__(self, address: str, message: str) -> None:
         super().__init__(address, message, hint=MEMBERS_HINT)
@@ -43,7 +43,7 @@ class NameServerState:
     version: str = ""
     """The dledger-py release that the name server runs, or empty for other implementations."""
     error: ClientError | None = None
-    """The error of the request, or None if the name server responded."""
+    """The error that the request failed with, or None if the name server responded."""
     stable_addresses: Mapping[str, str] = Factory(dict)
     """The stable addresses that the name server gives to clients, keyed by broker group."""
 
@@ -158,7 +158,7 @@ class RaftState:
     snapshot_index: int | None
     """The index of the last entry in the member's newest snapshot, or 0 if it has none."""
     lag: int | None
-    """The number of the leader's entries that the member has not yet written."""
+    """The number of entries by which the member's log lags behind the leader's."""
     failure: str | None = None
     """The reason why the member did not respond, or None if it did."""
 
@@ -205,7 +205,7 @@ class QueueState:
     min_offset: int
     """The offset of the oldest message that is still stored."""
     max_offset: int
-    """The offset that the next message will have."""
+    """The offset at which the next message will be stored."""
     last_update_ms: int
     """The store time of the newest message in milliseconds since 1970, or 0 if there is none."""
 
@@ -231,7 +231,7 @@ class QueueLag:
     queue_id: int
     """The id of the queue within its broker group."""
     broker_offset: int
-    """The offset that the next message in the queue will have."""
+    """The offset at which the queue's next message will be stored."""
     consumer_offset: int
     """The offset that the consumer group has committed."""
     pull_offset: int

@@ -101,7 +101,7 @@ def stable_addresses_in(info: ClusterInfo) -> dict[str, str]:
 
 
 def masters_of(group: BrokerData) -> list[str]:
-    """Return a list that contains the leader's address, or is empty if there is no leader."""
+    """Return the leader's address in a list, or an empty list if there is no leader."""
     return [address for id_, address in group.broker_addrs.items() if id_ == MASTER_ID]
 
 
@@ -116,8 +116,8 @@ def leader_of(group: BrokerData) -> str:
 def preferred_address(group: BrokerData) -> str:
     """Return the address to query for a broker group.
 
-    This is the address with the lowest broker id: the stable address if there is one, otherwise the
-    leader, and otherwise another member.
+    This is the address with the lowest broker id. The order of preference is the stable address,
+    the leader, and then any other member.
     """
     return group.broker_addrs[min(group.broker_addrs)]
 
@@ -176,7 +176,7 @@ class Requester:
     ) -> Self:
         """Return an instance that signs requests with the cluster key, as the servers do.
 
-        No user account is needed. *key_file* is the file that the servers have as their
+        No user account is needed. *key_file* is the file specified by the servers'
         `access.key_file` setting.
 
         **Raises** InvalidSetting if the key file is invalid.
@@ -202,10 +202,10 @@ class Requester:
 
     @asynccontextmanager
     async def reaching_members(self) -> AsyncIterator[ClusterInfo]:
-        """Provide the result of `cluster_info` to a `with` block that sends requests to members.
+        """Yield the result of `cluster_info` to a `with` block that sends requests to members.
 
-        If the block cannot reach a member of a group that has a stable address, the error gets a
-        hint that the operation needs a direct connection.
+        If a member is unreachable and its group has a stable address, a hint is added to the error.
+        The hint explains that the operation needs a direct connection.
         """
         info = await self.cluster_routes()
         try:

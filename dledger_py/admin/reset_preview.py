@@ -31,7 +31,7 @@ class OffsetMove:
 
 
 async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tuple[OffsetMove, ...]:
-    """Return the offset changes that a reset to *at_ms*, or to `END_OF_QUEUE_MS`, would make.
+    """Preview a reset to *at_ms*, which is either a timestamp or `END_OF_QUEUE_MS`.
 
     **Raises** NoRoute if the topic does not exist.
     """

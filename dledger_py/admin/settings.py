@@ -42,7 +42,7 @@ async def update(
     The change applies to the group of the broker at *broker_address*, or else to every group in
     *cluster*. Return the addresses of the brokers to which the change was sent.
 
-    **Raises** ResponseError if any member did not change its settings.
+    **Raises** ResponseError if any member fails to apply the change.
     """
     request, body = UpdateBrokerConfig(), encode_settings(changes)
     async with _leaders(admin, cluster, broker_address) as addresses:
@@ -54,7 +54,7 @@ async def update(
 async def _leaders(
     admin: Admin, cluster: str | None, broker_address: str | None
 ) -> AsyncIterator[Sequence[str]]:
-    """Provide *broker_address*, or one address per broker group, preferring the leader."""
+    """Yield *broker_address*, or one address per broker group, preferring the leader."""
     if broker_address is not None:
         yield [broker_address]
         return
@@ -64,7 +64,7 @@ async def _leaders(
 
 
 async def resume_transaction(admin: Admin, message_id: str) -> str:
-    """Make the broker check an expired transaction with its producer again.
+    """Make the broker resume sending checks to the producer of an expired transaction.
 
     *message_id* is the offset message id of the half message's copy in TRANS_CHECK_MAX_TIME_TOPIC.
     Return the broker's address.

@@ -34,9 +34,9 @@ def addresses_of(
 
 
 def describe_wrong_broker(runtime: Mapping[str, str], members: Sequence[MemberState]) -> str | None:
-    """Check that the broker that reported the statistics *runtime* is one of *members*.
+    """Check that the *runtime* statistics came from one of *members*.
 
-    Return None if it is, and otherwise a description of the problem.
+    Return a description of the problem, or None if there is no problem.
     """
     address = runtime.get("memberAddress")
     if address is None:  # Releases before 0.4 report only their node name.

@@ -34,14 +34,14 @@ async def open_tail(
     to_the_end: bool = False,
     on_failure: Callable[[ClientError], object],
 ) -> AsyncIterator[MemoryObjectReceiveStream[Message]]:
-    """Provide a stream of the topic's messages from *start*, or of new messages if it is None.
+    """Yield a stream of the topic's messages. If *start* is None, only new ones are included.
 
     The messages of each queue arrive in order. If *to_the_end* is true, the stream ends after the
     messages that are already stored. If a queue cannot be read, *on_failure* is called and the read
     is retried.
 
-    **Raises** NoRoute if the topic does not exist, AccessDenied or TlsFailed if a server does not
-    accept the client, or ResponseError if a broker rejects the selection.
+    **Raises** NoRoute if the topic does not exist, AccessDenied or TlsFailed if authentication
+    fails, or ResponseError if a broker rejects the filter.
     """
     start_offsets = [
         (queue, await _start_offset(client, queue, start)) for queue in await client.queues(topic)

@@ -92,7 +92,7 @@ async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
 async def unread_lagging_queues(
     admin: Admin, queues: Iterable[QueueLag]
 ) -> tuple[UnreadQueues, ...]:
-    """Return the queues in which a consumer group lags because consumers do not read them."""
+    """Return the unread queues that contribute to a consumer group's lag."""
     lags: dict[tuple[str, str], dict[int, int]] = {}
     for queue in queues:
         if queue.lag > 0:

@@ -9,7 +9,7 @@ event type:
     EndTransaction        A transaction was committed or rolled back.
     Recall                The producer recalled a delayed message.
 
-The last fields differ between the Java client, the Go client and older clients. Any client may
+The trailing fields differ between the Java client, the Go client and older clients. Any client may
 write to the trace topic, so unreadable records are counted and skipped.
 
 Invariants:
@@ -81,7 +81,7 @@ class DeliveryStarted:
 
 @frozen(kw_only=True)
 class DeliveryFinished:
-    """The end of a delivery. The record of its start has the same request id."""
+    """The end of a delivery. The matching `DeliveryStarted` has the same request id."""
 
     request_id: str
     message_id: str
