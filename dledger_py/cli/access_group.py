@@ -59,9 +59,7 @@ def with_target(command: Callable[..., None]) -> Callable[..., None]:
     """
 
     @name_servers_option
-    @click.option(
-        "-c", "--cluster", help="Cluster name. Required if the name servers know several clusters."
-    )
+    @click.option("-c", "--cluster", help="Cluster name. Required if there are several clusters.")
     @click.option(
         "--key-file",
         type=FILE,
@@ -95,9 +93,9 @@ def report_change(change: str, groups: Sequence[str]) -> None:
 def print_with_missing_groups(
     missing_in: Mapping[T, Sequence[str]], fields: Sequence[Field], *, as_json: bool
 ) -> None:
-    """Print records together with the broker groups that do not have them.
+    """Print records together with the broker groups from which they are missing.
 
-    A table has the "Missing In" column only if at least one record is missing somewhere.
+    The "Missing In" column appears only if a broker group is missing at least one record.
     """
     if as_json:
         print_json(

@@ -56,7 +56,8 @@ def run_admin(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> 
 class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
     """The address at which a broker listens for clients.
 
-    This is the type of `-b` in most commands. In the others, `-b` is the name of a broker group.
+    Most commands use this type for `-b`. In the remaining commands, `-b` is the name of a broker
+    group.
     """
 
     name = "host:port"

@@ -1,6 +1,6 @@
 """The `dledger log backup`, `restore` and `rescue` commands.
 
-They copy a member's log and create a new broker group from such a copy.
+These commands copy a member's log, and create a new broker group from the copy.
 
 See also: `dledger_py.storage.backup` and `dledger_py.ledger.group_recovery` implement these
 operations.
@@ -187,7 +187,7 @@ def restore(
     "--accept-data-loss",
     "accepted",
     is_flag=True,
-    help="Perform the rescue in the single DIR given. Without this option, nothing is changed.",
+    help="Perform the rescue. Requires exactly one DIR. Without this option, nothing is changed.",
 )
 @_json
 def rescue(directories: tuple[str, ...], accepted: bool, as_json: bool) -> None:
@@ -316,7 +316,7 @@ def _reported_errors(directory: str) -> Iterator[None]:
 
 
 def _waiter(seconds: float) -> Callable[[], bool]:
-    """Return a function that sleeps briefly and returns False once *seconds* have passed."""
+    """Return a polling callback that sleeps briefly, and returns False after *seconds*."""
     deadline = time.monotonic() + seconds
 
     def keep_waiting() -> bool:

@@ -22,8 +22,8 @@ def broker_config(
 ) -> None:
     """Show the settings of brokers.
 
-    The command shows the settings of one broker, or of all leaders in a cluster, under RocketMQ's
-    setting names.
+    The command queries one broker, or all leaders in a cluster. It uses RocketMQ's names for the
+    settings.
     """
     from dledger_py.admin import settings
 
@@ -57,8 +57,8 @@ def update_broker_config(
 ) -> None:
     """Change a setting on running brokers.
 
-    The change applies to all members of a broker group. The command prints the reason and exits
-    with code 1 if the setting cannot be changed at run time or a member could not be notified.
+    The change applies to all members of a broker group. If the setting cannot be changed at run
+    time or a member cannot be notified, the command prints the reason and exits with code 1.
     """
     check_single_target(broker, cluster)
     if "\n" in key + value or "=" in key:
@@ -114,7 +114,7 @@ def update_topic_perm(
 def wipe_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
     """Stop routing sends to a broker group.
 
-    The name servers apply this until you run addWritePerm.
+    The change stays in effect on the name servers until you run addWritePerm.
     """
     count = run_admin(name_servers, lambda admin: admin.wipe_write_perm(broker))
     _report_routing_change(as_json, broker, count, "sends are no longer routed to")

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 START_WAIT_S = 60.0
 """How long `start` waits for a response from the cluster's parent process.
 
-The parent process uses a shorter timeout while it waits for the server to start.
+This is longer than the parent process's own timeout for starting a server.
 """
 
 _data = click.option(
@@ -76,7 +76,7 @@ def cluster() -> None:
     type=int,
     default=10911,
     show_default=True,
-    help="Port of the first broker. Each further broker adds 10.",
+    help="Port of the first broker. The brokers' ports are 10 apart.",
 )
 @click.option(
     "--host",
@@ -343,7 +343,7 @@ class GroupStatus:
     name: str
     addresses: Mapping[str, str]
     leader: str | None
-    """The leader according to the name server, or None if there is none or it is not running."""
+    """The leader according to the name server, or None if no running leader is registered."""
     roles: Mapping[str, tuple[str, str]]
     """The role and term that each member reports, keyed by node."""
 

@@ -27,7 +27,7 @@ from dledger_py.runtime.signals import Signals, open_signals
 LEADER_POLL_INTERVAL_S = 0.5
 """How often to poll for leader changes once all servers are running.
 
-Leader changes are only printed for the user, so the interval can be long.
+The result is only used for display, so the interval can be long.
 """
 
 FIRST_LEADER_TIMEOUT_S = 30.0
@@ -41,7 +41,7 @@ Browser connections to the console cannot use them.
 PREFERRED_LEADER_TIMEOUT_S = 20.0
 """How long to wait for each broker group to be led by its preferred node.
 
-This usually takes a second or two. A later leader change is reported when it happens.
+This usually takes a second or two. After the timeout, leader changes are reported as they happen.
 """
 
 
@@ -220,8 +220,8 @@ async def _run_cluster(cluster: LocalCluster, ready_fd: int | None) -> None:
             os.write(ready_fd, report.plain().encode())
             os.close(ready_fd)
         async with trio.open_nursery() as nursery:
-            # The console does not use the servers' certificate, because that would give every local
-            # user access.
+            # The console does not use the servers' certificate, because every local user could then
+            # use it to access the cluster.
             security = SecurityFiles.of(cluster.settings)
             tls = security.tls and (security.ca or True)
             nursery.start_soon(
@@ -232,9 +232,10 @@ async def _run_cluster(cluster: LocalCluster, ready_fd: int | None) -> None:
 
 
 def _listen_for_console(cluster: LocalCluster) -> socket.socket:
-    """Listen on the console's default port if the cluster uses default ports and it is free.
+    """Open the console's listening socket.
 
-    Otherwise, listen on any free port.
+    If the cluster uses default ports, the console's default port is tried first. Any free port is
+    used as a fallback.
     """
     make_address = partial(ListenAddress, setting="console", host="127.0.0.1")
     if cluster.ports == FixedPorts():

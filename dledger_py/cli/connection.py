@@ -22,22 +22,22 @@ DATA: Final = "data/cluster"
 VARIABLES: Final = ("DLEDGER_NAMESRV", "NAMESRV_ADDR")
 """The environment variables for the name server address, in order of precedence.
 
-The second one is the variable that mqadmin reads.
+NAMESRV_ADDR is the variable that mqadmin reads.
 """
 
 PROBE_TIMEOUT_S: Final = 3.0
 """How long `dledger use` waits for a response. The address is saved even if none arrives."""
 
 _SECURITY_OPTIONS: Final = {
-    "--tls-ca": "Use TLS, and trust the certificate authority in FILE, or the system's "
-    "authorities if FILE is `system`.  [env var: DLEDGER_TLS_CA]",
+    "--tls-ca": "Use TLS and trust the CA certificate in FILE. Pass `system` to use the "
+    "system's trust store.  [env var: DLEDGER_TLS_CA]",
     "--credentials-file": "Sign requests with the credentials in FILE.  [env var: "
     "DLEDGER_CREDENTIALS_FILE]",
 }
 
 
 class SecurityOptions(TypedDict):
-    """Keyword arguments for `connect` and `Admin`, which read the environment if one is None."""
+    """Keyword arguments for `connect` and `Admin`. A value of None defers to the environment."""
 
     credentials_file: str | None
     tls: str | None

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     "--from",
     "begin",
     metavar="first|TIME",
-    help="Start at the first message or at this store time, instead of at the next new message. "
-    "A consumer group that has already consumed the topic continues from its offsets.",
+    help="Start at the first message or at this store time. By default, only new messages are "
+    "printed. A consumer group that has already consumed the topic continues from its offsets.",
 )
 @click.option(
     "--tag", help='Print only messages that match this tag expression, such as "paid || shipped".'

@@ -132,7 +132,7 @@ def resend_dead_letters(
 
 
 def _warn_if_unknown(name_servers: str, group: str) -> None:
-    """Print a warning if the consumer group does not exist, because its name may be misspelt.
+    """Warn if the consumer group does not exist, in case its name is misspelt.
 
     This is not an error, because a group that has never had consumers simply has no dead letters.
     """

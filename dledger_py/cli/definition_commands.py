@@ -109,7 +109,7 @@ def import_definitions(name_servers: str, cluster: str | None, dry_run: bool, fi
 def _show(plan: "Plan", heading: str) -> None:
     """Print a row for each topic and consumer group.
 
-    If the changes to one of them differ between broker groups, print a row for each variant.
+    If the changes differ between broker groups, each variant gets a separate row.
     """
     addresses: dict[tuple[str, str, str, str], list[str]] = {}
     shrunk_topics: dict[str, None] = {}
@@ -139,8 +139,8 @@ def _show(plan: "Plan", heading: str) -> None:
         say("all definitions already exist with these settings")
     if shrunk_topics:
         hint(
-            f"{READ_QUEUES} is reduced, so consumers will not receive the messages in the "
-            f"queues beyond the new count in these topics: {_format_names([*shrunk_topics])}"
+            f"{READ_QUEUES} is reduced, so consumers will stop reading the highest-numbered "
+            f"queues of these topics: {_format_names([*shrunk_topics])}"
         )
     if unread_topics:
         hint(

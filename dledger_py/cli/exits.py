@@ -26,8 +26,8 @@ INTERRUPTED = 130
 def describe(error: BaseException) -> tuple[int, str] | None:
     """Return the exit code and message for an error that the user can act on, or None for a bug.
 
-    Only the error classes of modules that are already imported are checked, because other modules
-    cannot have raised the error.
+    Modules that have not been imported cannot have raised the error, so their error classes are not
+    checked.
     """
     client = sys.modules.get("dledger_py.client.errors")
     if client is not None and isinstance(error, client.ClientError):

@@ -176,7 +176,7 @@ def delete_group(
 ) -> None:
     """Delete a consumer group.
 
-    If the group has running consumers, their next heartbeat creates it again.
+    If the group has running consumers, their next heartbeat recreates the group.
     """
     from dledger_py.admin import groups
 
@@ -382,7 +382,7 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
 
     producers = run_admin(name_servers, lambda admin: groups.producers_of(admin, group, topic))
     if not producers:
-        fail(f"no producer of group {group} is connected to a broker of topic {topic}")
+        fail(f"no producer of group {group} is connected to a broker that hosts topic {topic}")
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
 
@@ -557,8 +557,8 @@ def _warn_about_differences(group: str, connections: "ConsumerConnections") -> N
         )
         hint(
             f"consumers in group {group} have different subscriptions to {topic}, so the group "
-            "will lose messages from that topic until they all use the same subscription. "
-            f"{details}"
+            "will lose messages from that topic until all its consumers use the same "
+            f"subscription. {details}"
         )
 
 

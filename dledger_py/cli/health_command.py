@@ -30,7 +30,7 @@ POLL_INTERVAL_S = 0.5
     "wait_s",
     type=Duration(),
     default=0.0,
-    help="Repeat the check until it succeeds or this duration, such as 30s or 5m, has passed.",
+    help="Repeat the check until it succeeds, for up to this duration, such as 30s or 5m.",
 )
 @click.option(
     "-b",
@@ -129,7 +129,7 @@ def _connect_as_broker(file: Path, name_servers: str) -> "Admin":
 
 
 def _broker_settings(file: Path) -> dict[str, Any]:
-    """Return the settings as the broker reads them, including defaults.
+    """Return the broker's effective settings, including defaults.
 
     **Raises** ValueError if the broker rejects the file.
     """

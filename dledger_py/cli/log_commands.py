@@ -48,8 +48,8 @@ def verify(directory: str, as_json: bool) -> None:
     """Verify all checksums of a stopped member or a backup.
 
     The command changes nothing. It reports a data directory as "sound" if the member can start from
-    it. An incomplete last write (a torn tail) after a crash does not count as damage. A backup is
-    sound if it is complete and unmodified.
+    it. A torn tail, which is an incomplete write left by a crash, does not count as damage. A
+    backup is sound if it is complete and unmodified.
 
     The exit code is 0 if DIR is sound, 1 if it is damaged, and 3 if it contains no log.
     """

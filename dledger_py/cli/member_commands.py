@@ -62,8 +62,8 @@ _wait = click.option(
     "--wait",
     "wait_s",
     type=Duration(min_s=1, max_days=7),
-    help="Show progress and wait up to this duration, such as 10m, for members to catch up. The"
-    " exit code is 4 if they do not catch up in time.",
+    help="Wait up to this duration, such as 10m, for members to catch up, and show their "
+    "progress. The exit code is 4 if they do not catch up in time.",
 )
 
 
@@ -180,9 +180,9 @@ def add_member(
 ) -> None:
     """Add a member to a broker group (not in mqadmin).
 
-    Start the member first, with an empty data directory and ledger.join = true. It receives the log
-    as a learner and becomes a voter automatically once it has caught up. Use raftStatus to follow
-    its progress.
+    Start the member first, with an empty data directory and ledger.join = true. The member receives
+    the log as a learner and becomes a voter automatically once it has caught up. Use raftStatus to
+    follow its progress.
     """
     group = run_admin(
         name_servers,
@@ -232,9 +232,9 @@ def replace_member(
 ) -> None:
     """Re-add a member after data loss (not in mqadmin).
 
-    The member is removed from its broker group and added again. Its process may already be running.
-    A member whose data directory was emptied has lost the record of its votes, so the group ignores
-    that member until you replace it.
+    The member is removed from its broker group and added again. You can run this command while the
+    member's process is running. A member whose data directory was emptied has lost the record of
+    its votes, so the group ignores that member until you replace it.
 
     Replacing a member that still has its data requires --force, because the member then cannot vote
     until it has received the log again.

@@ -425,7 +425,7 @@ def body_text(message: "Message", characters: int | None) -> str:
 
 
 def body_bytes(message: "Message") -> bytes:
-    """Return the body, or the stored bytes if their compression is not supported."""
+    """Return the body, or the raw stored bytes if the compression format is unsupported."""
     from dledger_py.client import UnsupportedCompression
 
     try:

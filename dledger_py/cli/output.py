@@ -1,4 +1,4 @@
-"""Command output as JSON for programs, aligned columns for pipes, or colour for terminals.
+"""Formats command output as JSON, as plain columns for pipes, or in colour for terminals.
 
 Table cells are text and are never truncated. Numeric columns are right-aligned.
 """
@@ -62,7 +62,7 @@ class Field:
     of: str | Callable[[Any], object]
     """The name of the record's attribute, or a function that computes the value from the record."""
     text: Callable[[Any], object] | None = None
-    """A function that computes the table cell from the record, if it differs from the value."""
+    """An optional function that computes the table cell, if it differs from the JSON value."""
 
     def value(self, record: object) -> object:
         """Return the value for JSON output."""
@@ -93,7 +93,7 @@ def print_json(document: Any) -> None:
 
 
 def printable(text: str) -> str:
-    """Replace the control characters in untrusted text, so that a terminal does not act on them."""
+    """Replace control characters in untrusted text so that a terminal cannot interpret them."""
     return "".join(character if character.isprintable() else "\ufffd" for character in text)
 
 

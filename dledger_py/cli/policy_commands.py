@@ -78,7 +78,7 @@ def allow(target: AccessTarget, **options: Any) -> None:
 @_sources
 @_default
 def deny(target: AccessTarget, **options: Any) -> None:
-    """Forbid USER to perform actions on resources.
+    """Deny USER the given actions on resources.
 
     This replaces the user's existing entries for these resources. The most specific entry takes
     precedence, so you can use this command to make an exception to a broader entry.

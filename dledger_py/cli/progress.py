@@ -25,7 +25,7 @@ LINE_INTERVAL_S: Final = 10.0
 
 @contextmanager
 def progress_reporter(*, as_json: bool = False) -> Iterator[ProgressReporter]:
-    """Provide a progress reporter for the `with` block. It is silent if *as_json* is true."""
+    """Yield a progress reporter for the `with` block. It is silent if *as_json* is true."""
     if as_json:
         yield SILENT
     elif sys.stderr.isatty() and os.environ.get("TERM") not in ("dumb", "unknown"):

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 IN_FLIGHT_MAX: Final = 64
-"""The maximum number of unacknowledged lines. A higher limit does not increase throughput."""
+"""The maximum number of sends in flight. A higher limit does not increase throughput."""
 
 DELAY_DAYS_MAX: Final = 36_500
 """The maximum delay, which keeps the delivery time within the range of `datetime`.
@@ -85,7 +85,7 @@ def send(
     Otherwise, the bytes are sent unchanged.
 
     The command exits when the message is acknowledged. The exit code is 1 if the message was not
-    stored, 3 if no server could be reached, and 4 if it may or may not have been stored.
+    stored, 3 if no server could be reached, and 4 if the message may or may not have been stored.
     """
     if lines and body is not None:
         raise click.UsageError("BODY cannot be used with --lines, which reads standard input")

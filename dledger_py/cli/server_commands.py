@@ -1,6 +1,6 @@
 """The `dledger namesrv`, `broker` and `proxy` commands, which run a server in this process.
 
-The command-line package does not import the servers. It runs them in the same way as `python -m`.
+The command-line package does not import the servers. Instead, it runs them as `python -m` would.
 """
 
 import runpy

@@ -1,8 +1,8 @@
 """The `dledger access` commands that manage the cluster key and users.
 
 No option accepts a secret, because command lines are visible in process lists. A generated secret
-is printed once, even if the outcome of the request is uncertain, because some broker groups may
-already have stored the secret.
+is printed once. It is printed even if the outcome of the request is uncertain, because some broker
+groups may already have stored it.
 """
 
 import secrets
@@ -34,7 +34,9 @@ SECRET_BYTES: Final = 20
 """The size of a generated secret, which equals the size of a SHA-1 digest."""
 
 STDIN_BYTES_MAX: Final = 4096
-"""The maximum size of a secret on standard input. Any valid secret fits, in any encoding."""
+"""The maximum size of a secret on standard input. This is enough for any valid secret in any
+encoding.
+"""
 
 _save = click.option(
     "--save", type=FILE, help="Also write the credentials to this new file, with mode 600."
@@ -80,7 +82,8 @@ def init(
     """
     if not target.has_cluster_key:
         raise click.UsageError(
-            "--key-file is required; pass the file that access.key_file names on the servers"
+            "--key-file is required; pass the file specified by the servers' access.key_file "
+            "setting"
         )
     _check_existing_user(target, name, replace=replace)
     with _new_secret(name, _read_secret() if secret_stdin else None, save) as secret:
@@ -178,7 +181,7 @@ def users(target: AccessTarget, as_json: bool) -> None:
 
 
 def _check_existing_user(target: AccessTarget, name: str, *, replace: bool) -> "list[User]":
-    """Return the existing records of the user. Fail if there are any, unless *replace* is true."""
+    """Return the user's records. Fail if the user exists and *replace* is false."""
     from dledger_py.access.users import check_name
 
     check_name(name)
@@ -190,10 +193,9 @@ def _check_existing_user(target: AccessTarget, name: str, *, replace: bool) -> "
 
 @contextmanager
 def _new_secret(name: str, supplied_secret: str | None, save: Path | None) -> Iterator[str]:
-    """Provide a new secret to a `with` block that stores it in the cluster.
+    """Yield a new secret to a `with` block that stores it in the cluster.
 
-    The credentials file is written first, so that the cluster stays unchanged if the path is
-    invalid.
+    The credentials file is written first, so that an invalid path leaves the cluster unchanged.
     """
     from dledger_py.client.credentials import Credentials
     from dledger_py.client.errors import Refused
