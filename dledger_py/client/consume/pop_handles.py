@@ -25,8 +25,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
 StoredQueue = tuple[Queue, Origin]
-"""The queue that stores a popped message, and its origin (the original topic or a retry topic).
-"""
+"""The queue that stores a popped message, and its origin (the main topic or a retry topic)."""
 
 
 @define(eq=False, kw_only=True)

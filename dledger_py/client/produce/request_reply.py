@@ -84,9 +84,7 @@ class Requests:
         }
 
     async def register_for_replies(self, topic: str) -> None:
-        """Send a heartbeat to the brokers of *topic*, so that they can route replies to this
-        client.
-        """
+        """Send a heartbeat to the topic's brokers so that they can forward replies."""
         self._membership.heartbeat_everywhere()
         route = await self._routes.get(topic, publish=True)
         await self._membership.register_with(
