@@ -104,7 +104,7 @@ def test_a_partial_failure_is_reported_and_a_rerun_completes_the_change(access, 
     with monkeypatch.context() as patch:
         patch.setattr(GroupEndpoint, "ask", failing)
         ended = access("add-user half", 4)
-    assert "applied in broker-a; failed in broker-b" in ended.err
+    assert "applied only in broker-a; failed in broker-b" in ended.err
     assert "secret_key" in ended.out
     assert user(access, "half")["missingIn"] == ["broker-b"]
     access("add-user half --replace")

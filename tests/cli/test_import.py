@@ -39,7 +39,7 @@ def test_old_and_new_values_are_shown_and_other_settings_are_kept(run_import, dl
             "topic Invoices changed readQueueNums 8 -> 2, reserve.time (not set) -> -1",
             "group billing changed consumeEnable true -> false",
         ] == [" ".join(line.split()) for line in ended.out.splitlines()[1:]]
-        assert "in the queues beyond the new count in these topics: Invoices" in ended.err
+        assert "stop reading the highest-numbered queues of these topics: Invoices" in ended.err
         assert "brokers manage them: TBW102" in ended.err
     assert "all definitions already exist" in again.out
     expected = json.loads(before)

@@ -36,7 +36,7 @@ def test_a_message_is_sent(dledger: Any, fake: FakeCluster) -> None:
     "what, code, message",
     [
         (("-t", "a.b", "-p", "x"), 2, "letters, digits"),
-        (("-t", "Orders", "-p", "x", "-c", "a || b"), 2, "a message has a single tag"),
+        (("-t", "Orders", "-p", "x", "-c", "a || b"), 2, "a tag cannot be empty or"),
         (("-t", "Orders", "-p", "caf\udce9"), 2, "body 'caf\\udce9' contains the lone surrogate"),
         (("-t", "Orders", "-p", "x", "-i", "99"), 1, "99"),
     ],
