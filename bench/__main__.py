@@ -1,7 +1,7 @@
-"""`python -m bench`: measure sends and consumption on three local nodes with both flush policies.
+"""`python -m bench`: measure send and consume throughput on three local nodes.
 
 Three brokers, a name server and the load generator share this machine, so only compare results from
-the same run. Each round measures each flush policy once, and each row shows the median of the
+the same run. Both flush policies are measured once per round, and each row shows the median across
 rounds.
 """
 
@@ -141,7 +141,7 @@ def _medians(rows: list[Row]) -> list[Row]:
 
 def _print(rows: list[Row], plan: Options) -> None:
     table = Table(
-        title=f"3 nodes and the load on one machine ({os.cpu_count()} cores),"
+        title=f"3 nodes and the load generator on one machine ({os.cpu_count()} cores),"
         f" {plan.body_bytes} B bodies, median of {plan.rounds}"
     )
     for name in ("flush", "load", "per s", "p50 ms", "p99 ms", "p99.9 ms"):

@@ -2,8 +2,9 @@
 
 A local cluster with asynchronous flush runs in separate processes. Each task in this process sends
 a 1 KiB message with `await mq.send(...)`, waits for the response, and sends again. The thread's
-user and system time is measured in slices of a few thousand messages. The table shows the median
-slice and the fastest slice, which had the least interference from other programs.
+user and system time is sampled every few thousand messages, and each such interval is called a
+slice. The table shows the median slice and the fastest one. The fastest slice had the least
+interference from other programs.
 """
 
 import argparse
@@ -24,7 +25,7 @@ from dledger_py.runtime import logs
 
 IN_FLIGHT: Final = (1, 64, 256)
 SLICE_MESSAGES: Final = 4096
-"""The number of messages per slice. With one send in flight, slices are an eighth of this size."""
+"""The number of messages per slice. With one send in flight, an eighth as many are used."""
 
 TOPIC: Final = "Bench"
 
@@ -42,8 +43,9 @@ def main() -> int:
 
 
 Slices = dict[tuple[str, int], list[tuple[float, float]]]
-"""Maps an event loop and a number of sends in flight to the results of the slices. Each result is
-the CPU time per message in µs and the number of messages per second.
+"""The results of all slices, keyed by event loop and number of sends in flight.
+
+Each result is the CPU time per message in µs and the number of messages per second.
 """
 
 

@@ -1,10 +1,10 @@
 """`python -m bench.console`: measure the console's load times and overhead with 10,000 topics.
 
 The cluster has three nodes and uses asynchronous flush. Sixty of the topics have messages and a
-consumer group. The load sends 1 KiB messages with 64 sends in flight.
+consumer group. The load generator keeps 64 sends of 1 KiB in flight.
 
-An open page refreshes periodically, which uses CPU time in the console and in the servers. The cost
-of a page is that time as a percentage of the servers' CPU time under load.
+An open page refreshes periodically, which uses CPU time in the console and in the servers. A page's
+cost is reported as a percentage of the CPU time that the servers use under load.
 
 As a cross-check, the send rate is measured with and without the console, in alternating rounds. The
 effect of one open page would be lost in the noise, so the overview page is refreshed ten times as
@@ -151,7 +151,7 @@ async def _compare_rates(bench: Bench, console: trio.Process, address: str, roun
     ratio = median(a / b for a, b in zip(rates[True], rates[False], strict=True))
     print(f"median ratio of adjacent rounds: {ratio:.3f}")
     cores = usage.server_cpu_s / usage.seconds
-    print(f"the loaded servers use {cores:.2f} cores")
+    print(f"the servers use {cores:.2f} cores under load")
     return cores
 
 

@@ -15,10 +15,10 @@ RUNS = 7
 
 
 def start(nodes: int) -> tuple[float, float, float, float]:
-    """Start `dledger dev` once, and return its startup measurements.
+    """Start `dledger dev` once, and return four measurements.
 
-    The result contains the seconds until the process is ready, its CPU time in seconds and its
-    memory in megabytes at that point, and the seconds until the first message is stored.
+    The first three are the startup time in seconds, the CPU seconds used during startup, and the
+    memory use in megabytes. The fourth is the number of seconds until the first message is stored.
     """
     command = [sys.executable, *f"-m dledger_py.cli dev --json --port 0 --nodes {nodes}".split()]
     start_s = time.monotonic()

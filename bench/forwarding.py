@@ -1,6 +1,6 @@
-"""Measures how the CPU time per send depends on the share of sends that arrive at a follower.
+"""`python -m bench.forwarding`: measure the CPU cost of forwarding sends to the leader.
 
-Run it with `python -m bench.forwarding`.
+The benchmark varies the fraction of sends that arrive at a follower.
 """
 
 import statistics
@@ -43,7 +43,7 @@ async def main() -> None:
 
 
 async def _burst(generator: Path, addresses: Sequence[str], pids: Sequence[int]) -> list[float]:
-    """Send an equal share to each address, and return each process's CPU µs per message."""
+    """Split the sends evenly among the addresses, and return each process's CPU µs per message."""
     command = [str(generator), "send", "--dialect", "remoting", "--topic", TOPIC]
     command += ["--body-bytes", "1024", "--count", str(MESSAGES // len(addresses))]
     command += ["--in-flight", str(IN_FLIGHT // len(addresses))]

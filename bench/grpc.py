@@ -1,4 +1,4 @@
-"""`python -m bench.grpc`: measure the cost of gRPC clients in `dledger proxy`.
+"""`python -m bench.grpc`: measure the CPU time and memory that `dledger proxy` uses.
 
 The benchmark requires `java` and `mvn`. It runs one broker with asynchronous flush on the loopback
 interface, and prints two Markdown tables:
@@ -110,8 +110,8 @@ def measure_sends(proxy: Proxy, seconds: float) -> tuple[float, float]:
 def warm_up(proxy: Proxy, sends: float) -> None:
     """Warm up the proxy by sending at least `sends` messages.
 
-    The warm-up is measured in sends because call counts trigger the JIT compiler. The printed lines
-    show whether the cost per send has stabilised.
+    The warm-up uses a fixed number of sends rather than a fixed time, because call counts trigger
+    JIT compilation. The output shows whether the cost per send has stabilised.
     """
     while sends > 0:
         trio.from_thread.check_cancelled()
@@ -136,7 +136,7 @@ def print_sends(proxies: list[Proxy], rounds: int) -> None:
     results = [
         {target: measure_sends(target, ROUND_S) for target in proxies} for _ in range(rounds)
     ]
-    print("| proxy | µs a send, median | each round | sends/s | MB |\n|---|---|---|---|---|")
+    print("| proxy | median µs/send | µs/send by round | sends/s | MB |\n|---|---|---|---|---|")
     for proxy in proxies:
         costs, rates = zip(*(result[proxy] for result in results), strict=True)
         round_costs = ", ".join(f"{cost:.0f}" for cost in costs)
@@ -153,7 +153,8 @@ def print_memory(proxy: Proxy, broker_name: str, tls: ssl.SSLContext | None) -> 
         for _ in range(CONSUMERS):
             channels.append(channel := Channel(proxy.port, tls))
             sockets.enter_context(channel.socket)
-        # Start the consumers after all handshakes, because a receive call only waits for 20 s.
+        # Finish all handshakes before starting the consumers, because a receive call times out
+        # after 20 s.
         for channel in channels:
             channel.start_consumer(EMPTY_TOPIC, GROUP, broker_name)
         time.sleep(SETTLE_DELAY_S)
@@ -181,7 +182,7 @@ async def run(folder: Path, ports: PortReservations, options: argparse.Namespace
                 await trio.to_thread.run_sync(warm_up, proxies[-1], options.warm_up)
             await trio.to_thread.run_sync(print_sends, proxies, options.rounds)
         await update_group(admin, GROUP, {}, cluster=name)
-        print(f"\n| {CONSUMERS:,} consumers | MB before | with them | added |\n|---|---|---|---|")
+        print(f"\n| {CONSUMERS:,} consumers | MB before | MB after | increase |\n|---|---|---|---|")
         for kind, tls in (("plain text", None), ("TLS", unverified_tls_context())):
             async with open_children() as children:
                 proxy = await Launcher(cluster, children, ports).start_ours(kind)

@@ -22,7 +22,7 @@ from dledger_py.proxy.proto import service_pb2 as service
 HOST: Final = "127.0.0.1"
 IN_FLIGHT: Final = 64
 BODY_BYTES: Final = 1024
-HEADER_BLOCKS: Final = 2000  # These are encoded before the measurement and then reused.
+HEADER_BLOCKS: Final = 2000  # The blocks are encoded in advance and then reused.
 PREFIX_BYTES: Final = 5
 
 

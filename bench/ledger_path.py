@@ -38,8 +38,9 @@ LOADS: tuple[tuple[int, int], ...] = (
     (1 << 10, 8),
     (1 << 10, 64),
 )
-"""The loads, as pairs of payload size and number of proposals in flight. The large payloads model
-the batches of a busy broker, and the small ones model single messages.
+"""The workloads, each given as (payload size, proposals in flight).
+
+The large payloads model the batches of a busy broker, and the small ones model single messages.
 """
 
 
@@ -55,7 +56,7 @@ class CountingMachine:
 
 
 class ClosedLoop:
-    """Keeps a number of proposals in flight and records their latencies."""
+    """Keeps a fixed number of proposals in flight and records their latencies."""
 
     def __init__(self, ledger: Ledger, payload: bytes) -> None:
         self._ledger = ledger
@@ -225,7 +226,7 @@ def compare(
 
 
 def issue_certificates(folder: str, names: Iterable[str]) -> None:
-    """Issue a certificate for each member from a CA that is created for this run."""
+    """Create a temporary CA, and issue a certificate for each member."""
     import trustme  # Only --tls needs this test dependency.
 
     ca = trustme.CA()
@@ -237,7 +238,7 @@ def issue_certificates(folder: str, names: Iterable[str]) -> None:
 
 
 def wait_leader(members: dict[str, subprocess.Popen[str]]) -> subprocess.Popen[str]:
-    """Wait for the leader, which is the only member that prints a line, and return it."""
+    """Wait for an election, and return the leader's process. Only the leader prints a line."""
     outputs = {process.stdout: process for process in members.values() if process.stdout}
     ready, _, _ = select.select(list(outputs), [], [], 20.0)
     assert ready, "no leader was elected within 20 s"

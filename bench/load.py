@@ -46,7 +46,7 @@ _PREFIX = struct.Struct(">II")
 
 
 class Template:
-    """A request whose id can be changed without encoding it again."""
+    """An encoded request whose id can be changed in place."""
 
     def __init__(self, request: schema.Request[Any], body: bytes = b"") -> None:
         frame = encode_request(request.code, FIRST_OPAQUE, schema.encode(request), body)
@@ -98,7 +98,7 @@ def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) 
                 queue_id=queue_id,
                 default_topic="TBW102",
                 born_timestamp=int(time.time() * 1000),
-                # Each message has a unique id, as it does with every Apache client except Node.js.
+                # Give each message a unique id, as all Apache clients except Node.js do.
                 properties=f"UNIQ_KEY\x01{'0' * 22}{FIRST_OPAQUE}\x02TAGS\x01bench\x02",
             ),
             body,

@@ -11,8 +11,8 @@ The benchmarks use a local three-node cluster, asynchronous flush (unless `--flu
 of all three nodes per message.
 
 The machine's speed drifts, so each load alternates with a reference load on a second cluster. The
-reference load keeps 64 sends in flight on one connection and one queue. Whichever cluster is idle
-is paused, so that its background work is counted in its own rounds.
+reference load keeps 64 sends in flight on one connection and one queue. The idle cluster is
+paused, so each cluster's background work counts towards its own rounds.
 
 The cost of each round is divided by the mean cost of the reference rounds before and after it. Each
 output line shows the median, the range and the mean of these ratios. The mean includes rare work
@@ -51,8 +51,10 @@ CONNECTIONS: Final = (64, 500, 2_000)
 ONE_QUEUE: Final = ("--in-flight", 64, "--queues", 1)
 
 ROUND_SENDS: Final = 25_000
-"""The number of sends in one round. They take about a second of CPU time, which the kernel counts
-in ticks of 10 ms. Nine rounds write enough data to trigger one snapshot.
+"""The number of sends in one round.
+
+A round takes about a second of CPU time, which is long compared with the kernel's 10 ms accounting
+ticks. Nine rounds write enough data to trigger one snapshot.
 """
 
 REFERENCE_SENDS: Final = 12_000
@@ -124,7 +126,7 @@ class Bench:
             await self.cluster.admin().tell_masters(CreateTopics(), None, None, body)
 
     async def discard(self, node: str) -> None:
-        """Kill a node and remove its files. Killing it avoids the snapshot at shutdown."""
+        """Kill a node and remove its files. A clean shutdown would write a snapshot first."""
         await self.cluster.kill(node)
         await trio.to_thread.run_sync(shutil.rmtree, self.cluster.directory / node)
 
@@ -152,7 +154,7 @@ class Bench:
 
 @define
 class Comparison:
-    """A cluster under test and a reference cluster, which are loaded alternately.
+    """Applies load alternately to a cluster under test and to a reference cluster.
 
     The reference cluster is paused while it is idle.
     """
@@ -171,7 +173,7 @@ class Comparison:
             self._rows.append(row)
 
     def report(self, title: str) -> None:
-        """Print the rounds since the last report."""
+        """Print a summary of the rounds since the last report."""
         rows, self._rows = self._rows, []
         columns = {key: [row[key] for row in rows] for key in rows[0]}
         ratios = columns["ratio"]
@@ -210,12 +212,13 @@ async def _open_comparison(bench: Bench) -> AsyncIterator[Comparison]:
 async def queues(bench: Bench, _options: argparse.Namespace) -> None:
     """Spread the same load over an increasing number of queues whose files already exist."""
     await _prepare_queues(bench)
-    # Restart the nodes, because a shutdown creates all queue files at full speed.
+    # Restart the nodes, because shutting down is the fastest way to create all queue files.
     await _for_all_nodes(bench, bench.cluster.stop)
     await _for_all_nodes(bench, bench.cluster.start)
     await bench.load("send", "Many", *_spread_args(QUEUES), "--prepared", "--count", QUEUES)
     async with _open_comparison(bench) as comparison:
-        # The first two loads almost trigger a snapshot, so the third load overlaps with it.
+        # The first two runs stop just short of a snapshot, so the snapshot happens during the
+        # third.
         for count, rounds, sends in (
             (100, 5, 18_000),
             (1_000, 5, 18_000),
@@ -269,7 +272,7 @@ async def log(bench: Bench, options: argparse.Namespace) -> None:
     async with _open_comparison(bench) as comparison:
         await comparison.run("One", *ONE_QUEUE, rounds=9)
         comparison.report(f"{options.gib:g} GiB of log")
-    for description, end in (("kill -9 of all", cluster.kill), ("a clean stop", cluster.stop)):
+    for description, end in (("kill -9", cluster.kill), ("a clean shutdown", cluster.stop)):
         await _for_all_nodes(bench, end)
         start_s = trio.current_time()
         await _for_all_nodes(bench, cluster.start)
@@ -291,8 +294,8 @@ async def _fill(bench: Bench, target_bytes: int, body_bytes: int) -> None:
         try:
             await bench.load("send", "Log", *args)
         except subprocess.CalledProcessError as error:
-            # Three nodes on one disk sometimes cause a leader change, and the generator does not
-            # follow leader changes.
+            # With three nodes on one disk, the leader sometimes changes. The generator does not
+            # reconnect to the new leader.
             failures += 1
             if failures == FILL_FAILURES_MAX:
                 raise
@@ -311,8 +314,8 @@ async def soak(bench: Bench, options: argparse.Namespace) -> None:
         try:
             row = await bench.load("e2e", "Soak", *args, "--seconds", 60)
         except subprocess.CalledProcessError as error:
-            # A one-second stall of the machine causes a leader change, and the generator does not
-            # follow leader changes.
+            # If the machine stalls for a second, the leader changes. The generator does not
+            # reconnect to the new leader.
             _print_line(
                 f"minute {minute:>3}: {bench.memory()}  aborted: {error.stderr.decode().strip()}"
             )

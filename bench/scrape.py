@@ -1,7 +1,8 @@
-"""`python -m bench.scrape`: measure a metrics scrape of a leader with 100 and 10,000 topics.
+"""`python -m bench.scrape`: measure the cost of a metrics scrape with 100 and 10,000 topics.
 
-Each topic has four queues with one message each. It also has a consumer group that has pulled once
-and lags on all four queues. The reported times are the CPU time of the event loop's thread.
+The scraped broker is a leader. Each topic has four queues with one message each, and a consumer
+group that has pulled once and lags on all four queues. The benchmark reports the CPU time of the
+event loop's thread.
 """
 
 import argparse
@@ -33,7 +34,10 @@ CALLERS: Final = 50
 
 
 class StepTimer(trio.abc.Instrument):
-    """Records how long each step of the task that created this instrument blocks the event loop."""
+    """Records how long each step of a task blocks the event loop.
+
+    Only the task that created this instrument is measured.
+    """
 
     def __init__(self) -> None:
         self.durations_ms: list[float] = []

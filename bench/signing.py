@@ -35,7 +35,7 @@ def enforcing_settings(key_file: Path) -> list[str]:
 
 
 async def add_publisher(broker: str, keys: ClusterKeys, topic: str) -> Credentials:
-    """Create the topic, and a user who may only publish to it."""
+    """Create the topic and a user whose only permission is to publish to it."""
     host, _, port = broker.rpartition(":")
     secret, subject = secrets.token_urlsafe(), f"User:{USER}"
     entry = PolicyEntryInfo(resource=f"Topic:{topic}", actions=("Pub",), decision="Allow")

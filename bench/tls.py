@@ -95,7 +95,7 @@ async def _run(folder: Path, options: argparse.Namespace) -> None:
 
 
 def _encode_sends(size_kib: int, count: int) -> bytes:
-    """Encode `count` sends, each with a unique id as a real client would use."""
+    """Encode `count` sends. Like a real client, give each message a unique id."""
     ids = (secrets.token_hex(16).upper() for _ in range(count))
     headers = ({**FIELDS, "i": f"UNIQ_KEY\x01{unique_id}\x02WAIT\x01true\x02"} for unique_id in ids)
     body = bytes(size_kib << 10)
@@ -106,8 +106,8 @@ def _encode_sends(size_kib: int, count: int) -> bytes:
 
 def _call(sock: socket.socket, requests: bytes, count: int) -> int:
     """Send the requests, wait for the responses, and return their total size."""
-    # Cork the socket, because `ssl` writes each record separately, which would give the broker
-    # smaller batches.
+    # Cork the socket. Otherwise, `ssl` would write each record separately, and the broker would
+    # receive smaller batches.
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
     sock.sendall(requests)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
@@ -123,7 +123,7 @@ def _call(sock: socket.socket, requests: bytes, count: int) -> int:
 
 
 def _print_costs(target: Target, rounds: int) -> None:
-    print("| µs of processor time | plain | TLS | difference | `ssl` alone |")
+    print("| CPU time, µs | plain | TLS | difference | `ssl` alone |")
     print("|---|---:|---:|---:|---:|")
     for size_kib, count, writes in LOADS:
         requests = _encode_sends(size_kib, count)
@@ -190,7 +190,7 @@ def _ssl_only_seconds(target: Target, requests: bytes, responses: bytes, writes:
 
 
 def _print_storms(target: Target, rounds: int, seconds: float) -> None:
-    print("\n| a send beside | connections/s | p50, ms | p99, ms | max, ms |")
+    print("\n| background load | connections/s | p50, ms | p99, ms | max, ms |")
     print("|---|---:|---:|---:|---:|")
     storms = (
         ("nothing", 0, False, 1),

@@ -9,7 +9,7 @@ Both clusters run the whole time and receive alternating bursts of about one sec
 work on the machine affects both equally. The result is the median ratio between the rates of
 adjacent bursts. An idle cluster uses a few per cent of a core.
 
-A directory may be followed by a colon and settings for its brokers. Each checkout must have its
+To change broker settings, append them to the directory after a colon. Each checkout must have its
 virtual environment in `.venv`. The loads use unbatched sends over one connection unless their
 titles say otherwise, and the first round is discarded. The CPU time per message is shown for the
 leader and as the mean of the two followers.
@@ -45,8 +45,10 @@ ROUNDS: Final = 13
 TOPIC: Final = "Versus"
 
 BurstResult = tuple[float, float, float, float, float]
-"""The send rate, the p50 and p99 latencies in ms, and the CPU time per message in µs of the leader
-and of a follower.
+"""The result of one burst.
+
+The values are the send rate, the p50 and p99 latencies in ms, and the leader's and a follower's CPU
+µs per message.
 """
 
 
@@ -160,7 +162,7 @@ def side_of(name: str, status: Mapping[str, Any]) -> Side:
 
 @frozen
 class Comparison:
-    """The results of one kind of burst, for each side and round. The first side is the baseline."""
+    """The results of one kind of burst, by side and round. The first side is the baseline."""
 
     kind: Kind
     by_side: Mapping[str, list[BurstResult]] = field(factory=dict)
