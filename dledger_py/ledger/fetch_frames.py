@@ -214,7 +214,7 @@ def decode_fetch_response(header: bytes, body: bytes) -> FetchResponse:
         )
     if isinstance(response, ReadSnapshotResponse) and crc32c(body) != response.crc:
         raise PeerFrameError(
-            f"the chunk at offset {response.offset} of snapshot {response.index} has a wrong crc"
+            f"CRC mismatch in the chunk at offset {response.offset} of snapshot {response.index}"
         )
     return response
 
