@@ -36,7 +36,7 @@ from dledger_py.cluster.ports import PortReservations
 from dledger_py.runtime.process import raise_file_limit
 
 APACHE_VERSION: Final = "5.3.3"
-SENT_TOPIC: Final = "Sent"
+SEND_TOPIC: Final = "Sent"
 EMPTY_TOPIC: Final = "Empty"
 GROUP: Final = "waiting"
 CONSUMERS: Final = 1000
@@ -103,7 +103,7 @@ def measure_sends(proxy: Proxy, seconds: float) -> tuple[float, float]:
     channel = Channel(proxy.port, None)
     with channel.socket:
         before_s = _cpu_without_jit_s(proxy.pid)
-        sends = channel.send_messages(SENT_TOPIC, seconds)
+        sends = channel.send_messages(SEND_TOPIC, seconds)
         return (_cpu_without_jit_s(proxy.pid) - before_s) / sends * 1e6, sends / seconds
 
 
@@ -172,7 +172,7 @@ async def run(folder: Path, ports: PortReservations, options: argparse.Namespace
     async with cluster.running():
         await cluster.wait_leader()
         admin, name = cluster.admin(), cluster.cluster_name
-        for topic in (SENT_TOPIC, EMPTY_TOPIC):
+        for topic in (SEND_TOPIC, EMPTY_TOPIC):
             await admin.update_topic(topic, cluster=name, attributes="+message.type=NORMAL")
         async with open_children() as children:
             launcher = Launcher(cluster, children, ports)

@@ -80,7 +80,7 @@ from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed, RoleView
 from dledger_py.ledger.peer_acceptor import PeerAcceptor
-from dledger_py.storage import forget_summaries
+from dledger_py.storage import remove_all_summaries
 
 log = structlog.get_logger()
 
@@ -218,7 +218,7 @@ class Broker:
             yield
         except BaseException as error:
             if isinstance(fail_stop_in(error), Reopen):
-                forget_summaries(context.environment.files, str(context.config.data_dir))
+                remove_all_summaries(context.environment.files, str(context.config.data_dir))
             raise
         finally:
             context.queues.close()

@@ -221,20 +221,22 @@ def _differences(responses: Iterable[ConsumerConnections]) -> dict[str, dict[str
     return merged
 
 
-async def running(admin: Admin, group: str, client_id: str, *, stacks: bool = False) -> Any:
+async def consumer_running_info(
+    admin: Admin, group: str, client_id: str, *, stacks: bool = False
+) -> Any:
     """Return a consumer's self-reported runtime state as parsed JSON.
 
     A broker relays the request. The structure of the result depends on the client's language.
 
     **Raises** UnknownName if the consumer is not online, or ResponseError if it does not respond.
     """
-    slow_admin = evolve(admin, timeout_s=max(admin.timeout_s, CLIENT_RESPONSE_TIMEOUT_S))
+    relay_admin = evolve(admin, timeout_s=max(admin.timeout_s, CLIENT_RESPONSE_TIMEOUT_S))
     request = GetConsumerRunningInfo(
         consumer_group=group, client_id=client_id, jstack_enable=stacks
     )
     for broker in groups_of(await admin.cluster_routes(), None):
         try:
-            reply = await slow_admin.ask(preferred_address(broker), request)
+            reply = await relay_admin.ask(preferred_address(broker), request)
         except ResponseError as error:
             # The consumer is not connected to this broker.
             if error.code == ResponseCode.SYSTEM_ERROR:
@@ -247,7 +249,7 @@ async def running(admin: Admin, group: str, client_id: str, *, stacks: bool = Fa
     raise UnknownName(f"no client {client_id!r} of group {group!r} is online")
 
 
-async def producers_of(admin: Admin, group: str, topic: str) -> tuple[ClientConnection, ...]:
+async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientConnection, ...]:
     """Return the group's producers that are connected to any broker that hosts the topic."""
     addresses = [
         preferred_address(broker) for broker in (await admin.topic_route(topic)).broker_datas

@@ -293,7 +293,7 @@ def _reported_errors(directory: str) -> Iterator[None]:
     """Convert errors into a message on standard error and an exit code."""
     from dledger_py.ledger.group_recovery import InvalidMembers
     from dledger_py.storage import Corrupt, DirectoryInUse
-    from dledger_py.storage.backup import NotBackedUp, NotEmpty
+    from dledger_py.storage.backup import BackupError, NotEmpty
     from dledger_py.storage.inspection import NoLog
     from dledger_py.storage.manifest import BadBackup
 
@@ -305,7 +305,7 @@ def _reported_errors(directory: str) -> Iterator[None]:
         fail(str(error), USAGE)
     except DirectoryInUse:
         fail(f"{directory} is in use by a running member; stop the member first", FAILED)
-    except (NotEmpty, NotBackedUp, BadBackup) as error:
+    except (NotEmpty, BackupError, BadBackup) as error:
         fail(str(error), FAILED)
     except Corrupt as error:
         fail(

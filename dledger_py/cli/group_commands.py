@@ -353,7 +353,9 @@ def consumer_status(
         if client_id is None:
             ids = [client.client_id for client in online.connection_set]
         states = {
-            consumer_id: await groups.running(admin, group, consumer_id, stacks=stacks)
+            consumer_id: await groups.consumer_running_info(
+                admin, group, consumer_id, stacks=stacks
+            )
             for consumer_id in ids
             if consumer_id is not None
         }
@@ -380,7 +382,7 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
     """
     from dledger_py.admin import groups
 
-    producers = run_admin(name_servers, lambda admin: groups.producers_of(admin, group, topic))
+    producers = run_admin(name_servers, lambda admin: groups.group_producers(admin, group, topic))
     if not producers:
         fail(f"no producer of group {group} is connected to a broker that hosts topic {topic}")
     if as_json:

@@ -29,7 +29,7 @@ from dledger_py.grpc.headers import encode_trailers
 from dledger_py.grpc.limits import GrpcLimits
 from dledger_py.grpc.stream import Stream
 from dledger_py.grpc.tls import TlsAcceptor
-from dledger_py.remoting.log_limit import LogLimit
+from dledger_py.remoting.log_limit import LogRateLimiter
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.remoting.pending import PendingConnections
 from dledger_py.remoting.proxy_protocol import HeaderReader, TrustedBalancers
@@ -100,7 +100,7 @@ class GrpcServer:
         self._dirty: set[Http2Connection] = set()
         self._flusher = trio.lowlevel.ParkingLot()
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
-        self._log_limit = LogLimit()
+        self._log_limit = LogRateLimiter()
 
     async def run(self, listener: Socket, stop: trio.Event) -> None:
         """Serve until `stop` is set, then close the listener and let open calls finish.

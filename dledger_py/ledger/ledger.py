@@ -59,8 +59,8 @@ from dledger_py.storage import (
     LogStatistics,
     RealFiles,
     RecoveryResult,
-    forget_summaries,
     mark_for_replacement,
+    remove_all_summaries,
     write_refusal_file,
 )
 
@@ -656,7 +656,7 @@ class Ledger:
                 )
             raise
         except Reopen:
-            await self._host.run_in_thread(forget_summaries, self._files, config.data_dir)
+            await self._host.run_in_thread(remove_all_summaries, self._files, config.data_dir)
             raise
         finally:
             self._pending_proposals.abandon()

@@ -26,7 +26,7 @@ from dledger_py.remoting.fair_queue import FairQueue
 from dledger_py.remoting.handshakes import Handshakes
 from dledger_py.remoting.inbound import ConnectionQuota, InboundConnection, ServerLimits
 from dledger_py.remoting.listeners import open_listener
-from dledger_py.remoting.log_limit import LogLimit
+from dledger_py.remoting.log_limit import LogRateLimiter
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.remoting.pending import PendingConnections
 from dledger_py.remoting.proxy_protocol import TrustedBalancers
@@ -93,7 +93,7 @@ class ConnectionTable(ABC):
             self._handshakes = Handshakes(self, tls if serves_tls else None, balancers, host)
         self._authenticates = authenticates
         self._unauthenticated = PendingConnections[InboundConnection]()
-        self._log_limit = LogLimit()
+        self._log_limit = LogRateLimiter()
         self._queue: FairQueue[InboundConnection] = FairQueue()
         self._drain_waiters = trio.lowlevel.ParkingLot()
         self._tick = 0

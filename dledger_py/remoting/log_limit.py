@@ -13,7 +13,7 @@ LINES_PER_REASON_MAX: Final = 20  # This stops one kind of failure from hiding t
 LINES_PER_ADDRESS_MAX: Final = 3  # for each combination of address and reason
 
 
-class LogLimit:
+class LogRateLimiter:
     """Counts the log lines in each period, and reports how many of them were suppressed."""
 
     def __init__(self) -> None:

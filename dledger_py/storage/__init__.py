@@ -30,7 +30,7 @@ from dledger_py.storage.snapshots import (
     StoredSnapshot,
     open_snapshots,
 )
-from dledger_py.storage.summaries import forget_summaries
+from dledger_py.storage.summaries import remove_all_summaries
 
 __all__ = [
     "NO_SNAPSHOT",
@@ -63,7 +63,6 @@ __all__ = [
     "WrongIdentity",
     "begin_incoming",
     "drop_installation",
-    "forget_summaries",
     "is_marked_for_replacement",
     "mark_for_replacement",
     "open_incoming",
@@ -71,6 +70,7 @@ __all__ = [
     "open_snapshots",
     "read_refusal_file",
     "recover",
+    "remove_all_summaries",
     "remove_refusal_file",
     "write_refusal_file",
 ]

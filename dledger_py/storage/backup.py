@@ -99,7 +99,7 @@ A running member trims one old file for each new file that it creates.
 """
 
 
-class NotBackedUp(Exception):
+class BackupError(Exception):
     """The backup was refused. Nothing was copied, or the copy is not a valid backup."""
 
 
@@ -165,7 +165,7 @@ def back_up(
             except DirectoryInUse:
                 running = True
         if running and whole:
-            raise NotBackedUp(
+            raise BackupError(
                 f"{directory}: a running member has the directory open and may still truncate "
                 "uncommitted entries; stop the member to copy the whole log"
             )
@@ -316,7 +316,7 @@ class _BackupJob:
             if not keep_waiting():
                 break
         if not (committed or whole):
-            raise NotBackedUp(f"{self._directory}: no entry is known to be committed")
+            raise BackupError(f"{self._directory}: no entry is known to be committed")
         self._begin()
         limit = max(committed, written_index) if whole else committed
         manifest = self._retry_if_trimmed(lambda: self._copy(limit, committed))
@@ -331,7 +331,7 @@ class _BackupJob:
             except FileNotFoundError:
                 if not self._running:
                     raise
-        raise NotBackedUp(
+        raise BackupError(
             f"{self._directory}: log files were trimmed faster than they could be copied"
         )
 
@@ -423,7 +423,7 @@ class _BackupJob:
                 raise Corrupt(segment.path, 0, reason)
         if start.index:
             if not snapshot:
-                raise NotBackedUp(
+                raise BackupError(
                     f"{self._directory}: the log starts after entry {start.index}, and there is "
                     "no snapshot that covers the earlier entries"
                 )

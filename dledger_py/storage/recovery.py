@@ -87,7 +87,7 @@ from dledger_py.storage.segment import Segments
 from dledger_py.storage.start_configuration import read_start_configuration
 from dledger_py.storage.summaries import (
     Summary,
-    fits,
+    matches_segment,
     read_summary,
     remove_summaries,
     summary_starts,
@@ -322,7 +322,7 @@ class _Recovery:
             return None  # Reading the segment will show what is wrong.
         summary = read_summary(self._files, self._directory, segment.start)
         try:
-            summary_matches = summary is not None and fits(summary, before, end, file)
+            summary_matches = summary is not None and matches_segment(summary, before, end, file)
         except OSError:
             return None  # Reading the segment will report the error.
         return summary if summary_matches else None

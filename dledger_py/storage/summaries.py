@@ -24,10 +24,10 @@ Invariants:
    segment, startup reads the segment and writes a new summary. A summary is therefore never synced;
    losing it in a crash is harmless.
 2. *A summary is used only if it matches its segment.* The next segment's header is written before
-   the summary and records the CRC of this segment's last entry. `fits` checks that the segment file
-   has the expected size and that its last entries end at the recorded position.
+   the summary and records the CRC of this segment's last entry. `matches_segment` checks that the
+   segment file has the expected size and that its last entries end at the recorded position.
 3. *A summary describes what was written, not what is still on the disk.* When damage is found in a
-   log, all its summaries are removed (`forget_summaries`), so that the next startup reads
+   log, all its summaries are removed (`remove_all_summaries`), so that the next startup reads
    everything.
 
 See also: `appender` decides when a segment is full, `recovery` uses summaries at startup, and
@@ -193,7 +193,7 @@ def read_summary(files: FileSystem, directory: str, start: int) -> Summary | Non
         file.close()
 
 
-def fits(summary: Summary, before: End, end: End, segment: File) -> bool:
+def matches_segment(summary: Summary, before: End, end: End, segment: File) -> bool:
     """Check whether the summary describes this segment, which lies between `before` and `end`.
 
     This function checks the file's size and verifies the entries from the last index point onward.
@@ -228,7 +228,7 @@ def summary_starts(files: FileSystem, directory: str) -> list[int]:
     return [start for start in starts if start is not None]
 
 
-def forget_summaries(files: FileSystem, directory: str) -> None:
+def remove_all_summaries(files: FileSystem, directory: str) -> None:
     """Remove all summaries of a damaged log, so that the next startup reads all of it.
 
     The log must not be open.

@@ -98,7 +98,7 @@ async def test_consumer_groups_can_be_created_reset_and_deleted(tmp_path: Path) 
         with pytest.raises(UnknownName, match="online"):
             await groups.consumers(admin, "shop")
         with pytest.raises(UnknownName, match="online"):
-            await groups.running(admin, "shop", "nobody")
+            await groups.consumer_running_info(admin, "shop", "nobody")
         await groups.delete(admin, "shop", clean=True, cluster="DefaultCluster")
         with pytest.raises(UnknownName):
             await groups.settings(admin, "shop")
@@ -127,7 +127,7 @@ async def test_connected_clients_are_listed(tmp_path: Path) -> None:
                     except UnknownName:
                         pass
         address = "{}:{}".format(*at.leader.address)
-        none = await groups.producers_of(at.admin, "nobody", "orders")
+        none = await groups.group_producers(at.admin, "nobody", "orders")
         producers = await groups.producers(at.admin, address)
 
     assert ["PYTHON"] == [connection.language for connection in online.connection_set]

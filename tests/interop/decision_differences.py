@@ -16,7 +16,7 @@ RETRY = "%RETRY%"
 READS, UPDATES = {(f"Cluster:{CLUSTER}", "Get")}, {(f"Cluster:{CLUSTER}", "Update")}
 CONSUMES = {("Topic:{topic}", "Sub"), ("Group:{group}", "Sub")}
 
-WITHOUT_RULE = {
+CODES_WITHOUT_RULE = {
     Code.LITE_PULL_MESSAGE: CONSUMES,
     Code.QUERY_ASSIGNMENT: CONSUMES,
     Code.BATCH_ACK_MESSAGE: CONSUMES,
@@ -88,8 +88,8 @@ def expected_needs(frame: Frame, apache: Needs, version: str) -> Needs:
     match frame.code:
         case code if code in SENT_TO_CLIENTS:
             return UPDATES
-        case code if code in WITHOUT_RULE and not apache:
-            rule = WITHOUT_RULE[code]
+        case code if code in CODES_WITHOUT_RULE and not apache:
+            rule = CODES_WITHOUT_RULE[code]
             return _retry_as_group({(on.format(topic=topic, group=group), do) for on, do in rule})
         case code if code in RETRY_TOPIC_UNCHECKED:
             actions = RETRY_TOPIC_UNCHECKED[code]

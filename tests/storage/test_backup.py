@@ -4,8 +4,8 @@ import pytest
 
 from dledger_py.storage import Corrupt, recover
 from dledger_py.storage.backup import (
+    BackupError,
     BackupResult,
-    NotBackedUp,
     NotEmpty,
     back_up,
     check_backup,
@@ -164,7 +164,7 @@ def test_the_whole_log_of_a_stopped_member_can_be_copied() -> None:
 def test_copying_the_whole_log_of_a_running_member_is_rejected() -> None:
     model = create_model(commit=3)
 
-    with pytest.raises(NotBackedUp, match="a running member has the directory open"):
+    with pytest.raises(BackupError, match="a running member has the directory open"):
         take_backup(model, whole=True)
     assert TO not in model.files._directories
 
@@ -229,7 +229,7 @@ def test_a_backup_of_a_trimmed_log_needs_a_snapshot() -> None:
     model = create_model(commit=9)
     model.drop(6)
 
-    with pytest.raises(NotBackedUp, match="no snapshot that covers the earlier entries"):
+    with pytest.raises(BackupError, match="no snapshot that covers the earlier entries"):
         take_backup(model)
 
 
@@ -364,7 +364,7 @@ def test_a_backup_needs_a_new_or_empty_directory() -> None:
 def test_a_log_without_committed_entries_is_not_backed_up() -> None:
     model = create_model(commit=0)
 
-    with pytest.raises(NotBackedUp, match="no entry is known to be committed"):
+    with pytest.raises(BackupError, match="no entry is known to be committed"):
         take_backup(model)
     with pytest.raises(NoLog, match="no such directory"):
         back_up(model.files, "nowhere", TO, taken=TAKEN, members_of=lambda payload: ())

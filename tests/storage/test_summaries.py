@@ -5,7 +5,7 @@ from attrs import evolve
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.storage import Corrupt, RecoveryResult, forget_summaries, recover
+from dledger_py.storage import Corrupt, RecoveryResult, recover, remove_all_summaries
 from dledger_py.storage.fault_injection import FaultyFiles
 from dledger_py.storage.formats import (
     HEADER_BLOCK_BYTES,
@@ -121,7 +121,7 @@ def test_summaries_agree_with_reading_the_log_after_each_step(steps) -> None:
 
 def test_segments_without_a_summary_are_read_and_get_one() -> None:
     files = large_log()
-    forget_summaries(files, DIRECTORY)
+    remove_all_summaries(files, DIRECTORY)
     assert [] == summary_starts(files, DIRECTORY)
     first = opened(files)
     first.log.close()
@@ -147,7 +147,7 @@ def test_corruption_in_a_full_segment_is_found_by_a_read_and_then_at_startup() -
     with pytest.raises(Corrupt, match="CRC mismatch"):
         log.scrub(60_000, 64_000)
     log.close()
-    forget_summaries(files, DIRECTORY)
+    remove_all_summaries(files, DIRECTORY)
     with pytest.raises(Corrupt, match="CRC mismatch"):
         opened(files)
 
