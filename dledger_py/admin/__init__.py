@@ -5,7 +5,7 @@ See also: docs/development/admin-commands.md explains how to add an admin comman
 
 from dledger_py.admin.access import PolicyEntry, User
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.all_groups import PartialUpdateError
+from dledger_py.admin.all_groups import PartlyChanged
 from dledger_py.admin.health import Finding, GroupHealth, Health, Severity
 from dledger_py.admin.records import (
     BrokerState,
@@ -31,7 +31,7 @@ __all__ = [
     "MemberState",
     "MembersOutOfReach",
     "NameServerState",
-    "PartialUpdateError",
+    "PartlyChanged",
     "PolicyEntry",
     "QueueLag",
     "QueueState",

@@ -1,7 +1,7 @@
 """The methods of `Admin` that manage users and their policies.
 
 Each broker group stores a separate copy of this data, so every change is sent to all broker groups
-of the cluster. Changes are idempotent, so it is safe to retry them after a `PartialUpdateError`
+of the cluster. Changes are idempotent, so it is safe to retry them after a `PartlyChanged`
 error or to reapply them after adding a broker group. A new broker group has no users, so changes to
 it must be signed with the cluster key (see `Admin.with_cluster_key`).
 """

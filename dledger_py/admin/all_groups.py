@@ -35,7 +35,7 @@ This gives the group time to elect a leader.
 """
 
 
-class PartialUpdateError(Indefinite):
+class PartlyChanged(Indefinite):
     """Indefinite: some broker groups applied a change, and others did not confirm it.
 
     Retry the call to complete the change.
@@ -162,7 +162,7 @@ async def change_all(
     if not results:
         raise max(failures.values(), key=lambda error: isinstance(error, Indefinite))
     failed = "; ".join(f"failed in {name}: {error}" for name, error in sorted(failures.items()))
-    raise PartialUpdateError(
+    raise PartlyChanged(
         f"the change was applied only in {', '.join(sorted(results))}; {failed}",
         hint="run the command again",
     )

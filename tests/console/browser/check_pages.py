@@ -160,7 +160,7 @@ def test_pages_work_while_members_hang_and_there_is_no_leader(tab, portal, clust
 
 def test_members_are_changed_after_a_preview(tab, reserved_port):
     # n0 is the preferred leader, so no leadership transfer follows.
-    tab.open(CONSENSUS, "n0 leads")
+    tab.open(CONSENSUS, "n0 is the leader")
     tab.allow_scripts(False)
     tab.open(*PAGES["add-member"])
     tab.fill(node="n3", address=f"127.0.0.1:{reserved_port}")
