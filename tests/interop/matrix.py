@@ -64,7 +64,10 @@ _JAVA_4 = _EVERYWHERE | {
 _NO_API = "The client has no API for this feature."
 _NO_PYTHON_API = "The Python package has no API for this feature."
 _BY_BROKER = "This is not tested. The broker applies the policy regardless of the client."
-_ONE_WAY = "One-way sends are not tested with a leader kill, because their loss is not reported."
+_ONE_WAY = (
+    "One-way sends are not tested during a failover, because the client does not report lost"
+    " messages."
+)
 
 JAVA = Client(
     name="java",
@@ -98,10 +101,10 @@ GO = Client(
     remarks={
         "sends": _ONE_WAY,
         "delay": "A delivery time has to be set as a message property.",
-        "trace": "Tracing stops when the leader is killed, and resumes when that broker returns,"
-        " because the tracer fetches the route only once (`FetchPublishMessageQueues` in"
-        " `internal/route.go`).",
-        REQUEST: "This is tested only without a leader kill. The client crashes on a nil pointer"
+        "trace": "The tracer fetches the route only once (`FetchPublishMessageQueues` in"
+        " `internal/route.go`). If the leader is killed, tracing therefore stops until that broker"
+        " restarts.",
+        REQUEST: "This feature is not tested during a failover. The client crashes on a nil pointer"
         " if a connection breaks during a send (`sendAsync` in `producer.go` does not return after"
         " the error).",
     },
@@ -116,8 +119,8 @@ NODE = Client(
     | {"retry-policy": _BY_BROKER},
     remarks={
         "delay": "Only delay levels are supported.",
-        "retry": "A redelivered message is retried only if its handler throws an exception. The"
-        " retry topic's handler in `mq_push_consumer.js` ignores `ACTION_RETRY`.",
+        "retry": "After the first retry, a message is retried again only if the handler throws an"
+        " exception. The retry topic's handler in `mq_push_consumer.js` ignores `ACTION_RETRY`.",
         "orderly": "Messages whose sharding key maps to queue 0 are sent to an arbitrary queue"
         " (`queueIds[queueIndex] || ''` in `topic_publish_info.js`).",
     },
