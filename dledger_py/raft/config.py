@@ -88,7 +88,7 @@ class RaftConfig:
     """The total size of the entries that stay in memory even if no follower is known to need them.
 
     Followers may need these entries if this member becomes the leader. The limit is small so that
-    the memory is reused while it is still in the processor's cache.
+    the memory is reused while it is still in the CPU cache.
     """
 
     tail_bytes_max: int = 32 << 20

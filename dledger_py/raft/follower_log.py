@@ -48,8 +48,8 @@ def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) 
     # local log. Entries after that index may differ from the leader's.
     verified_index = message.prev_index + len(message.entries)
     raft.commit_up_to(min(message.commit, verified_index))
-    # The leader has every entry that this member knows to be committed (§5.4.3), so it does not
-    # need to send those entries again.
+    # The leader has every entry that this member knows to be committed (§5.4.3), so those entries
+    # do not have to be sent again.
     match = max(verified_index, raft.commit)
     raft.send_once_durable(sender, AppendAccepted(term=raft.term, match=match, round=message.round))
 

@@ -73,7 +73,7 @@ class Lease:
                 return
 
     def clock_stalled(self) -> None:
-        """Forget all rounds, because their ticks do not reflect the real time after a stall."""
+        """Forget all rounds, because their recorded ticks do not reflect real time after a stall."""
         self.rounds.clear()
         self.since.clear()
 
@@ -98,7 +98,7 @@ def holds(raft: "Raft", leader: "Leader") -> bool:
 
 @define(eq=False)
 class LeaderStickiness:
-    """Tracks the period during which this member votes for no candidate except its leader."""
+    """Tracks the period during which this member may vote only for its current leader."""
 
     ticks: int
     until: int

@@ -165,7 +165,7 @@ class LogView:
         return index < self.first_index - 1 or self.matches(index, term)
 
     def last_index_up_to_term(self, index: Index, term: Term) -> Index:
-        """Return the highest index, up to `index`, whose entry has a term of at most `term`.
+        """Return the highest index at or below `index` whose entry's term is at most `term`.
 
         Return `index` itself if it is before the start of the log, and `first_index - 1` if all
         entries have higher terms.
@@ -268,7 +268,7 @@ class LogView:
     def shrink_tail(self, durable_index: Index, bytes_max: int) -> None:
         """Drop the oldest durable entries once the tail exceeds `bytes_max` by more than an eighth.
 
-        The margin keeps the cost low, because entries are then dropped infrequently and in bulk.
+        The margin keeps the cost low, because entries are dropped in large, infrequent batches.
         """
         if self.tail_bytes <= bytes_max + (bytes_max >> 3):
             return

@@ -51,8 +51,9 @@ class FollowerProgress:
     window: int
     """The current limit on unacknowledged appends.
 
-    A rejection reduces the window to one, and each acknowledged append doubles it. On a link that
-    loses or reorders messages, most of a full window would be rejected and sent again.
+    A rejection reduces the window to one, and each acknowledged append doubles it. If the window
+    stayed at its full size on a link that loses or reorders messages, most appends would be
+    rejected and sent again.
     """
 
     state: ProgressState = ProgressState.STREAMING

@@ -80,7 +80,7 @@ from dledger_py.raft.types import (
 from dledger_py.raft.writes import HeldMessages, Writes
 
 ROUND_MAX: Round = 1 << 62
-"""A number higher than any real round, so that the leader counts towards every round's quorum."""
+"""A number higher than any real round, so that the leader counts itself in every round."""
 
 
 class Raft:
@@ -225,8 +225,7 @@ class Raft:
                 return
             if type(message) in (PreVote, RequestVote) and self.hears_leader(sender):
                 # An election would only disrupt a working cluster (§6). If the sender really has a
-                # higher term, it rejects the leader's appends, and the leader then adopts that
-                # term.
+                # higher term, the leader will learn that term when the sender rejects an append.
                 return
             self._adopt_term(message.term)
         RULES[type(self.role), type(message)](self, sender, message)
@@ -413,7 +412,7 @@ class Raft:
     def vote_for(self, candidate: NodeId) -> None:
         """Vote for `candidate` in the current term, and restart the election timer.
 
-        Only a granted vote restarts the timer. A denied vote does not.
+        Denying a vote does not restart the timer.
         """
         if self.vote is None:
             self.vote = candidate
@@ -596,14 +595,14 @@ class Raft:
                 changes.leadership_ended(self, self.change)
 
     def _rank(self, without: NodeId | None = None) -> int:
-        """Return this member's position among the possible leaders, in configuration order."""
+        """Return this member's position among the eligible members, in configuration order."""
         candidates = [member for member in self.members if member != without]
         return candidates.index(self.node) if self.node in candidates else len(candidates)
 
     # ----------------------------------------------------------------------------------- statistics
 
     def statistics(self) -> RaftStatistics:
-        """Return the current state for metrics. A call costs about as much as a few steps."""
+        """Return the current state for metrics. This costs about as much as a few calls to `step`."""
         role = self.role
         leader = role if type(role) is Leader else None
         return RaftStatistics(

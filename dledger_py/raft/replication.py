@@ -60,7 +60,7 @@ def send_more(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
 
 
 def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
-    """Send entries that were read from disk, if they are still needed and still in the log."""
+    """Send the entries that were read from disk, if they are still needed and still in the log."""
     progress = leader.followers.get(event.peer)
     if progress is None or not progress.reading or event.first != progress.reading:
         # The read started before the follower was probed, so its result is obsolete.
@@ -71,7 +71,7 @@ def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
         return  # The entries could not be read. The next heartbeat retries the read.
     # The follower may have acknowledged more entries in the meantime. It is even possible that,
     # during the read, this member lost leadership, had its log overwritten, and was re-elected. By
-    # Log Matching, the entries are still valid if the term of the last entry matches.
+    # the Log Matching property, the entries are still valid if the term of the last entry matches.
     last = entries[-1]
     log = raft.log
     still_needed = event.first == progress.next >= log.first_index
@@ -93,7 +93,7 @@ def send_heartbeats(raft: "Raft", leader: Leader) -> None:
 
 
 def send_to_all(raft: "Raft", leader: Leader) -> None:
-    """Send a heartbeat to all followers immediately, to confirm waiting read barriers."""
+    """Send a heartbeat to all followers immediately, to confirm leadership for pending reads."""
     for progress in leader.followers.values():
         send_heartbeat(raft, leader, progress)
 

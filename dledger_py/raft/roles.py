@@ -82,7 +82,7 @@ class Leader:
 
     uncommitted_bytes: int = 0
     reads: deque[tuple[Ticket, Round, Index]] = field(factory=deque)
-    """The waiting read barriers, as (ticket, last round before the barrier, read index)."""
+    """The pending read barriers, as (ticket, last round before the barrier, read index)."""
 
     configuration_is_final: bool = False
     """Whether the current configuration is known to be committed and is not joint."""

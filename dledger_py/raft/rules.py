@@ -190,7 +190,7 @@ def probe_lower(raft: "Raft", sender: NodeId, message: AppendRefused) -> None:
 
 
 def record_contact(raft: "Raft", leader: Leader, sender: NodeId, round: Round) -> None:
-    """Record that the sender has responded in this term and so accepts this leader.
+    """Record that the sender has responded in this term, and therefore recognises this leader.
 
     See thesis §6.2 and §6.4.
     """
@@ -211,8 +211,8 @@ def ignore(raft: "Raft", sender: NodeId, message: Message) -> None:
 def impossible(raft: "Raft", sender: NodeId, message: Message) -> None:
     """Stop the process, because a correct cluster cannot produce this message.
 
-    Either the term has two leaders, or this member has received a leader-only response without ever
-    leading the term.
+    Either the term has two leaders, or this member has received a response that is meant for the
+    leader although it was never the leader in this term.
     """
     raise Impossible(
         f"the {raft.role.name} of term {raft.term} received an impossible message from {sender}: "

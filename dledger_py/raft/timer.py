@@ -58,8 +58,9 @@ class ElectionTimer:
     def follow(self, rank: int) -> None:
         """Set the timer to one election timeout plus a delay that depends on `rank`.
 
-        This method is used while there is a leader. With purely random timeouts, the faster of two
-        followers would wait 1.3 election timeouts on average, and two in the worst case.
+        This method is used while there is a leader. With purely random timeouts, the first of two
+        followers would time out after 1.3 election timeouts on average, and after two in the worst
+        case.
         """
         self.elapsed = 0
         self.timeout = self._timeout_ticks + self._delay_ticks(rank)

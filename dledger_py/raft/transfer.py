@@ -75,7 +75,7 @@ def start(raft: "Raft", event: TransferLeadership) -> None:
 
 
 def send_timeout_now(raft: "Raft", leader: Leader, transfer: Transfer) -> None:
-    """Send `TimeoutNow` if the target has all entries, at most once per heartbeat interval."""
+    """Send `TimeoutNow` once the target has caught up, at most once per heartbeat interval."""
     if leader.match.get(transfer.to) != raft.log.last_index:
         return
     sent_tick = transfer.sent_tick
@@ -115,7 +115,7 @@ def leadership_ended(raft: "Raft", transfer: Transfer) -> None:
 
 
 def leader_known(raft: "Raft", transfer: Transfer, leader: NodeId) -> None:
-    """Complete the transfer. It succeeds if the new `leader` is the target."""
+    """Complete the transfer, which has succeeded if the new `leader` is the target."""
     if leader == transfer.to:
         _complete(raft, transfer, Transferred(leader=leader))
     else:

@@ -124,9 +124,9 @@ class RequestVote(Struct, frozen=True, kw_only=True):
 
 
 class RequestVoteNow(Struct, frozen=True, kw_only=True):
-    """A vote request for an election that the leader has requested with `TimeoutNow`.
+    """A vote request in an election that the leader triggered with `TimeoutNow`.
 
-    Members process it even if they have recently heard from that leader (thesis §4.2.3).
+    Members process the request even if they have recently heard from that leader (thesis §4.2.3).
     """
 
     term: Term
@@ -194,8 +194,8 @@ class TooFarBehind(Struct, frozen=True, kw_only=True):
 
     The leader's log starts at `first_index`, and the preceding entry had the term `previous_term`.
     The leader sends this message instead of a heartbeat, to find out whether the follower has
-    obtained the missing entries by other means. The follower responds as it would to an empty
-    append.
+    obtained the missing entries by other means. The follower responds in the same way as to an
+    empty append.
     """
 
     term: Term
@@ -272,7 +272,7 @@ class Propose(Struct, frozen=True, kw_only=True):
 
 
 class Persisted(Struct, frozen=True, kw_only=True):
-    """The `Persist` effect with the number `write` and *all earlier ones* are durable.
+    """All `Persist` effects *up to and including* number `write` are durable.
 
     The driver does not have to report every number.
     """
@@ -291,7 +291,10 @@ class ReadBarrier(Struct, frozen=True, kw_only=True):
 
 
 class PeerUnreachable(Struct, frozen=True, kw_only=True):
-    """The connection to or from `peer` broke. This is a hint for fast failover and may be wrong."""
+    """The connection to or from `peer` broke.
+
+    This event is only a hint that speeds up failover. The peer may still be running.
+    """
 
     peer: NodeId
 
@@ -319,9 +322,9 @@ class Trimmed(Struct, frozen=True, kw_only=True):
 
 
 class ElectableChanged(Struct, frozen=True, kw_only=True):
-    """Sets whether this member may be the leader. A leader needs a healthy disk and a complete log.
+    """Sets whether this member is eligible to be the leader.
 
-    A leader that becomes unelectable steps down.
+    A leader needs a healthy disk and a complete log. A leader that becomes ineligible steps down.
     """
 
     electable: bool
@@ -416,8 +419,8 @@ class Persist(Struct, frozen=True, kw_only=True):
     changed, `first` is None and `entries` is empty. Otherwise any existing entries at or after
     index `first` are removed, and `entries[0].index == first`.
 
-    A crash may leave any prefix of these operations applied, but the entries must never be durable
-    unless the term and vote from the same write are too. The driver responds with `Persisted`.
+    A crash may interrupt these operations at any point, but the entries must never become durable
+    before the term and vote from the same write. The driver responds with `Persisted`.
     """
 
     write: WriteId
@@ -448,7 +451,7 @@ class Commit(Struct, frozen=True, kw_only=True):
 
 
 class Proposed(Struct, frozen=True, kw_only=True):
-    """The proposal was appended at `index` in `term`. It succeeds if that entry is committed."""
+    """The proposal was appended at `index` in `term`, and succeeds if that entry is committed."""
 
     ticket: Ticket
     index: Index
@@ -462,7 +465,7 @@ class NotLeader(Struct, frozen=True, kw_only=True):
 
 
 class Busy(Struct, frozen=True, kw_only=True):
-    """The proposal was refused because too many bytes are uncommitted. It can be retried later."""
+    """The proposal was rejected because too much data is uncommitted. The caller may retry later."""
 
 
 class Transferring(Struct, frozen=True, kw_only=True):
