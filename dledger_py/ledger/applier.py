@@ -35,7 +35,7 @@ This is half a tick. A single command takes only microseconds.
 """
 
 READ_BYTES = 1 << 20
-"""The size of each disk read during catch-up. Applying this much takes a few milliseconds."""
+"""The size of each disk read during catch-up. Applying one read's entries takes milliseconds."""
 
 
 class Applier(SupervisedTask):

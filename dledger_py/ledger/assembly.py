@@ -60,7 +60,7 @@ because the core counts bytes slightly differently and lets its tail exceed the 
 """
 
 LATE_TICK_DIVISOR = 10
-"""A tick is logged as late if its delay exceeds the election timeout divided by this number."""
+"""A tick is logged as late if its delay exceeds the election timeout divided by this value."""
 
 RESTARTS_MAX = 10
 """The maximum number of restarts per minute for the listener and the link supervisor.

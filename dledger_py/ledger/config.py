@@ -63,11 +63,11 @@ class LedgerConfig:
     """The name of the replication group within the cluster."""
 
     flush: Literal["sync", "async"] = "sync"
-    """When a member considers an entry stored.
+    """The point at which a member considers an entry to be stored.
 
     With `"sync"`, the entry must be on disk. With `"async"`, it only has to be in the page cache,
-    which survives a crash of the process but not of the machine. The entry is then flushed to disk
-    within `async_flush_ms`.
+    which survives a process crash but not a machine crash. In that mode, the entry is flushed to
+    disk within `async_flush_ms`.
     """
 
     async_flush_ms: int = 500
@@ -153,7 +153,7 @@ class LedgerConfig:
     """
 
     fetch_max_bytes_per_s: int = 32 << 20
-    """The total bandwidth limit for serving members that are repairing or copying a log.
+    """The total bandwidth limit for sending data to members that are repairing or copying a log.
 
     The default uses a quarter of a gigabit link and a few per cent of the event loop's time. For
     comparison, RocketMQ allows 100 MB/s per replica. The minimum is 64 KiB/s.
@@ -269,5 +269,5 @@ def split_address(address: str, *, of: str) -> tuple[str, int]:
     """
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
-        raise ValueError(f"address {address!r} of {of!r} must have the form host:port")
+        raise ValueError(f"invalid address {address!r} for {of!r}: expected host:port")
     return host.removeprefix("[").removesuffix("]"), int(port)

@@ -144,10 +144,10 @@ def _describe_settings(side: MembershipView) -> str:
 
 
 def has_moved(node: str, settings: Mapping[str, str], logged_addresses: Mapping[str, str]) -> bool:
-    """Check whether every member listed in both the settings and the log has changed address.
+    """Check whether the settings and the log have different addresses for every shared member.
 
-    The addresses that are compared must include those of `node` and at least one other member. For
-    `node`, `settings` must contain the listening address.
+    Both must list `node` and at least one other member. The entry for `node` in `settings` must be
+    its listening address.
     """
     common_names = [name for name in settings if logged_addresses.get(name)]
     return (

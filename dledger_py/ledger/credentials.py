@@ -43,7 +43,7 @@ class PeerCredentials:
 
     @property
     def expires(self) -> Expiry | None:
-        """The expiry of the current certificate, or None if it has not been loaded yet."""
+        """The expiry time of the current certificate, or None if none has been loaded yet."""
         return self._watched.loaded.expires if self._watched.loaded else None
 
     async def connect_tls(self, sock: Socket, peer: str, host: Host) -> TlsSocket:
@@ -79,7 +79,7 @@ class PeerCredentials:
         return tls
 
     async def watch(self, host: Host) -> None:
-        """Log warnings when the certificate is about to expire. This runs until it is cancelled."""
+        """Log warnings when the certificate is about to expire, until the task is cancelled."""
         await self._watched.watch(host)
 
     async def _current(self, host: Host) -> Contexts:

@@ -189,7 +189,7 @@ class Driver:
 
         The member must have applied every entry that was committed when it first heard from a
         leader. A new leader knows the true commit index only after it has committed an entry from
-        its own term. This member must therefore also have applied an entry from that term.
+        its own term. This member must therefore also have applied an entry from the leader's term.
         """
         if self.view.role == "leader":
             return self.view.ready
@@ -256,7 +256,7 @@ class Driver:
         return self._pending_proposals.admit_barrier(waiter.complete), waiter
 
     def is_caught_up(self, peer: str) -> bool:
-        """Check whether this leader sends new entries to `peer` as soon as they are appended."""
+        """Check whether `peer` is caught up, so that it receives new entries without delay."""
         statistics = self._core.statistics()
         return any(
             follower.peer == peer
@@ -356,8 +356,8 @@ class Driver:
         """Handle a peer whose data directory id differs from the id in the local log.
 
         The local configuration may be out of date. If no leader is known, close the connections
-        from the other members, so that they reconnect and send the latest configuration in their
-        hellos. The connections are closed only once for each unknown id.
+        from the other members, so that those members reconnect and send the latest configuration in
+        their hellos. This happens only once for each unknown id.
         """
         unknown_peer = (hello.sender, hello.directory_id)
         if self._core.leader is None and unknown_peer != self._unknown_directory:
@@ -435,8 +435,8 @@ class Driver:
         """Send the messages and submit the writes that this iteration has produced.
 
         This takes one system call per peer and one submission to the log writer. Messages are sent
-        first, so that the followers can write in parallel and the writer thread does not compete
-        for the GIL during the sends.
+        first, so that the followers can write in parallel with this member. This order also keeps
+        the writer thread from competing for the GIL during the sends.
         """
         for link in self._links_to_flush:
             link.flush()
@@ -565,7 +565,7 @@ class Driver:
 
     def _read(self, effect: raft.ReadEntries) -> None:
         if not self._read_entries(effect):
-            # Report an empty read. The core retries with a later heartbeat.
+            # Report an empty result. The core retries the read at a later heartbeat.
             self.post(raft.EntriesRead(peer=effect.peer, first=effect.first, entries=()))
 
     def _read_entries(self, request: raft.ReadEntries) -> bool:

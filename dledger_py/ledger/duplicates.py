@@ -42,7 +42,7 @@ A live process reconnects within a few milliseconds.
 """
 
 CLOSE_WAIT_S: Final = 0.1
-"""How long the listener waits before it closes the older connection itself.
+"""How long the listener waits for the older connection to end before forcibly closing it.
 
 When a killed process is restarted, the listener may not have read the end of the old stream yet.
 """
@@ -92,7 +92,7 @@ class _LivenessCheck:
     reconnected: trio.Event = field(factory=trio.Event)
 
     def is_older_process(self, process: Process) -> bool:
-        """Check whether `process` is the older process, even if its address has changed."""
+        """Check whether `process` is the older process, ignoring any change of address."""
         return process.incarnation == self.older.incarnation and process != self.newer
 
 

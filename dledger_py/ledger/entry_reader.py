@@ -12,14 +12,14 @@ from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt, Log
 
 INLINE_READ_BYTES = 64 << 10
-"""The size of a read on the event loop. Reading this much from the page cache takes about 20 µs."""
+"""The size of a read on the event loop. Such a read takes about 20 µs from the page cache."""
 
 
 class EntryReader:
     """Responds to each `ReadEntries` effect with `EntriesRead` and the encoded entries.
 
-    All followers share one reader thread, which limits the disk and CPU time that catch-up can take
-    from new writes.
+    All followers share one reader thread, which limits how much catch-up can compete with new
+    writes for the disk and the CPU.
     """
 
     def __init__(self, log: Log, on_read: Callable[[EntriesRead, bytes], None], host: Host) -> None:

@@ -79,9 +79,9 @@ class Indefinite(LedgerError):
 class Reopen(FailStop):
     """A fatal error that can be resolved by reopening the data directory.
 
-    When the directory is opened, it is repaired with data from the other members. A state machine
-    cannot undo the commands that it has applied, so the application must either run a new ledger
-    with a new state machine, or exit and be restarted.
+    Reopening repairs the directory with data from the other members. A state machine cannot undo
+    the commands that it has applied, so the application must either run a new ledger with a new
+    state machine, or exit and be restarted.
     """
 
 

@@ -49,7 +49,7 @@ from dledger_py.runtime.host import Host, Socket
 
 DIAL_TIMEOUT_S = 5.0
 RESPONSE_TIMEOUT_S = 30.0
-"""The timeout for a response. With a low rate limit on the server, a response can take seconds."""
+"""The timeout for a response, which can take seconds if the server has a low rate limit."""
 
 RESPONSE_LIMIT_BYTES = CHUNK_MAX_BYTES + (64 << 10)
 """The maximum size of a response: a header followed by a chunk or a configuration."""

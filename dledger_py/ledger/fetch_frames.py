@@ -128,7 +128,7 @@ class ReadSnapshotResponse:
 class Unavailable:
     """The member cannot provide the requested data, at least for now.
 
-    On any channel, this frame is also used to explain why a connection is rejected.
+    This frame is also used on all channels to explain why a connection was rejected.
     """
 
     reason: str

@@ -67,15 +67,15 @@ from dledger_py.storage import (
 log = structlog.get_logger()
 
 CHANGE_WAIT_S = 5.0
-"""How long a membership change waits for the previous change. This allows for a few elections."""
+"""How long a membership change waits for the previous one. This is enough for a few elections."""
 
 CHANGE_RETRY_DELAY_S = 0.05
 """The delay between two attempts at a membership change."""
 
 MISSED_HEARTBEATS_MAX = 3
-"""The number of heartbeat intervals without a response before a member counts as unresponsive.
+"""The number of missed heartbeats after which a member is considered unresponsive.
 
-A shorter gap could be caused by a stall of this process or its machine.
+A shorter silence could be caused by a stall of this process or its machine.
 """
 
 
@@ -102,7 +102,7 @@ class LedgerStatistics:
     tail_bytes: int
     """The total size of the cached entries."""
     loop_stalls: int
-    """The number of ticks that were late by more than a tenth of the election timeout."""
+    """The number of ticks that were delayed by more than a tenth of the election timeout."""
     loop_delays_s: Distribution = Histogram().statistics()
     """The distribution of tick delays in seconds, which measures the event loop's latency."""
     snapshots_taken: int = 0
@@ -253,7 +253,7 @@ class Ledger:
         self._parts.driver.read_barrier(on_complete)
 
     async def read_barrier(self) -> None:
-        """Wait until the local state machine reflects every write acknowledged before this call.
+        """Wait until the local state reflects all writes that were acknowledged before this call.
 
         A read of the state machine after this call is linearizable.
 
@@ -278,9 +278,9 @@ class Ledger:
     def best_successor(self, among: Collection[str] | None = None) -> str | None:
         """Return the voter that could take over as leader most quickly.
 
-        Of the voters that have responded recently, this is the one with the most complete log. If
-        `among` is given, only those members are considered. Return None if this member is not the
-        leader or if no voter qualifies.
+        The result is the voter with the most complete log among those that have responded recently.
+        If `among` is given, only the members in it are considered. Return None if this member is
+        not the leader or if no voter qualifies.
         """
         statistics = self.statistics()
         if statistics is None:
@@ -397,8 +397,8 @@ class Ledger:
     def _recently_active_members(self) -> tuple[str, ...]:
         """Return the members that have recently acknowledged an append from this leader.
 
-        The last contact time alone is not reliable. A new leader resets it for every member, to
-        avoid stepping down during the first election timeout.
+        The last contact time alone is not reliable, because a new leader resets that time for every
+        member to avoid stepping down during the first election timeout.
         """
         statistics = self.statistics()
         if statistics is None:
@@ -415,12 +415,12 @@ class Ledger:
         """Allow the entries up to and including `index` to be deleted.
 
         The state machine must support snapshots and must not need these entries any more. Call this
-        method while applying a command, so that all members trim the same entries. Each member
-        saves a snapshot that includes the command before it deletes anything. Only whole log files
-        are deleted.
+        method while applying a command, so that all members trim the same entries. Before deleting
+        anything, each member saves a snapshot that includes the command. Only whole log files are
+        deleted.
         """
         snapshotter = self.parts.snapshotter
-        assert snapshotter is not None, "a machine without snapshots needs all entries"
+        assert snapshotter is not None, "cannot trim: the state machine does not support snapshots"
         snapshotter.trim(index)
 
     def furthest_behind(self) -> tuple[str, int]:
@@ -486,9 +486,9 @@ class Ledger:
         """Whether the local state machine has caught up after startup and can be read.
 
         A follower is current once it has applied everything that was committed when it first heard
-        from a leader. A leader is current once it is ready. Until then, reads may return older data
-        than callers have already seen. Afterwards, a follower may still lag slightly behind the
-        leader.
+        from a leader. A leader is current once it is ready. Before a member is current, reads may
+        return data that is older than what callers have already seen. Even a current follower may
+        lag slightly behind the leader.
         """
         return self._parts is not None and self._parts.driver.current
 
@@ -496,8 +496,8 @@ class Ledger:
     def alone(self) -> bool:
         """Whether all other members have been silent for at least an election timeout.
 
-        If so, either this member is isolated or the other members are down. A leader is then
-        unlikely to be elected soon.
+        If so, either this member is isolated or the other members are down. In both cases, a leader
+        is unlikely to be elected soon.
         """
         return self._parts is not None and self._parts.driver.alone
 
@@ -512,7 +512,7 @@ class Ledger:
             self._parts.driver.set_electable(electable)
 
     async def wait_current(self) -> None:
-        """Wait until `current` is true. This cannot happen while the group has no quorum."""
+        """Wait until `current` is true. The wait lasts at least until the group has a quorum."""
         await self._opened.wait()
         await self.parts.driver.joined.wait()
 
@@ -663,7 +663,8 @@ class Ledger:
             if listener is not None and self._peer_acceptor is None:
                 listener.close()
             if self._parts is None or self._parts.writer.ended:
-                # If the writer has not finished, the disk is hung and closing would also hang.
+                # If the writer has not finished, the disk is hung, so closing the files would also
+                # hang.
                 with trio.CancelScope(shield=True):
                     await self._host.run_in_thread(recovered.close)
 

@@ -52,7 +52,7 @@ from dledger_py.storage.recovery import LOCK_NAME
 log = structlog.get_logger()
 
 RETRY_DELAY_S = 1.0
-"""The delay before the next attempt, after all other members have been tried without success."""
+"""The delay before retrying after every other member has been tried without success."""
 
 WARNING_INTERVAL_S = 5.0
 """The interval between warnings while the copy cannot make progress."""

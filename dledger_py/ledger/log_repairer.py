@@ -44,8 +44,8 @@ log = structlog.get_logger()
 class NeedsCopy(Exception):
     """No other member can repair this log, so it must be replaced with a copy.
 
-    The other members have either trimmed the missing entries or committed different ones. The
-    repair is refused, and nothing was changed.
+    The other members have either trimmed the missing entries or committed different ones. Nothing
+    has been changed.
     """
 
     def __init__(self, others: FetchSources, end_position: int) -> None:
@@ -61,8 +61,7 @@ class _AlreadyTrimmed(FetchFailed):
 
 
 RETRY_DELAY_S = 1.0
-"""The delay before retrying after every peer has failed. It is about the length of an election.
-"""
+"""The delay before retrying after every peer has failed. An election takes about this long."""
 
 WARNING_INTERVAL_S = 5.0
 """The interval between warnings while the repair cannot make progress."""
@@ -134,8 +133,8 @@ class LogRepairer:
                 if isinstance(failure, ConflictingEntries):
                     raise NeedsCopy(self._others, end_position)
                 reasons.append(f"{peer}: {failure}")
-                # Mismatched data from one peer may be corrupt, so give up only if every peer fails
-                # permanently.
+                # One peer's data may fail to match because it is corrupt, so give up only if every
+                # peer fails permanently.
                 permanent_failures += isinstance(failure, _AlreadyTrimmed | BadBatch)
             if permanent_failures == len(reasons):
                 raise NeedsCopy(self._others, end_position)

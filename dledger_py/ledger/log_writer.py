@@ -70,8 +70,8 @@ SHUTDOWN_TIMEOUT_S = 2.0
 AWAITED_BYTES_MAX = 96 << 10
 """The maximum size of a write group that the event loop waits for.
 
-This is enough for 64 messages of 1 KiB. For a larger group, it is better to prepare the next group
-while the thread syncs.
+This is enough for 64 messages of 1 KiB. With larger groups, it is faster for the event loop to
+prepare the next group while the thread syncs.
 """
 
 WAIT_MAX_S = 0.005
@@ -89,19 +89,19 @@ A larger backlog means that the disk cannot keep up, and the kernel may soon blo
 UNSYNCED_BYTES = 4 << 20
 """With `flush = "async"`, the amount of unsynced data that triggers a background sync.
 
-When a segment becomes full, all writes must wait for that segment to be synced. Syncing in advance
-leaves little data to flush at that point, so the wait takes only milliseconds.
+When a segment becomes full, all writes must wait for that segment to be synced. Earlier background
+syncs leave little data to flush, so the wait takes only milliseconds.
 """
 
 FAST_DISK_S = 0.002
-"""The average time per write group below which a disk counts as fast.
+"""The threshold for a fast disk, as an average time per write group.
 
 The fast path must not routinely block the event loop for longer than this. Individual groups may
 take longer when other threads compete for the CPU.
 """
 
 STALL_S = 0.02
-"""An inline write that takes longer than this delays clients, and counts as a stall."""
+"""The duration above which an inline write counts as a stall, because it delays clients."""
 
 PAUSE_FACTOR = 20
 """How long inline writes are suspended after a stall, as a multiple of the stall's duration.
@@ -387,7 +387,7 @@ class LogWriter:
         self._syncs_s.add(self._monotonic() - started)
 
     def _persist_watermark(self, inline_groups: int) -> bool:
-        """Write the watermark unless another inline write has occurred. Return True if written."""
+        """Write the watermark and return True, unless another inline write has occurred."""
         with self._lock:
             if self._inline_groups != inline_groups:
                 return False

@@ -20,13 +20,16 @@ from msgspec import Struct
 RoleName = Literal["leader", "follower", "candidate"]
 
 
-# These two classes are msgspec structs for speed. Both are created for every entry, and an attrs
-# class would need a Python function call each time.
+# These two classes are msgspec structs for speed. Both are instantiated for every entry, and an
+# attrs class would need a Python function call each time.
 class Committed(Struct, frozen=True):
     """A committed command, as passed to `Machine.apply`. A quorum of the members has stored it."""
 
     index: int
-    """The index of the command's log entry. Indices have gaps, as some entries are not commands."""
+    """The index of the command's log entry.
+
+    The indices of consecutive commands may have gaps, because some entries are not commands.
+    """
     term: int
     """The Raft term in which the entry was appended."""
     position: int
@@ -83,7 +86,7 @@ class StatePlace:
 
 
 class Snapshot(Protocol):
-    """A point-in-time capture of the state machine that is being saved.
+    """A point-in-time capture of the state machine, which the ledger saves to disk.
 
     The ledger calls the methods in the order in which they are defined here.
     """
@@ -145,10 +148,10 @@ class SnapshottingMachine(Machine, Protocol):
     def rebuild(self, body: bytes, commands: Callable[[], Iterator[Committed]]) -> None:
         """Load the state from a snapshot, and rebuild the data that is stored outside the snapshot.
 
-        A trimmed log cannot be replayed from the beginning, so if `restore` returns False, the
-        ledger calls this method in a worker thread instead. `commands()` iterates over the retained
-        commands that the snapshot covers, and may be called several times. Data from trimmed
-        commands cannot be rebuilt.
+        The ledger calls this method in a worker thread if `restore` returns False and the log has
+        been trimmed, because such a log cannot be replayed from the beginning. `commands()`
+        iterates over the retained commands that the snapshot covers, and may be called several
+        times. Data from trimmed commands cannot be rebuilt.
         """
         ...
 

@@ -107,9 +107,9 @@ class Members:
     def use(self, configuration: Configuration, index: int) -> tuple[str, ...]:
         """Switch to `configuration`, which is at `index` in the log.
 
-        Return the other members that the configuration adds or re-adds. An added member has no
-        directory id in the new configuration. In the previous configuration, it was either absent
-        or had an id.
+        Return the other members that the configuration adds or re-adds. A member counts as added if
+        it has no directory id in the new configuration, and was either absent from the previous
+        configuration or had an id there.
 
         **Raises** ValueError if the member metadata was written by a newer release.
         """
@@ -170,7 +170,7 @@ class Members:
         return self._configuration.is_joint
 
     def others(self) -> dict[str, tuple[str, ...]]:
-        """Return the addresses of each other member for which an address is known."""
+        """Return the addresses of the other members, omitting members that have none."""
         others = (name for name in self.names if name != self.config.node)
         return {name: addresses for name in others if (addresses := self.addresses_of(name))}
 
@@ -221,14 +221,14 @@ class Members:
     def folders(self) -> tuple[int, ...]:
         """Return a fingerprint that distinguishes this group from others with the same names.
 
-        The fingerprint is a tuple of numbers. It starts with the directory ids recorded in the log.
-        A single-member group uses the member's own id instead. The ids are followed by location
+        The fingerprint is a tuple of numbers. It starts with the directory ids recorded in the log,
+        or with the member's own id in a single-member group. The ids are followed by location
         hashes, in which `LOCATION_HASH_BIT` is set. Each hash covers a member's directory id and
-        its client address. The result is empty if no id has been recorded yet.
+        client address. The result is empty if no id has been recorded yet.
 
         Directories are replaced and members are moved one at a time, so the fingerprints from two
         members of the same group always have a number in common. A copy of the group has the same
-        directory ids, but none of the same location hashes.
+        directory ids, but different location hashes.
         """
         if self.names == (self.config.node,):
             known_details = {self.config.node: self.own}
@@ -308,7 +308,7 @@ class Members:
         return hello
 
     def rejection(self, hello: Hello) -> str | None:
-        """Return the reason to reject the sender of `hello`, or None if these checks pass."""
+        """Return the reason to reject the sender of `hello`, or None if there is no reason."""
         config = self.config
         if hello.cluster != config.cluster:
             return (

@@ -68,7 +68,7 @@ class MembershipUpdater(SupervisedTask):
                 log.info("members.changed", **_log_fields(change))
 
     def _must_poll(self) -> bool:
-        """Check whether the task must poll for a change that no event will signal."""
+        """Check whether the task is waiting for a condition that only polling can detect."""
         members = self.members
         return bool(members.learners) or bool(members.outdated_details())
 

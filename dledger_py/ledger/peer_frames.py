@@ -63,7 +63,7 @@ Increase it for any change that could cause an older release to misread frames.
 """
 
 HELLO_LIMIT_BYTES = 1024
-"""The maximum size of the first frame. This limits the memory that an unknown peer can use.
+"""The maximum size of the first frame, which limits the memory that an unknown peer can use.
 
 A group's identity, two node names of 64 characters and two addresses need less than 600 bytes.
 """

@@ -43,7 +43,7 @@ from dledger_py.runtime.tls import READ_MIN_BYTES, TlsError
 log = structlog.get_logger()
 
 PARTS_LIMIT = 16
-"""The maximum number of separate buffers in one send. Beyond this, the buffers are joined.
+"""The maximum number of separate buffers in one send. If there are more, they are concatenated.
 
 Copying is cheaper than having the kernel process many small buffers, and it keeps the buffer count
 below the kernel's limit of 1024.
@@ -83,7 +83,7 @@ class LinkStatistics:
 
 
 class PeerLink(SupervisedTask):
-    """Connects to one peer, sends the hello and then frames, and reconnects after a failure."""
+    """Maintains the outgoing connection to one peer, and sends frames on it after the hello."""
 
     def __init__(
         self,
@@ -320,7 +320,8 @@ async def wait_for_close(sock: Socket, host: Host) -> str:
         except BlockingIOError:
             continue
         except TlsError as error:
-            # With TLS 1.3, the client learns only now that its certificate was rejected.
+            # With TLS 1.3, the client does not learn until this point that its certificate was
+            # rejected.
             return str(error)
         except OSError:
             break

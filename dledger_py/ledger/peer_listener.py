@@ -58,7 +58,7 @@ Identified connections need no limit, because there is only one for each member 
 """
 
 REJECTION_LOG_INTERVAL_S = 60.0
-"""Within this interval, a repeated rejection (same machine and reason) is logged at DEBUG."""
+"""The period during which repeated rejections (same machine and reason) are logged at DEBUG."""
 
 REJECTION_HISTORY_MAX = 64
 """The number of logged rejections to remember. The history is cleared when it reaches this size."""
@@ -190,9 +190,9 @@ class PeerListener:
     def _make_room(self, remote: str) -> bool:
         """Close one unidentified connection to make room for a new connection, if possible.
 
-        The connection to close is the oldest one from the machine with the most connections.
-        However, a recently accepted connection may be about to send its hello, so it is never
-        closed in favour of another connection from the same machine. In that case, return False.
+        Choose the oldest connection from the machine with the most connections. However, a recently
+        accepted connection may be about to send its hello, so it is never closed in favour of
+        another connection from the same machine. In that case, return False.
         """
         counts = Counter(_machine(waiting.remote) for waiting in self._unidentified)
         ((machine, _),) = counts.most_common(1)
@@ -267,7 +267,7 @@ class PeerListener:
         raise PeerFrameError(f"the peer did not send a hello within {HELLO_TIMEOUT_S:g} s")
 
     async def _read(self, identified: _IdentifiedConnection, remote: str) -> None:
-        """If the hello is accepted, read from the connection until it closes or is replaced."""
+        """Check the hello, and then read from the connection until it closes or is replaced."""
         sock, hello, names = identified.sock, identified.hello, identified.names
         reader, frames = identified.reader, identified.frames
         if names is not None and hello.sender not in names:

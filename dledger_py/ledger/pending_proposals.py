@@ -26,7 +26,7 @@ from msgspec import Struct
 from dledger_py.ledger.errors import Busy, Indefinite, LedgerError, NotLeader
 
 CompleteFn = Callable[[Any], None]
-"""A completion callback. It receives a LedgerError or the state machine's reply, of any type."""
+"""A completion callback, which receives either a LedgerError or the state machine's reply."""
 
 
 class _Proposal(Struct):
@@ -54,7 +54,7 @@ class PendingProposals:
         self._unapplied: list[tuple[int, int, CompleteFn]] = []
         self._deferred: deque[tuple[CompleteFn, Any]] = deque()
         self.deferring = False
-        """Whether callbacks must wait because `propose` or `read_barrier` is running."""
+        """Whether callbacks are deferred because `propose` or `read_barrier` is running."""
         self._scheduled = False
         self.changed = False
         """Whether the `on_iteration_end` callbacks must run at the end of this iteration."""

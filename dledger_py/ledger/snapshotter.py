@@ -71,7 +71,7 @@ PACING_INTERVALS_MAX = 4
 """How much the log may grow during a snapshot before the preparation runs without pauses.
 
 The value is a multiple of `snapshot_every_bytes`. The pauses get shorter as the log grows, because
-all new entries would have to be replayed after a crash.
+a crash before the snapshot is saved would force all new entries to be replayed.
 """
 
 
@@ -189,7 +189,7 @@ def load_latest_snapshot(
 
 @frozen
 class _Trim:
-    """A request to trim the log up to `index`. `requested_at` is the requesting entry's index."""
+    """A request, made by the entry at index `requested_at`, to trim the log up to `index`."""
 
     index: int
     requested_at: int
@@ -220,7 +220,7 @@ class Snapshotter:
         self.taken = 0
 
     def trim(self, index: int) -> None:
-        """Trim the log up to `index` once a snapshot includes the entry that is being applied."""
+        """Trim the log up to `index` after the current entry has been included in a snapshot."""
         before = self._trim.index if self._trim is not None else 0
         self._trim = _Trim(max(index, before), self._applier.applied_index + 1)
 
@@ -267,7 +267,7 @@ class Snapshotter:
             position=applier.applied_position,
         )
         if place.index <= self._snapshots.newest_index:
-            return  # The replay has not passed the latest snapshot yet.
+            return  # The replay has not yet advanced beyond the latest snapshot.
         snapshot = self._machine.capture(place)
         try:
             await self._prepare(place, snapshot)
@@ -277,7 +277,9 @@ class Snapshotter:
                 await trio.sleep(CHECK_INTERVAL_S)
             size = await self._run_in_thread(self._write, place, snapshot)
         except OSError as error:
-            raise FailStop(f"the snapshot at {place.index} cannot be written: {error}") from error
+            raise FailStop(
+                f"the snapshot at index {place.index} cannot be written: {error}"
+            ) from error
         finally:
             snapshot.end()
         self._last_position = place.position

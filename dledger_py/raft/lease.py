@@ -73,7 +73,7 @@ class Lease:
                 return
 
     def clock_stalled(self) -> None:
-        """Forget all rounds, because their recorded ticks do not reflect real time after a stall."""
+        """Forget all rounds, because their send times are unreliable after a stall."""
         self.rounds.clear()
         self.since.clear()
 

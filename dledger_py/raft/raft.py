@@ -602,7 +602,7 @@ class Raft:
     # ----------------------------------------------------------------------------------- statistics
 
     def statistics(self) -> RaftStatistics:
-        """Return the current state for metrics. This costs about as much as a few calls to `step`."""
+        """Return the current state for metrics. This takes about as long as a few `step` calls."""
         role = self.role
         leader = role if type(role) is Leader else None
         return RaftStatistics(

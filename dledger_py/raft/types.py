@@ -465,7 +465,7 @@ class NotLeader(Struct, frozen=True, kw_only=True):
 
 
 class Busy(Struct, frozen=True, kw_only=True):
-    """The proposal was rejected because too much data is uncommitted. The caller may retry later."""
+    """The proposal was rejected because too much data is uncommitted. Retry it later."""
 
 
 class Transferring(Struct, frozen=True, kw_only=True):
