@@ -6,7 +6,7 @@ slices, and other tasks run between the slices. Entries that have been dropped f
 read from disk in a worker thread.
 
 Invariants:
-- While a ledger is running, it applies each command exactly once, in log order. All effects of a
+- A running ledger applies each command exactly once, in log order. All effects of a
   command are performed before its reply is delivered.
 - Entries are applied either by `advance` or by the background task, never by both. While
   `_catching_up` is true, `advance` only updates the target.

@@ -9,7 +9,7 @@ The supervisor starts the tasks in this order:
 - The ticker provides the core's clock.
 - The listener accepts connections from the other members.
 - The links maintain the connections to the other members.
-- The membership updater records member metadata in the log while this member is the leader.
+- The membership updater records member metadata in the log when this member is the leader.
 - The snapshotter takes snapshots, if the state machine supports them.
 - The scrubber checks old entries for corruption.
 

@@ -8,9 +8,9 @@ different list. A member without a configuration therefore lists its initial mem
 (the first frame of a connection), and both sides compare their lists. Once the log contains a
 configuration, the settings may be out of date and are not compared.
 
-A member that has no configuration yet may also be contacted by an existing group. In that case, its
-list must include at least one other member of that group. Otherwise the member would bootstrap a
-second group.
+An existing group may also contact a member that has no configuration yet. In that case, the
+member's list must include at least one other member of that group. Otherwise the member would
+bootstrap a second group.
 
 **Addresses.** The settings may contain addresses for only some members, whereas the log has an
 address for every member. The address from the settings is tried first. The address from the log is

@@ -11,7 +11,7 @@ Invariants:
   callback makes another proposal), that event is queued and processed in the same iteration.
 - Messages and writes are flushed together at the end of an iteration, with one system call per
   peer.
-- For each event, new entries are encoded before any message that carries them is sent.
+- The new entries from an event are encoded before they are sent in any message.
 - A completion callback is never called from within the `propose` or `read_barrier` call that
   registered it.
 - An exception in the core, an effect, the state machine or a callback stops the process. The

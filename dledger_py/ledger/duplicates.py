@@ -5,7 +5,7 @@ for two different leaders in one term, and could acknowledge entries that only o
 
 At first, a restarted member looks like a duplicate. It connects from a new process while its old
 connection may still appear to be open, for example after a power failure. To distinguish the two
-cases, the listener closes the older connection. If the older process is alive, it reconnects
+cases, the listener closes the older connection. If the older process is still alive, it reconnects
 immediately with its original incarnation (a random id chosen at startup), and the newer process is
 rejected. If the older process does not reconnect within `RECONNECT_TIMEOUT_S`, it is dead or
 unreachable, and the newer process takes over.

@@ -2,8 +2,8 @@
 
 The client sends one request at a time over one connection. It reports every failure as
 `FetchFailed`, including timeouts, rejections, malformed responses and mismatched responses. The
-caller can then resume from the same position, either with another member or later with the same
-one.
+caller can then resume from the same position, either by switching to another member or by retrying
+the same member later.
 
 See also: `log_repairer` and `log_installer` for the callers, and `fetch_server` for the server
 side.

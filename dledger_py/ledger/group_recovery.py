@@ -1,6 +1,6 @@
 """Creates a new group from an old group's log, by restoring a backup or rescuing one member.
 
-A rescue turns one surviving member into a single-member group. Both operations append a
+A rescue turns one surviving member into a single-member group. Restore and rescue both append a
 configuration entry in a new term and treat the entire log as committed. For a restore, this is
 correct because all members of the new group start with identical logs. For a rescue, the operator
 accepts the risk of data loss. Entries that were stored only on the failed members are lost. The

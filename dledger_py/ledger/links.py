@@ -2,8 +2,8 @@
 
 There is one link to each member of the current configuration whose address is known. There is also
 a link to each non-member that has connected and reported its address. A non-member may be a leader
-that is not yet in this member's log, or a member that has been removed. The link is removed when
-the non-member's connection closes.
+that is not yet in this member's log, or a member that has been removed. The link to a non-member is
+removed when its incoming connection closes.
 
 Invariants:
 - The set of links is updated immediately, and frames for peers without a link are dropped. The

@@ -9,12 +9,12 @@ entries while its data is incomplete. It keeps its term and its vote. `dledger_p
 explains when the log may safely be replaced. That condition is checked when the copy starts, and
 the local log stays unchanged until it is replaced.
 
-The condition cannot be checked for a corrupt log. Instead, the copy must extend past the furthest
-position that the corrupt log ever reached. Each old entry then has a committed counterpart in the
-copy. Either the two are identical, or the old entry was not committed and never will be.
+That check is impossible if the local log is corrupt. In that case, the copy must extend past the
+furthest position that the corrupt log ever reached. Each old entry then has a committed counterpart
+in the copy. Either the two are identical, or the old entry was not committed and never will be.
 
 A partial copy survives crashes. Copying resumes from any member that still has the remaining data.
-It starts over only if there is no such member.
+The copy starts over only if there is no such member.
 
 See also: `storage.incoming` and `storage.log_replacement` for the files, `fetch_client` for the
 connection, and `dledger_py.raft` for how a member detects that it has fallen behind.

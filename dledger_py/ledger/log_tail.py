@@ -6,8 +6,8 @@ because each entry refers to a range of the batch in which it was encoded.
 
 Invariants:
 - The indices of the cached entries are consecutive.
-- An entry is dropped only after it has been written to disk, and even then only when it becomes
-  obsolete or the cache is full. Readers that miss the cache read from disk.
+- An entry is dropped when it becomes obsolete or the cache is full, but never before it has been
+  written to disk. Readers that miss the cache read from disk.
 - Memory use is at most the size limit plus the remainder of the oldest batch that is still
   referenced.
 """

@@ -16,8 +16,8 @@ empty and groups take less than `FAST_DISK_S` on average:
 Invariants:
 - The event loop and the thread never write to the log at the same time. Each holds the lock while
   it writes, and the event loop never waits for the lock. The hard state needs no lock, because only
-  the thread uses it. Nor is the lock needed for the delayed sync of `flush = "async"`, because only
-  the thread closes or truncates files.
+  the thread uses it. The delayed sync of `flush = "async"` needs no lock either, because only the
+  thread closes or truncates files.
 - Truncations and batches are applied to the log in the order in which they were queued. A group's
   term and vote are made durable before its entries are written. No write in the group is reported
   until both steps are complete.
@@ -26,9 +26,9 @@ Invariants:
   later ones. The kernel may have discarded the dirty pages, in which case a second sync would
   wrongly report success.
 
-The event loop runs `submit`, `trim` and `run`, and the thread runs `_work` and the methods defined
-below it. The two sides share the queue, the recorded failure, the lock, and the state that the lock
-protects.
+The event loop runs `submit`, `trim` and `run`, and the thread runs `_work` and all the methods that
+follow it in this file. The two sides share the queue, the recorded failure, the lock, and the state
+that the lock protects.
 
 See also: `dledger_py.storage` for the files, and `dledger_py.raft` for what must be durable.
 """

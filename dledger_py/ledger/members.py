@@ -11,16 +11,16 @@ Invariants:
   must be removed and then added again as a learner.
 - *Once the log contains directory ids, a member whose id is not recorded cannot vote,* because its
   directory may have been wiped. Such a member ignores vote requests and does not stand for
-  election. It still accepts entries, which allows its id to be recorded quickly. The initial
+  election. It still accepts entries, so that its id can be recorded quickly. The initial
   members are recorded together, so that a majority of them can always vote.
 - *Every hello contains the latest committed configuration.* A member that has been down may not
-  know the current leader's directory id. Without the newer configuration, it would reject that
-  leader and could never receive the entry that contains the id. Trusting the newer configuration is
-  safe, because the removal of the old directory is committed. A vote from the new directory cannot
-  elect a candidate whose log lacks the removal entry.
+  know the current leader's directory id. Without the newer configuration, that member would reject
+  the leader and could never receive the entry that contains the id. Trusting the newer
+  configuration is safe, because the removal of the old directory is committed. A vote from the new
+  directory cannot elect a candidate whose log lacks the removal entry.
 - *A member that is added again must send a new hello.* Earlier metadata under the same name may
   come from a data directory that has been deleted. That metadata is discarded, and the connection
-  that delivered it is closed.
+  that delivered the metadata is closed.
 - *A group that has been copied or moved as a whole ignores the addresses in its log* (see
   `configured_peers`). Its first leader records the new addresses of all members in one entry.
   Otherwise a member could connect to the original group through an address that had not been

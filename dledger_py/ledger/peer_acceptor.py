@@ -12,8 +12,8 @@ Invariants:
 - No connection is accepted until every group has registered once. Earlier connections wait in the
   kernel's listen queue. Otherwise a group that is slow to open its data directory would reject its
   peers, and they would reconnect repeatedly.
-- After a `GroupAcceptor` has stopped, its ledger receives no further frames or events, just as if
-  it had its own listener.
+- After a `GroupAcceptor` has stopped, its ledger receives no further frames or events. A ledger
+  with its own listener behaves in the same way.
 """
 
 from __future__ import annotations

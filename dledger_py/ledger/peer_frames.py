@@ -10,7 +10,8 @@ This module does no I/O. A frame has the following layout:
 The first frame of a connection is a `Hello`, which identifies the sender, the receiver, the group
 and the incarnation of the sender's process. A connection belongs to one incarnation of one member,
 so later frames do not repeat this information. Each later frame is one Raft message from the member
-that opened the connection. Responses travel on the connection that the other member opened.
+that opened the connection. The other member sends its responses on a separate connection, which it
+opens itself.
 
 Invariants:
 - Decoding is the inverse of encoding, and only the canonical encoding is accepted.

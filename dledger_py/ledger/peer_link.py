@@ -8,8 +8,8 @@ detected without waiting for an election timeout.
 
 Invariants:
 - `PeerLink.flush` never blocks. It sends as much as the socket accepts and buffers the rest. When
-  the buffer is full, new frames are dropped and counted, because Raft tolerates message loss better
-  than delay.
+  the buffer is full, new frames are dropped and counted, because Raft tolerates lost messages
+  better than delayed ones.
 - Frames are only ever dropped whole. Once part of a frame has been sent, the rest follows unless
   the connection closes.
 

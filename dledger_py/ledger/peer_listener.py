@@ -4,8 +4,8 @@ Invariants:
 - The frame reader limits the amount of buffered input, and the hello is validated before any other
   frame is processed. An unknown peer can occupy only one small buffer, for at most
   `HELLO_TIMEOUT_S`.
-- Connections that send no hello cannot lock out a member. When there are too many of them, an old
-  one is closed to make room.
+- Connections that send no hello cannot lock out a member. When there are too many such connections,
+  an old one is closed to make room.
 - A rejected peer receives the reason as the last frame of the connection. Both sides log the reason
   once, rather than on every retry.
 

@@ -4,8 +4,8 @@ An old entry may otherwise go unread for weeks, and by then a second copy may al
 
 If the scrubber finds corruption, the member steps down if it is the leader, and the ledger stops
 with `Reopen`. Reopening the ledger fetches intact copies of the damaged entries from other members.
-The only member of a single-member group keeps running instead. It has no peer to repair the log
-from, and the undamaged entries are still usable.
+In a single-member group, the member keeps running instead. There is no peer to repair the log from,
+and the undamaged entries are still usable.
 
 See also: `Log.scrub` for the verification, and `log_repairer` for the repair.
 """

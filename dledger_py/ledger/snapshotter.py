@@ -4,8 +4,8 @@ Invariants:
 - A snapshot is captured between two applied entries, and includes only entries that are committed
   and stored locally. A worker thread writes it while the member keeps running.
 - A snapshot records the index, term and CRC of its last entry. At startup, the log must contain
-  exactly that entry. A log that ends earlier has lost committed entries, and the member must not
-  start.
+  exactly that entry. If the log ends earlier, committed entries have been lost, and the member must
+  not start.
 - A failed snapshot write raises FailStop, like any other failed write.
 - The log is trimmed only after the command that requested the trim is included in a snapshot.
   Startup therefore never needs to replay deleted entries, and the restored state never refers to

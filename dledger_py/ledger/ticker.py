@@ -4,7 +4,7 @@ The event loop can stall, for example during a long garbage collection or while 
 suspended. Ticks that are missed during a stall are not delivered later. A burst of ticks would make
 a follower time out even though the leader's messages are waiting in the socket. Instead, the core
 is notified of the stall. The notification itself can arrive late, so a leader also checks for a
-stall before using its lease.
+stall before it relies on its lease.
 """
 
 from __future__ import annotations

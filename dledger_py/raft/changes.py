@@ -17,7 +17,7 @@ Invariants:
   started it.
 - A leader that is being removed does not count itself towards a majority of the new configuration.
   It steps down only after the other members have committed the entry that removes it (thesis
-  §4.2.2). It then asks the member with the longest log to take over.
+  §4.2.2). The leader then asks the member with the longest log to take over.
 """
 
 from typing import TYPE_CHECKING

@@ -8,8 +8,8 @@ the message and emits the `FellBehind` effect, once per term.
 A running core never replaces its log. After `FellBehind`, the driver stops the core and copies a
 log and a matching snapshot from another member. The copy extends from the start of that member's
 log to its commit index. The driver then starts a new core with the copied log, the configuration
-that applied before its first entry, and the old term and vote. To the other members, this looks
-like a crash followed by a restart.
+that applied before its first entry, and the old term and vote. To the other members, the
+replacement looks like a crash followed by a restart.
 
 Replacing the log with the copy (see `may_replace`) is safe even if this member has acknowledged
 entries in the old log. The reasons are as follows:
@@ -18,7 +18,7 @@ entries in the old log. The reasons are as follows:
 - The local log does not match the copy at `first_index - 1`. If the local log ends before that
   index, every committed entry that this member has acknowledged is in the copy or precedes it. If
   the local log has a different entry at that index, then by Log Matching (§5.3) no later leader has
-  that local entry or any that follow it, so those entries will never be committed.
+  that entry or the local entries after it. Those entries will therefore never be committed.
 - The copy ends at a committed entry, so no uncommitted entry is mistaken for a committed one.
   (Further entries would be harmless as long as they were not treated as committed. An ordinary
   append could have delivered them, and a later append would truncate them.)

@@ -11,10 +11,10 @@ Invariants:
 - A lease starts when the round is *sent*, not when the responses arrive, because responses can be
   delayed.
 - For one election timeout after hearing from a leader, a member neither votes for another member
-  nor starts an election. This applies even if it sees a newer term or a broken connection. This is
-  called leader stickiness. A member that has just started does not know which leader it last heard
-  from, so it denies all votes for the same period. Leases therefore slow down failover. Without
-  them, a member requests votes as soon as its connection to the leader breaks.
+  nor starts an election. This rule, called leader stickiness, applies even if the member sees a
+  newer term or a broken connection. A member that has just started does not know which leader it
+  last heard from, so it denies all votes for the same period. Leases therefore slow down failover.
+  Without leases, a member requests votes as soon as its connection to the leader breaks.
 - `TimeoutNow` overrides leader stickiness. A leader that sends this message therefore gives up its
   lease for the rest of the term.
 - A lease lasts at most half an election timeout minus `SLACK_TICKS`, so one member's clock may run

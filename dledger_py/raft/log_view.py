@@ -5,8 +5,8 @@ most recent entries (the tail).
 
 Invariants:
 - The term of every entry, starting with `first_index - 1`, is available without a disk read. Terms
-  are stored as runs, one per term, so memory use grows with the number of elections and not with
-  the number of entries.
+  are run-length encoded, so memory use grows with the number of elections and not with the number
+  of entries.
 - The size of the tail is limited. Entries that are not yet durable always stay in the tail, because
   they could not be read back from disk.
 - The latest configuration in the log applies from the moment it is appended, unless it is later
@@ -128,8 +128,8 @@ class LogView:
 
         A leader may append the entry that removes it from the group, and then lose its leadership
         before that entry is replicated (thesis §4.2.2). The former leader then has the most
-        up-to-date log, so it denies its vote to the other members, who may need that vote. No
-        member can win unless the former leader stands for election itself.
+        up-to-date log, so it denies its vote to the other members, although they may need that
+        vote. No member can win unless the former leader stands for election itself.
         """
         self.forget_old_configurations(commit)
         return any(node in configuration.electors for _, configuration in self._configurations)

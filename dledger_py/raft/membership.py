@@ -40,8 +40,7 @@ from dledger_py.raft.types import (
 MEMBERS_MAX = 64
 """The maximum number of voters, and also of learners, in one configuration.
 
-Having more than nine voters only slows down replication, but a large number of learners can be
-useful.
+Adding voters beyond nine only slows down replication, but many learners can be useful.
 """
 
 NAME_BYTES_MAX = 255

@@ -9,8 +9,8 @@ A follower is in one of four states:
   append at each heartbeat and after each rejection, until the follower accepts one.
 - *Catching up:* this is like streaming, except that the next entry is not in memory and must first
   be read from disk.
-- *Too far behind:* the next entry has been trimmed. The leader reports this in every heartbeat
-  until the follower has obtained the entry by other means (see far_behind.py).
+- *Too far behind:* the next entry has been trimmed. The leader notifies the follower in every
+  heartbeat until the follower has obtained the entry by other means (see far_behind.py).
 
 See also: replication.py, which sends the entries.
 """

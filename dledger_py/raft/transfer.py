@@ -9,7 +9,7 @@ Invariants:
   failure and accepts proposals again. A dead, slow or unreachable target therefore blocks proposals
   for at most that long. If the connection to the target breaks, the leader aborts immediately.
 - Aborting does not revoke `TimeoutNow`. A delayed message may still cause a change of leader, but
-  only through a normal election. A transfer can therefore cause a delay, but never a loss of
+  only through a normal election. A transfer can therefore cause a delay, but never the loss of
   entries.
 - A member that has lost its leadership waits up to one more election timeout to hear from the next
   leader, because a new term alone does not show who won the election.

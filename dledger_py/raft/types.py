@@ -5,11 +5,11 @@ Invariants:
   sent to several peers and written to disk without being copied.
 - The `term` field of a message is always the *sender's current term*, including in responses,
   rejections and pre-votes. One term check, made before a rule is selected, therefore covers all
-  messages. It also means that a rejection tells an out-of-date member about the newer term.
+  messages. A rejection also informs an out-of-date member of the newer term.
 - The core never inspects a payload, apart from its length, unless the entry is a configuration (see
   membership.py).
 
-The records are msgspec structs for speed. Replicating one entry creates about twenty of them, and a
+The records are msgspec structs for speed. Replicating one entry creates about twenty records, and a
 frozen attrs class would set each field separately in Python code.
 
 Section numbers refer to "In Search of an Understandable Consensus Algorithm" (Ongaro and

@@ -3,7 +3,7 @@
 Writing one group of entries costs ``pwrite(entries) · pwrite(watermark slot) ·
 fdatasync``. The durable watermark (`formats.Watermark`) records what was synced *before* this
 group, so it is correct no matter which of these writes reach the disk. The following sections
-describe what a crash can leave behind in each operation.
+describe the effect of a crash during each operation.
 
 *Append.* The disk may contain none, some or all of the group's sectors. The writer has not reported
 the group as durable, and the newest readable watermark covers at most the previous group, so
@@ -12,8 +12,8 @@ recovery removes the torn tail.
 *Roll.* The full segment is synced. The next segment is then created, with watermarks that cover the
 full segment. Its header and the directory are synced before the first entry is written. A crash
 during these steps can leave a last file with no entries and possibly no readable header. Recovery
-removes a file without a readable header, so a crash never leaves a gap between files. The last step
-before the first entry is written is to add a successor mark to the full segment and sync it. If the
+removes a file without a readable header, so a crash never leaves a gap between files. Finally, just
+before the first entry is written, a successor mark is added to the full segment and synced. If the
 last file has this mark, a later file has been lost.
 
 *Truncate* to a position P below the watermark:
@@ -23,16 +23,16 @@ last file has this mark, a later file has been lost.
    watermark that is too low, and the entries are still intact.
 2. Remove the later segments, starting with the last. For each, erase the successor mark of the
    preceding segment, sync, remove the file, and sync the directory. The remaining files therefore
-   have no gap, and the last file never has a successor mark for a missing file. A crash leaves an
-   intact part of the old suffix.
+   have no gap, and the last file never has a successor mark for a missing file. After a crash, part
+   of the old suffix remains and is intact.
 3. Truncate the file to P, lower the other watermark slot too, and fsync. After a crash, the old
    suffix of this file may or may not be present.
 4. Only then may new entries be written at P. If the watermark were still above P, a torn write of
    the new entries would look like corruption of durable entries. If the old bytes were still
    present, a crash could make them reappear after the new ones.
 
-After a crash in steps 1 to 3, recovery may return all or part of the old suffix. That is correct,
-because the truncation has not been reported yet.
+After a crash in steps 1 to 3, recovery may return all or part of the old suffix. Either outcome is
+correct, because the truncation has not been reported yet.
 
 A failed write or sync sets `broken` and is never retried, because after a failed fsync the kernel
 may drop the pages and report success the next time.
@@ -89,8 +89,10 @@ class Appender:
     watermark: Watermark  # The most recently written watermark.
     broken: bool = field(default=False, init=False)
     full_position: int = field(init=False)
-    """The position at which the active segment is full. An entry that starts here or later goes
-    into the next segment, so the last entry of a segment may exceed the segment size.
+    """The position at which the active segment is full.
+
+    An entry that starts at or after this position goes into the next segment. The last entry of a
+    segment may extend past this position.
     """
     # Adding this value to a log position gives the offset in the active segment.
     _file_shift: int = field(init=False)
@@ -112,9 +114,10 @@ class Appender:
             self.broken = True
 
     def append(self, batches: Sequence[Batch]) -> list[tuple[End, End]]:
-        """Write the batches with one write per segment, and advance the watermark to the last sync.
+        """Write the batches with one write per segment, and update the watermark.
 
-        Return a (start, end) pair for each segment that became full.
+        The watermark advances to the last synced position. Return a (start, end) pair for each
+        segment that became full.
         """
         full_segments: list[tuple[End, End]] = []
         parts: list[bytes | memoryview] = []
@@ -279,7 +282,7 @@ def mark_successor(files: FileSystem, path: str, mark: bytes) -> None:
 
 
 def _end_before(batch: Batch, entry: int) -> End:
-    """Return the log tail that precedes the batch's entry number `entry`."""
+    """Return the end of the log just before entry number `entry` of the batch."""
     if not entry:
         return batch.before
     index, position, crc = peek_entry_header(batch.data, batch.starts[entry])

@@ -5,16 +5,17 @@
     snapshots/00000000000000000829.snapshot
     configuration-00000000000000000000    only if the log was trimmed
 
-The files look like those of a data directory, and `inspection.dump` can read them. A member cannot
-start from them, because there is no hard state. Rolling an existing member back to an older log
-would lose entries that it had acknowledged, so `restore` creates a new broker group instead.
+The files have the same format as in a data directory, and `inspection.dump` can read them. A member
+cannot start from them, because there is no hard state. Rolling an existing member back to an older
+log would lose entries that it had acknowledged, so `restore` creates a new broker group instead.
 
 Invariants:
 1. *The member may be running.* Its lock is not needed and its files are not changed. The backup
    first reads the hard state and the newest snapshot to determine the commit index. Entries up to
    that point never change, and later entries are not copied.
-2. *A backup contains everything that was on this disk when the backup started*, provided that the
-   member learns in time that those entries are committed. `keep_waiting` decides how long to wait.
+2. *A backup contains everything that was on this disk when the backup started*, provided that those
+   entries become known to be committed before the wait ends. `keep_waiting` decides how long to
+   wait.
 3. *Concurrent trimming is safe.* If retention removes the oldest files during the copy, the copy
    starts again.
 4. *The manifest is renamed into place last*, after everything else is durable. Until then the
@@ -100,7 +101,7 @@ A running member trims one old file for each new file that it creates.
 
 
 class BackupError(Exception):
-    """The backup was refused. Nothing was copied, or the copy is not a valid backup."""
+    """The backup failed. Either nothing was copied, or the copy is not a valid backup."""
 
 
 class NotEmpty(Exception):
@@ -147,7 +148,7 @@ def back_up(
     stopped, and all intact entries are copied.
 
     **Durability**: the backup is on disk on return. **Raises** NoLog if the source has no log,
-    NotEmpty if the target is not empty, NotBackedUp if no valid backup can be made, Corrupt if the
+    NotEmpty if the target is not empty, BackupError if no valid backup can be made, Corrupt if the
     log is damaged, and OSError if I/O fails.
     """
     try:
@@ -189,9 +190,9 @@ def check_empty(files: FileSystem, directory: str) -> None:
     except FileNotFoundError:
         return
     except NotADirectoryError as error:
-        raise NotEmpty(f"{directory}: it is not a directory") from error
+        raise NotEmpty(f"{directory}: the path is not a directory") from error
     if UNFINISHED_NAME in names:
-        raise NotEmpty(f"{directory}: it contains an unfinished backup; remove it first")
+        raise NotEmpty(f"{directory}: the directory contains an unfinished backup; remove it first")
     if names:
         raise NotEmpty(f"{directory}: it is not empty (it contains {names[0]})")
 
@@ -403,7 +404,7 @@ class _BackupJob:
     def _copy(self, limit: int, committed: int) -> Manifest:
         """Copy the log up to `limit`.
 
-        **Raises** FileNotFoundError if a file is trimmed meanwhile.
+        **Raises** FileNotFoundError if a file is trimmed during the copy.
         """
         self._drop_copied()
         record = self._hard_record()
@@ -419,7 +420,7 @@ class _BackupJob:
             check_continues(segment, end)
             end = self._copy_segment(segment, limit, starts_log=segment is segments[0])
             if end.index < limit and segment is segments[-1]:
-                reason = f"the log ends with entry {end.index}, but {limit} is committed"
+                reason = f"the log ends with entry {end.index}, but entry {limit} is committed"
                 raise Corrupt(segment.path, 0, reason)
         if start.index:
             if not snapshot:

@@ -77,9 +77,9 @@ class FaultyFiles:
         self.kill()
 
     def kill(self) -> None:
-        """Simulate the death of the process.
+        """Simulate a process crash.
 
-        Files and locks are released; the page cache is kept.
+        Open files and locks are released, but the page cache is preserved.
         """
         self._generation += 1
         self._locks.clear()
@@ -91,7 +91,7 @@ class FaultyFiles:
 
     @property
     def stopped(self) -> bool:
-        """Whether the armed power cut has happened. All operations then fail until `crash`."""
+        """Whether the scheduled power cut has occurred. If so, operations fail until `crash`."""
         return self._stop_after is not None and self._changes > self._stop_after
 
     @property
@@ -108,14 +108,14 @@ class FaultyFiles:
         self._faults.setdefault(operation, {})[at] = code
 
     def heal(self) -> None:
-        """Disarm all faults, and remove the limit on the disk's size."""
+        """Cancel all scheduled faults, and remove the limit on the disk's size."""
         self._stop_after = None
         self._faults.clear()
         self.capacity_bytes = None
 
     @property
     def stop_is_armed(self) -> bool:
-        """Whether a power cut is armed."""
+        """Whether a power cut is scheduled."""
         return self._stop_after is not None
 
     @property
@@ -220,7 +220,7 @@ class FaultyFiles:
     # -- internals
 
     def _operation(self, operation: str, path: str) -> None:
-        """Count the operation, and fail it if a fault is armed for it."""
+        """Count the operation, and fail it if a fault is scheduled."""
         if self.stopped:
             raise PowerCut
         count = self._counts[operation] = self._counts.get(operation, 0) + 1
@@ -278,7 +278,7 @@ class FaultyFiles:
 
 @define(eq=False)
 class FaultyLock:
-    """A held lock."""
+    """A lock that has been acquired."""
 
     _release: Callable[[], object]
 
@@ -361,12 +361,12 @@ class FaultyFile:
         del self._inode.unsynced[: len(pending_writes)]
 
     def _check(self, operation: str, *, change: bool = False) -> None:
-        assert not self._closed, f"{operation} on closed {self.path}"
+        assert not self._closed, f"{operation} was called on the closed file {self.path}"
         assert self._generation == self._files._generation, (
-            f"{operation} by a dead process on {self.path}"
+            f"{operation} was called on {self.path} by a dead process"
         )
         if change:
-            assert self._writable, f"{operation} on read-only {self.path}"
+            assert self._writable, f"{operation} was called on the read-only file {self.path}"
             self._files._change(operation, self.path)
         else:
             self._files._operation(operation, self.path)

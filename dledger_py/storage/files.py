@@ -59,7 +59,7 @@ class File(Protocol):
 
 
 class Lock(Protocol):
-    """A held directory lock."""
+    """A directory lock that has been acquired."""
 
     def release(self) -> None: ...
 

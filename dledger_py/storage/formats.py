@@ -10,9 +10,9 @@ Invariants:
 2. *Every entry is chained.* An entry records its own index and position and the CRC of the previous
    entry. Bytes that were once valid elsewhere, such as an old suffix or a recycled block, are
    therefore never mistaken for the continuation of this log.
-3. *Writes tear at sector granularity.* A record that is overwritten in place is either stored in
-   two 512-byte sectors or written to each in turn, so one torn or corrupt sector never destroys the
-   only copy.
+3. *Writes tear at sector granularity.* A record that is overwritten in place uses two 512-byte
+   sectors. It is either duplicated in both or written to them alternately, so one torn or corrupt
+   sector never destroys the only copy.
 4. *Unknown versions are rejected.* Reading a record with a valid CRC but an unknown version or kind
    raises ``Corrupt``, because removing the record would destroy data that a newer version wrote.
 
@@ -417,9 +417,8 @@ def decode_watermarks(block: bytes) -> list[Watermark]:
 def encode_successor(end: End) -> bytes:
     """Encode a successor mark, which records that a segment ends at `end` and is not the last.
 
-    The mark has the layout of a watermark with sequence number 0. Losing the last file also loses
-    its watermarks, so without the mark the remaining files would look like a shorter but intact
-    log.
+    The mark has the layout of a watermark with sequence number 0. If the last file is lost, so are
+    its watermarks. Without the mark, the remaining files would look like a shorter but intact log.
     """
     packed = WATERMARK.pack(SUCCESSOR_MAGIC, 0, end.position, end.index, end.term, 0)
     return packed[:-4] + _U32.pack(crc32c(packed[:-4]))

@@ -6,8 +6,8 @@
     incoming.finish_body(...); incoming.finish()
 
 The copy is a complete data directory, with a hard state that is never used. Recovery can therefore
-open it, and copying resumes after a crash. Creating the copy writes the configuration last, so a
-crash during creation restarts the copy from scratch.
+open it, and copying resumes after a crash. When the copy is created, its configuration is written
+last. After a crash during creation, copying therefore starts from scratch.
 
 All functions block, and only one thread at a time may call them.
 
@@ -76,7 +76,7 @@ class IncomingLog:
 
     @property
     def start(self) -> End:
-        """The log tail at the start of the copy."""
+        """The last entry before the start of the copy."""
         return self._recovered.log.start
 
     @property

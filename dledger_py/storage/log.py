@@ -135,7 +135,7 @@ class Log:
     def boundaries(self) -> tuple[End, ...]:
         """The points to which the log can be trimmed. Safe in any thread.
 
-        Each point is the last entry of a segment. The active segment is not included.
+        Each point is the last entry of a segment other than the active one.
         """
         return self._segments.boundaries()
 
@@ -266,8 +266,8 @@ class Log:
     def truncate(self, first_index: int) -> Truncation | None:
         """Remove entry `first_index` and all later entries.
 
-        Readers see the change immediately. The files change when the result is passed to the next
-        `write`. Return None if there is nothing to remove.
+        Readers see the change immediately. The files are updated when the result is passed to the
+        next `write`. Return None if there is nothing to remove.
 
         **Blocks** for one small read unless the entry is in a batch that is still being written.
         Truncations are rare: they happen when a follower discards entries that a former leader
@@ -387,9 +387,9 @@ class Log:
     def persist_watermark(self) -> None:
         """Sync everything that was written, and record it as durable in the watermark.
 
-        The writer calls this method after the log has been idle for 100 ms. Without this step,
-        recovery would mistake corruption in the last write for a torn write. The method does
-        nothing if the watermark is up to date.
+        The writer calls this method after the log has been idle for 100 ms. Otherwise recovery
+        would mistake corruption in the last write for a torn write. The method does nothing if the
+        watermark is up to date.
 
         **Raises** the same errors as `write`.
         """
@@ -403,10 +403,10 @@ class Log:
 
         Only whole segments are removed, and never the active segment, so some entries before
         `index` may remain. Entries below `index` must be committed, so that they are never
-        truncated. This condition is asserted for pending truncations. Reads that are already in
-        progress succeed, but later reads of trimmed entries raise LookupError. `configuration` is
-        the index and payload of a committed configuration. It must be no older than the
-        configuration in effect just before `index`.
+        truncated. An assertion checks this against any pending truncations. Reads that are already
+        in progress succeed, but later reads of trimmed entries raise LookupError. `configuration`
+        is the index and payload of a committed configuration, which must be at least as recent as
+        the configuration in effect just before `index`.
 
         Only the writer may call this. **Blocks** to sync a small file and a header, and to sync the
         directory twice. The file system may also take a while to free a large file. **Durability**:
@@ -428,7 +428,10 @@ class Log:
         return self.first_index
 
     def close(self) -> None:
-        """Persist the watermark unless the log failed, close all files and unlock the directory."""
+        """Close all files and unlock the directory.
+
+        The watermark is persisted first, unless an earlier write has failed.
+        """
         try:
             if not self._appender.broken:
                 self.persist_watermark()
@@ -443,7 +446,7 @@ class Log:
         """Return up to `max_bytes` of CRC-checked entries, starting at `first_index`.
 
         The first entry is returned even if it is larger. Reading stops at the end of the written
-        log, so the result is empty if the first entry is encoded but not yet written. Any thread
+        data, so the result is empty if the first entry is encoded but not yet written. Any thread
         may call this.
 
         **Blocks** on the disk. **Raises** LookupError if the index is outside the log, and Corrupt
@@ -498,8 +501,8 @@ class Log:
 
     def _out_of_range(self, position: int, length: int, limit: int) -> LookupError:
         return LookupError(
-            f"bytes {position} to {position + length} are not in the log (it has bytes "
-            f"{self.first_position}, where entry {self.first_index} starts, to {limit})"
+            f"bytes {position} to {position + length} are not in the log, which covers bytes "
+            f"{self.first_position} to {limit} and starts at entry {self.first_index}"
         )
 
     def scrub(self, from_position: int, max_bytes: int) -> ScrubResult:
@@ -587,7 +590,7 @@ class Log:
 
 
 def _walk_from(buffer: memoryview, index: int, position: int) -> Walk:
-    """Verify entries, starting at an index point. The first entry's previous CRC is trusted."""
+    """Verify entries from an index point, trusting the first entry's previous-CRC field."""
     if len(buffer) < ENTRY_HEADER_BYTES:
         return walk(buffer, End(index - 1, 0, position, 0))
     _index, _position, crc = peek_entry_header(buffer)
@@ -595,7 +598,7 @@ def _walk_from(buffer: memoryview, index: int, position: int) -> Walk:
 
 
 def _limit_to_size(entries: Sequence[WalkedEntry], max_bytes: int) -> Sequence[WalkedEntry]:
-    """Return the leading entries that fit into `max_bytes`, and always at least one."""
+    """Return the leading entries that fit into `max_bytes`, but always at least one entry."""
     if not entries:
         return entries
     first_start = entries[0][3]

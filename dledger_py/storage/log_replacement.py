@@ -1,7 +1,8 @@
 """Replaces this member's log with a copy of another member's log, in a crash-safe way.
 
 The copy is built in the `incoming` subdirectory, and the log is left unchanged until the copy is
-complete. The following steps then run in order, and each is durable before the next starts:
+complete. The following steps then run in order, and each step is durable before the next one
+starts:
 
 1. The `install` file is updated to mark the switch as started and to list the copy's files.
 2. The copy's segments, snapshot and configuration are moved into place, replacing old files with

@@ -50,7 +50,7 @@ class Manifest:
     term: int
     """The member's current term at the time of the backup."""
     start: End
-    """The log tail at the start of the backup."""
+    """The last entry before the start of the backup."""
     end: End
     """The last entry of the backup."""
     committed: int

@@ -10,15 +10,16 @@ a watermark. The watermark catches up only with the next write, or after the log
 100 ms. Corruption in such an uncovered write is mistaken for a torn tail, unless the hard state
 shows that its entries were committed.
 
-A full segment is not read if it has a valid summary (`summaries`), so startup is no slower with ten
-gigabytes than with one. Corruption in such a segment is detected the next time it is read, which
-the scrubber eventually does. Pass `check_all` to detect it at startup.
+A full segment is not read if it has a valid summary (`summaries`), so a ten-gigabyte log opens as
+quickly as a one-gigabyte log. Corruption in such a segment is detected the next time the segment is
+read, at the latest by the scrubber. Pass `check_all` to detect such corruption at startup.
 
 Everything is read and checked before anything is repaired, so the directory is unchanged if Corrupt
-or WrongIdentity is raised. If a crash interrupts the repair, the next startup repeats it. After
-recovery, everything is durable and below the watermark. Bytes found after the watermark may exist
-only in the page cache: either the process was killed before it synced them, or the sync failed and
-the kernel dropped the pages. These bytes are therefore rewritten and synced before the log is used.
+or WrongIdentity is raised. A repair that is interrupted by a crash is repeated at the next startup.
+After recovery, everything is durable and below the watermark. Bytes found after the watermark may
+exist only in the page cache: either the process was killed before it synced them, or the sync
+failed and the kernel dropped the pages. These bytes are therefore rewritten and synced before the
+log is used.
 
 See also: `scan` reads and checks the files, and `appender` and `retention` define the order of
 writes on which recovery relies.
@@ -118,8 +119,8 @@ class RecoveryResult:
 
     `hard_state` is the state that was loaded at startup, and later changes are saved through
     `hard_state_file`. `configurations` contains the index and payload of each CONFIG entry, in
-    order. If the log was trimmed, the first item is the configuration that was in effect at its
-    start.
+    order. If the log was trimmed, the first item is the configuration that was in effect at the
+    start of the log.
     """
 
     log: Log

@@ -1,9 +1,9 @@
 """The `refused` file, which prevents a member from starting on its data directory.
 
 The file is written when the broker group has permanently rejected the member. This happens if
-another process is running as this member, or if a member of a larger group has bootstrapped a
-single-member group. If the rejected member started again, the other members might be unable to
-distinguish it from the legitimate member.
+another process is running as this member, or if this member belongs to a larger group but has
+bootstrapped a single-member group. If the rejected member started again, the other members might be
+unable to distinguish it from the legitimate member.
 
 The file contains the reason and the remedy, in UTF-8. An operator deletes the file after resolving
 the conflict. `dledger log rescue` also deletes it, because that command turns the directory into a

@@ -4,8 +4,8 @@ Recovery rejects a log in which durable data is damaged. If only entries are dam
 can supply them, because the log's bytes are the same on every member and every entry records the
 CRC of the previous one. If the CRC chain links a fetched range to the intact local entries on both
 sides, the range must be identical to the original. The member still fails to start if it has lost
-data that other members cannot supply: the term and vote, the start of the log, or a last file that
-contained entries below the watermark.
+data that other members cannot supply: the term and vote, the start of the log, or a final segment
+that contained entries below the watermark.
 
     repair = open_repair(files, directory, identity)
     for segment in repair.segment_repairs:
@@ -18,10 +18,10 @@ contained entries below the watermark.
 Invariants:
 1. *A damaged file is rebuilt under another name and replaced with one rename.* Before the rename,
    the old file is in place and recovery rejects it. Afterwards, the complete new file is in place.
-   The repair can therefore restart after a crash at any point. It also never writes to the old
-   file's bad sectors.
-2. *No file becomes shorter.* A file in the middle must end exactly where the next one starts. The
-   last file must reach the durable watermark and the commit index. The exception is a file that
+   The repair can therefore restart after a crash at any point. The repair also never writes to the
+   old file's bad sectors.
+2. *No file becomes shorter.* Every file except the last must end exactly where the next one starts.
+   The last file must reach the durable watermark and the commit index. The exception is a file that
    contains a committed entry with a higher term than the watermark's. Such an entry proves that the
    missing entries below the watermark were never committed.
 3. *Intact local bytes are reused rather than fetched*, whether they are before, after or between
@@ -95,9 +95,9 @@ class RepairTarget:
     unfinished_segment: int = 0
 
     def reached(self, end: End) -> bool:
-        """Check whether `end` reaches the goal.
+        """Check whether `end` reaches the target.
 
-        **Raises** ConflictingEntries if the goal has become unreachable.
+        **Raises** ConflictingEntries if the target has become unreachable.
         """
         exact = self.exact
         if exact is not None:
@@ -227,7 +227,7 @@ class SegmentRepair:
     def _copy_intact_entries(self) -> None:
         """Append the intact local entries that directly follow the end of the new file.
 
-        In the last file, these entries may extend beyond the goal. No watermark covers the extra
+        In the last file, these entries may extend beyond the target. No watermark covers the extra
         entries, but this member may have synced and acknowledged them.
         """
         before = None

@@ -3,8 +3,8 @@
 The entries of the backup are copied byte for byte. One more entry is then appended, in a new term,
 with the configuration of the new group. All directories that are restored from one backup with the
 same configuration therefore have identical logs, and all members of the new group start from the
-same point. The headers, which name the directory's owner, are rewritten. The directory gets a new
-id, so members of the old group treat the restored member as an unknown peer.
+same point. The segment headers are rewritten, because they name the directory's owner. The
+directory gets a new id, so members of the old group treat the restored member as an unknown peer.
 
 Invariant: *the term and vote are written last.* The header of the first segment is written before
 anything else, and recovery rejects a log that has no hard state. A partly restored directory is

@@ -19,10 +19,10 @@ Invariants:
    end of the log are therefore unchanged, and trimming does not affect what recovery may remove
    from the end.
 
-The outcome of a crash during a trim depends on when it occurs. If the mark was not yet durable, it
-may or may not be readable. If it is readable, the next startup finishes the trim. If not, all files
-still exist. If the directory was not yet synced, any of the removed files may reappear, and the
-next startup removes them. A readable mark may exist only in the page cache, because the process was
+The outcome of a crash during a trim depends on when it occurs. A mark that was not yet durable may
+or may not survive. If it survives, the next startup finishes the trim; otherwise all files still
+exist. If the directory was not yet synced, any of the removed files may reappear, and the next
+startup removes them. A readable mark may exist only in the page cache, because the process was
 killed or its sync failed. The next startup therefore rewrites and syncs the mark before it removes
 anything.
 
@@ -30,8 +30,8 @@ An older release that does not support the mark rejects a trimmed directory, bec
 is missing.
 
 The mark is not stored in a separate file, because such a file could be lost independently of the
-segment that it describes. Updating it would also require either a rename or a slot scheme that
-survives two consecutive torn writes.
+segment that it describes. Updating a separate file would also require either a rename or a slot
+scheme that survives two consecutive torn writes.
 
 See also: `log` handles readers and positions, and `recovery` finishes an interrupted trim. The
 ledger allows entries to be trimmed once they are applied and no consumer or peer needs them.

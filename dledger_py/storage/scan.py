@@ -217,7 +217,10 @@ def check_continues(segment: ScannedSegment, end: End) -> None:
         raise Corrupt(segment.path, 0, reason)
     if before != end:
         raise Corrupt(
-            segment.path, 0, f"the segment continues {before}, but the log before it ends at {end}"
+            segment.path,
+            0,
+            f"the segment's header says that it follows {before}, but the preceding log ends "
+            f"at {end}",
         )
 
 
@@ -254,7 +257,7 @@ def has_no_entry(file: File) -> bool:
 
 
 def missing_predecessor(path: str) -> Corrupt:
-    """Return the error for a lone, unreadable segment whose predecessor is missing."""
+    """Return the error for a log whose only segment is unreadable and does not start at 0."""
     reason = "the header is damaged or was never written, and no file comes before it"
     return Corrupt(path, 0, reason)
 

@@ -39,7 +39,7 @@ class Segments:
 
     _files: FileSystem
     directory: str
-    _preceding_ends: list[End]  # The log tail at the start of each segment, in order.
+    _preceding_ends: list[End]  # The last entry before each segment, in order.
     _starts: list[int] = field(init=False)
     _open_files: OrderedDict[int, _OpenFile] = field(init=False, factory=OrderedDict)
     _lock: threading.Lock = field(init=False, factory=threading.Lock)
@@ -51,12 +51,12 @@ class Segments:
 
     @property
     def last(self) -> End:
-        """The log tail at the start of the last segment."""
+        """The last entry before the start of the last segment."""
         return self._preceding_ends[-1]
 
     @property
     def first(self) -> End:
-        """The log tail at the start of the first segment: the last trimmed entry, or EMPTY."""
+        """The last entry before the first segment, or EMPTY if nothing has been trimmed."""
         return self._preceding_ends[0]
 
     def add(self, before: End) -> None:
@@ -82,15 +82,15 @@ class Segments:
         return self.path(start)
 
     def boundaries(self) -> tuple[End, ...]:
-        """Return the log tail at each segment boundary. Any thread may call this."""
+        """Return the last entry before each segment boundary. Any thread may call this."""
         with self._lock:
             return tuple(self._preceding_ends[1:])
 
     def floor(self, index: int) -> End:
-        """Return the log tail at the start of the segment that contains entry `index`.
+        """Return the last entry before the segment that contains entry `index`.
 
-        An index before the log selects the first segment, and an index after the log selects the
-        last.
+        If `index` is before the start of the log, the first segment is used. If it is after the
+        end, the last segment is used.
         """
         at = bisect_left(self._preceding_ends, index, key=lambda before: before.index)
         return self._preceding_ends[max(0, at - 1)]
@@ -153,7 +153,7 @@ class Segments:
             self._open_files.clear()
 
     def _span(self, position: int) -> tuple[int, int | None]:
-        """Return the start positions of the segment containing `position` and its successor."""
+        """Return the start positions of the segment that contains `position` and the next one."""
         with self._lock:
             at = bisect_right(self._starts, position)
             if not at:

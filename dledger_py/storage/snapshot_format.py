@@ -15,10 +15,10 @@
 
 A second copy of the header is at byte 512, in a separate sector. The body starts at byte 4096.
 
-Invariants: the first copy is written after the body is on disk, and the second after the first is
-on disk. One readable copy therefore proves that the body was complete. If the first copy is
-unreadable and the second was never written, the snapshot was never finished and nothing is lost. If
-both were written and neither is readable, the file is damaged.
+Invariants: the first copy is written after the body is on disk, and the second copy is written
+after the first is on disk. One readable copy therefore proves that the body was complete. If the
+first copy is unreadable and the second was never written, the snapshot was never finished and
+nothing is lost. If both were written and neither is readable, the file is damaged.
 """
 
 from __future__ import annotations

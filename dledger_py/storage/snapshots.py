@@ -11,7 +11,7 @@ Invariants:
   follow it.
 - After a failed write or sync, all further writes are rejected, and the process must exit.
 
-All methods block. Only one thread at a time may call them, unless a method says otherwise.
+All methods block. Unless otherwise noted, only one thread at a time may call them.
 
 See also: `snapshot_format` defines the header, the state machine defines the body, and
 `ledger.snapshotter` decides when to take a snapshot.

@@ -1,8 +1,8 @@
 """An in-memory sparse index with about one (index, position) pair per 64 KiB of log.
 
-Each pair takes 16 bytes, which is 25 MiB for 100 GiB of log. Any entry can be found with one 64 KiB
-read, starting at an index point. The write groups of a busy broker are about that size, so nearly
-every group has an indexed entry. This module does no I/O.
+Each pair takes 16 bytes, so the index for 100 GiB of log takes 25 MiB. Any entry can be found with
+one 64 KiB read, starting at an index point. The write groups of a busy broker are about that size,
+so nearly every group has an indexed entry. This module does no I/O.
 """
 
 from __future__ import annotations

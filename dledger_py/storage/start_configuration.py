@@ -11,11 +11,11 @@
 
 The file is named `configuration-<index, 20 digits>`.
 
-Invariants: the file is made durable first, then the log is trimmed, and only then are older
-configuration files removed. If a file is torn, the previous one can be used, so a trimmed log
+Invariants: the file is made durable before the log is trimmed. Older configuration files are
+removed only after the trim. If a file is torn, the previous one can be used, so a trimmed log
 always has at least one intact file.
 
-See also: raft defines the payload.
+See also: `dledger_py.raft.membership` defines the payload.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def read_start_configuration(files: FileSystem, directory: str) -> tuple[int, by
         configuration = _read(files, f"{directory}/{configuration_name(index)}")
         if configuration is not None:
             return configuration
-    reason = "the log's start was trimmed, and no file records the members at that point"
+    reason = "the log has been trimmed, but no file records the members at its new start"
     raise Corrupt(directory, 0, reason)
 
 

@@ -1,14 +1,14 @@
 """Summaries of full segments, which let startup skip reading those segments.
 
-A full segment changes only through a truncation. Each one has a sidecar file that caches the
-results of scanning the segment:
+A full segment changes only through a truncation. Each full segment has a sidecar file that caches
+the results of scanning the segment:
 
     offset  size  field                          integers are big-endian and unsigned
     0       8     magic "DLEDGSUM"
     8       2     version (1)
     10      2     flags (0)
-    12      28    log tail at segment start: index, term, position (8 each), crc (4)
-    40      28    log tail at segment end
+    12      28    entry before the segment: index, term, position (8 each), crc (4)
+    40      28    last entry of the segment
     68      4     number of index entries
     72      4     number of runs of equal terms
     76      4     number of configurations
@@ -25,7 +25,7 @@ Invariants:
    losing it in a crash is harmless.
 2. *A summary is used only if it matches its segment.* The next segment's header is written before
    the summary and records the CRC of this segment's last entry. `matches_segment` checks that the
-   segment file has the expected size and that its last entries end at the recorded position.
+   segment file has the expected size and that its last entry ends at the recorded position.
 3. *A summary describes what was written, not what is still on the disk.* When damage is found in a
    log, all its summaries are removed (`remove_all_summaries`), so that the next startup reads
    everything.
