@@ -9,7 +9,7 @@ The supervisor starts the tasks in this order:
 - The ticker provides the core's clock.
 - The listener accepts connections from the other members.
 - The links maintain the connections to the other members.
-- The membership updater records member metadata in the log while this member is the leader.
+- The membership updater records member metadata in the log when this member is the leader.
 - The snapshotter takes snapshots, if the state machine supports them.
 - The scrubber checks old entries for corruption.
 
@@ -60,7 +60,7 @@ because the core counts bytes slightly differently and lets its tail exceed the 
 """
 
 LATE_TICK_DIVISOR = 10
-"""A tick is logged as late if its delay exceeds the election timeout divided by this number."""
+"""A tick is logged as late if its delay exceeds the election timeout divided by this value."""
 
 RESTARTS_MAX = 10
 """The maximum number of restarts per minute for the listener and the link supervisor.

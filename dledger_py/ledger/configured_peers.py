@@ -8,9 +8,9 @@ different list. A member without a configuration therefore lists its initial mem
 (the first frame of a connection), and both sides compare their lists. Once the log contains a
 configuration, the settings may be out of date and are not compared.
 
-A member that has no configuration yet may also be contacted by an existing group. In that case, its
-list must include at least one other member of that group. Otherwise the member would bootstrap a
-second group.
+An existing group may also contact a member that has no configuration yet. In that case, the
+member's list must include at least one other member of that group. Otherwise the member would
+bootstrap a second group.
 
 **Addresses.** The settings may contain addresses for only some members, whereas the log has an
 address for every member. The address from the settings is tried first. The address from the log is
@@ -144,10 +144,10 @@ def _describe_settings(side: MembershipView) -> str:
 
 
 def has_moved(node: str, settings: Mapping[str, str], logged_addresses: Mapping[str, str]) -> bool:
-    """Check whether every member listed in both the settings and the log has changed address.
+    """Check whether the settings and the log have different addresses for every shared member.
 
-    The addresses that are compared must include those of `node` and at least one other member. For
-    `node`, `settings` must contain the listening address.
+    Both must list `node` and at least one other member. The entry for `node` in `settings` must be
+    its listening address.
     """
     common_names = [name for name in settings if logged_addresses.get(name)]
     return (

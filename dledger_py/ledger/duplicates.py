@@ -5,7 +5,7 @@ for two different leaders in one term, and could acknowledge entries that only o
 
 At first, a restarted member looks like a duplicate. It connects from a new process while its old
 connection may still appear to be open, for example after a power failure. To distinguish the two
-cases, the listener closes the older connection. If the older process is alive, it reconnects
+cases, the listener closes the older connection. If the older process is still alive, it reconnects
 immediately with its original incarnation (a random id chosen at startup), and the newer process is
 rejected. If the older process does not reconnect within `RECONNECT_TIMEOUT_S`, it is dead or
 unreachable, and the newer process takes over.
@@ -42,7 +42,7 @@ A live process reconnects within a few milliseconds.
 """
 
 CLOSE_WAIT_S: Final = 0.1
-"""How long the listener waits before it closes the older connection itself.
+"""How long the listener waits for the older connection to end before forcibly closing it.
 
 When a killed process is restarted, the listener may not have read the end of the old stream yet.
 """
@@ -92,7 +92,7 @@ class _LivenessCheck:
     reconnected: trio.Event = field(factory=trio.Event)
 
     def is_older_process(self, process: Process) -> bool:
-        """Check whether `process` is the older process, even if its address has changed."""
+        """Check whether `process` is the older process, ignoring any change of address."""
         return process.incarnation == self.older.incarnation and process != self.newer
 
 

@@ -2,8 +2,8 @@
 
 The client sends one request at a time over one connection. It reports every failure as
 `FetchFailed`, including timeouts, rejections, malformed responses and mismatched responses. The
-caller can then resume from the same position, either with another member or later with the same
-one.
+caller can then resume from the same position, either by switching to another member or by retrying
+the same member later.
 
 See also: `log_repairer` and `log_installer` for the callers, and `fetch_server` for the server
 side.
@@ -49,7 +49,7 @@ from dledger_py.runtime.host import Host, Socket
 
 DIAL_TIMEOUT_S = 5.0
 RESPONSE_TIMEOUT_S = 30.0
-"""The timeout for a response. With a low rate limit on the server, a response can take seconds."""
+"""The timeout for a response, which can take seconds if the server has a low rate limit."""
 
 RESPONSE_LIMIT_BYTES = CHUNK_MAX_BYTES + (64 << 10)
 """The maximum size of a response: a header followed by a chunk or a configuration."""

@@ -9,8 +9,8 @@ A follower is in one of four states:
   append at each heartbeat and after each rejection, until the follower accepts one.
 - *Catching up:* this is like streaming, except that the next entry is not in memory and must first
   be read from disk.
-- *Too far behind:* the next entry has been trimmed. The leader reports this in every heartbeat
-  until the follower has obtained the entry by other means (see far_behind.py).
+- *Too far behind:* the next entry has been trimmed. The leader notifies the follower in every
+  heartbeat until the follower has obtained the entry by other means (see far_behind.py).
 
 See also: replication.py, which sends the entries.
 """
@@ -51,8 +51,9 @@ class FollowerProgress:
     window: int
     """The current limit on unacknowledged appends.
 
-    A rejection reduces the window to one, and each acknowledged append doubles it. On a link that
-    loses or reorders messages, most of a full window would be rejected and sent again.
+    A rejection reduces the window to one, and each acknowledged append doubles it. If the window
+    stayed at its full size on a link that loses or reorders messages, most appends would be
+    rejected and sent again.
     """
 
     state: ProgressState = ProgressState.STREAMING
