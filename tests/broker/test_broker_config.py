@@ -26,10 +26,10 @@ MEMBERS = {"n0": "127.0.0.1:3", "n1": "127.0.0.1:4"}
         ({"ledger": LedgerSettings(peers=PEERS)}, "members is empty"),
         ({"ledger": LedgerSettings(peers=PEERS), "members": {"n0": "127.0.0.1:1"}}, "same nodes"),
         ({"listen": "0.0.0.0:10911"}, "add one for 'n0' to members"),
-        ({"listen": ":10911"}, "':10911' of 'listen' must have the form host:port"),
+        ({"listen": ":10911"}, "invalid address ':10911' for 'listen': expected host:port"),
         (
             {"listen": "127.0.0.1:99999"},
-            "'127.0.0.1:99999' of 'listen' must have the form host:port",
+            "invalid address '127.0.0.1:99999' for 'listen': expected host:port",
         ),
         ({"namesrv": ("somewhere",)}, "namesrv"),
         ({"members": {"n0": "nowhere"}}, "n0"),
@@ -48,7 +48,7 @@ MEMBERS = {"n0": "127.0.0.1:3", "n1": "127.0.0.1:4"}
         ({"preferred_leader": "n7"}, "preferred_leader"),
         (
             {"ledger": LedgerSettings(peers={"n0": "nowhere"})},
-            "'nowhere' of 'n0' must have the form host:port",
+            "invalid address 'nowhere' for 'n0': expected host:port",
         ),
         ({"ledger": LedgerSettings(heartbeat_ms=-1)}, "ledger.heartbeat_ms = -1"),
         ({"ledger": LedgerSettings(election_timeout_ms=200)}, r"election_timeout_ms \(200\)"),

@@ -167,13 +167,13 @@ def test_the_printed_settings_include_those_derived_from_members(tmp_path) -> No
         ),
         (
             {"members": {**MEMBERS, "n1": "10.0.0.2"}},
-            "address '10.0.0.2' of 'n1' must have the form host:port",
+            "invalid address '10.0.0.2' for 'n1': expected host:port",
         ),
         ({"members": {**MEMBERS, "n1": "10.0.0.256:1"}}, "neither a host name nor an IP address"),
         ({"members": {**MEMBERS, "n1": "http://n1:1"}}, "neither a host name nor an IP address"),
         (
             {"members": {**MEMBERS, "n1": "n1: 10911"}},
-            "address 'n1: 10911' of 'n1' must have the form host:port",
+            "invalid address 'n1: 10911' for 'n1': expected host:port",
         ),
         (
             {"peers": {**PEERS, "n1": "10.0.0.2:0"}},

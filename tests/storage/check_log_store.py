@@ -173,7 +173,7 @@ def _check_drop(files: FileSystem, directory: str) -> None:
                 log.truncate(index) if index < 14 else log.term_at(index)
         with pytest.raises(LookupError, match="it has entries 10 to 13"):
             log.term_at(8)
-        with pytest.raises(LookupError, match=rf"bytes {start}, where entry 10 starts, to"):
+        with pytest.raises(LookupError, match=rf"bytes {start} to \d+ and starts at entry 10"):
             log.read_bytes(start - 1, 1)
 
     check(log)

@@ -250,7 +250,7 @@ def test_log_with_missing_committed_entries_is_corrupt() -> None:
     last = segments_of(model.files, DIRECTORY)[-1]
     model.files.put(last, model.files.content(last)[:-3])
 
-    with pytest.raises(Corrupt, match="the log ends with entry 10, but 11 is committed"):
+    with pytest.raises(Corrupt, match="the log ends with entry 10, but entry 11 is committed"):
         take_backup(model)
 
 

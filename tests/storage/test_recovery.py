@@ -255,9 +255,7 @@ def test_file_must_continue_exactly_the_preceding_log() -> None:
     other = encode_segment_header(evolve(header, before=replace(header.before, term=2)))
     model.files.put(last, other + block[len(other) :])
 
-    with pytest.raises(
-        Corrupt, match=r"continues End\(.*term=2.*but the log before it ends at End"
-    ):
+    with pytest.raises(Corrupt, match=r"follows End\(.*term=2.*but the preceding log ends at End"):
         open_log(model.files)
 
 
