@@ -2,8 +2,7 @@
 
 A change is written as `+key=value` to add or modify an attribute, or as `-key` to remove it.
 Several changes are separated by commas. Handlers parse the changes with `parse_changes`. When the
-command is applied, `apply_changes` checks them against the attributes that the topic has at that
-point.
+command is applied, `apply_changes` checks the changes against the topic's current attributes.
 
 **Source**: RocketMQ's `TopicAttributes.java` and `AttributeUtil.java`.
 """
@@ -23,7 +22,7 @@ CHANGES_MAX: Final = 16  # There are only four keys, so a longer list must be a 
 
 
 class InvalidAttributes(ValueError):
-    """Refused: the change is malformed or not allowed."""
+    """Raised when a change is malformed or not allowed."""
 
 
 @frozen(kw_only=True)
@@ -56,7 +55,7 @@ _RESERVE_TIME_MAX = 2**63 - 1
 
 
 def parse_changes(text: str) -> tuple[Change, ...]:
-    """Parse a string of changes such as `+key=value,-key`, ignoring whitespace around them.
+    """Parse a string of changes such as `+key=value,-key`, ignoring surrounding whitespace.
 
     **Raises** `InvalidAttributes` if the string is malformed or contains a key twice.
     """

@@ -1,6 +1,6 @@
 """Converts between typed values and canonical CBOR, the encoding of snapshots and most commands.
 
-A class is encoded as an array of its fields, in the order of their definition. Tuples and
+A class is encoded as an array of its fields, in definition order. Tuples and
 NamedTuples are also encoded as arrays, without field names. The only other values are 64-bit
 integers, strings, booleans and null.
 
@@ -111,7 +111,7 @@ def _exact_type(kind: type[T]) -> Converter[T]:
 
 def _i64(value: int) -> int:
     # If a larger number reached the log, every member would crash whenever it replayed the entry.
-    # Failing here affects only the proposer.
+    # An assertion failure here affects only the proposer.
     assert -(2**63) <= value < 2**63, f"{value} does not fit into 64 bits"
     return value
 

@@ -6,8 +6,7 @@ other command is encoded as one canonical CBOR array of its fields (see `cbor`).
 
 Invariants: A tag is never reused, and the fields of a released command never change. A new meaning
 requires a new tag, and additional fields require a new version alongside the old one. A member
-stops if it cannot decode a payload. Skipping the entry would make its state diverge from that of
-the other members.
+stops if it cannot decode a payload. Skipping the entry would cause the members' states to diverge.
 """
 
 from collections.abc import Callable, Mapping

@@ -38,8 +38,8 @@ def split_conditional_put(view: memoryview, version: int, name: str) -> tuple[Pr
 
     `name` is the name of the command, which is used in error messages.
 
-    **Raises** `UnknownCommand` if the payload has another version, and `MalformedCommand` if it is
-    invalid.
+    **Raises** `UnknownCommand` if the payload has a different version, and `MalformedCommand` if it
+    is invalid.
     """
     if view[1] != version:
         raise UnknownCommand(view[0], view[1])

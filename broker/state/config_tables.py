@@ -14,7 +14,7 @@ from attrs import define, field, frozen
 
 @frozen(kw_only=True)
 class DataVersion:
-    """A counter of the changes to a table, which is used to detect stale copies.
+    """A table's change counter, used to detect stale copies.
 
     The registrar adds RocketMQ's `stateVersion` field.
     """

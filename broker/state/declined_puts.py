@@ -22,7 +22,7 @@ class DeclinedPuts:
         return self._positions[index : index + 1] == [position]
 
     def add(self, position: int) -> None:
-        """Add a declined command. Its position must be higher than all positions added so far."""
+        """Add a declined command. Positions must be added in increasing order."""
         self._positions.append(position)
 
     def trim(self, position: int) -> None:

@@ -1,14 +1,14 @@
 """Records the end offsets of deleted topics, so that re-created topics continue from those offsets.
 
-A consumer may keep running while its topic is deleted and re-created. It then continues from the
-offsets that it has in memory or in local files. The new queues start where the old ones ended, so
-such a consumer does not skip any new message. Delayed messages, half messages and retries for the
-old topic may still be waiting in other topics. Such messages are recognised because they precede
-the deletion in the log.
+A consumer may keep running while its topic is deleted and re-created. Such a consumer continues
+from the offsets that it holds in memory or in local files. The new queues start where the old ones
+ended, so it does not skip any new messages. Delayed messages, half messages and retries
+for the old topic may still be waiting in other topics. The broker identifies them by their log
+positions, which precede the deletion.
 
 Invariants: A queue starts after the last message of every earlier topic with the same name. The
-table is bounded. When it is full, the oldest deletion is evicted. If the evicted topic is
-re-created later, it starts at offset 0.
+table is bounded. When it is full, the oldest deletion is evicted. If that topic is re-created
+later, its queues start at offset 0.
 
 See also: `docs/decisions/recreated-topic-offsets.md` explains the reasons.
 """
@@ -57,7 +57,7 @@ class Deletions:
         return self.ends(topic).get(queue_id, 0)
 
     def ends(self, topic: str) -> Mapping[int, int]:
-        """Return the initial offsets of the topic's queues that do not start at 0."""
+        """Return the initial offsets of the topic's queues, omitting those that are 0."""
         deletion = self._topics.get(topic)
         return _NONE if deletion is None else deletion.ends
 

@@ -70,7 +70,7 @@ class DropEntries:
 
 @frozen
 class TopicsChanged:
-    """These topics were created, updated or deleted. The leader registers them immediately."""
+    """These topics were created, updated or deleted. The leader re-registers immediately."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     topics: tuple[str, ...]

@@ -1,7 +1,7 @@
 """The errors raised when a committed entry cannot be applied or a snapshot cannot be restored.
 
-A member that cannot apply an entry must stop, because its state would diverge from that of the
-other members. These errors are raised before any state is changed.
+A member that cannot apply an entry must stop, because its state would otherwise diverge from the
+other members' state. These errors are raised before any state is changed.
 """
 
 
@@ -27,11 +27,11 @@ class UnknownLevel(Unappliable):
 
 
 class MalformedCommand(Unappliable):
-    """Fatal: no encoder produces these bytes, so the log is corrupt or the proposer has a bug."""
+    """Fatal: the payload is invalid. Either the log is corrupt or the proposer has a bug."""
 
 
 class SnapshotRefused(Exception):
-    """Refused: this build cannot restore the snapshot.
+    """Raised when this build cannot restore the snapshot.
 
     The caller can restore an older snapshot, fetch one from another member, or replay the log from
     its beginning.

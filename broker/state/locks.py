@@ -1,10 +1,10 @@
 """Tracks which consumer owns each queue, for consumer groups that consume in order.
 
 Invariants: A queue has at most one owner per group. The first consumer that requests a free queue
-becomes the owner, and keeps the lock until it either releases it or fails to renew it within
-`LEASE_MS`. Clients consider their lock lost after half that time, so two consumers never process
-the same queue. Time is measured with command timestamps, so a lease survives a leader change. If
-the new leader's clock is behind, a lock is extended by at most one lease period.
+becomes the owner, and remains the owner until it releases the lock or lets `LEASE_MS` pass without
+a renewal. Clients treat a lock as lost after half of `LEASE_MS`, so two consumers never process the
+same queue. Time is measured with command timestamps, so a lease survives a leader change. If the
+new leader's clock is behind, a lock is extended by at most one lease period.
 
 **Source**: RocketMQ's `RebalanceLockManager.java`, which loses all locks when its process exits.
 """
@@ -31,7 +31,7 @@ raising it requires a coordinated upgrade.
 
 @define
 class QueueLock:
-    """The owner of a queue, and when the lock was last acquired or renewed."""
+    """A queue's owner, and the time at which the lock was last acquired or renewed."""
 
     owner: str
     renewed_ms: int
@@ -83,7 +83,7 @@ class Locks:
         return bool(freed)
 
     def drop_topic(self, topic: str) -> None:
-        """Remove the locks on a deleted topic from every group."""
+        """Remove every group's locks on a deleted topic."""
         for group, _topic, queue_id in self._keys.keys_with(1, topic):
             self._drop(group, [(topic, queue_id)])
 

@@ -1,9 +1,9 @@
 """The replicated state machine of one broker group.
 
 Invariants: Members that apply the same log have the same state, even after a restart. A command is
-validated first and then applied atomically. A rejection that depends only on the replicated state
-is the same on every member, and is returned as a reply. If this member cannot understand an entry,
-it raises `errors.Unappliable` before changing any state, and stops.
+validated first and then applied atomically. Rejections that depend only on the replicated state are
+deterministic, so they are returned as replies. If this member cannot interpret an entry, it raises
+`errors.Unappliable` before changing any state, and stops.
 
 See also: `commands` defines the commands, `codec` encodes them, and `tables` holds the state.
 """

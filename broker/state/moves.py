@@ -6,9 +6,8 @@ and advances the cursor of the delay queue.
 
 Invariants: The messages of a queue are moved in offset order. A move is declined unless its first
 offset matches the cursor, so every message is moved once, even if the move is proposed repeatedly.
-A recalled message is never delivered. If a recall is applied while a move is pending and could
-affect that move, the move is declined. The leader then proposes it again without the recalled
-message.
+A recalled message is never delivered. A pending move is declined if a recall that could affect it
+is applied first. The leader then proposes a new move without the recalled message.
 
 See also: `commands.delays` defines the commands, `delay.deliveries` decides when messages are due,
 and `timer_wheel` chooses the queue in which a message waits.
@@ -25,9 +24,9 @@ RECALLS_MAX: Final = 100_000
 """The maximum number of recalls that a broker group stores at feature level 1."""
 
 RECALL_RETENTION_MS: Final = 3_600_000
-"""How long a recall is kept once messages with its delivery time have been delivered. This period
-allows for clock skew between successive leaders. Afterwards, no message with that delivery time can
-still be waiting.
+"""How long a recall is kept after deliveries have reached its scheduled time. This period
+allows for clock skew between successive leaders. Once it has elapsed, no message scheduled for that
+time can still be waiting.
 """
 
 
@@ -47,7 +46,7 @@ class Move:
     latest_ms: int
     """The latest delivery time of the messages, or 0 if they only move to another delay queue."""
     recalls_seen: int
-    """The number of recalls and topic deletions that were applied before the proposal."""
+    """The number of recalls and topic deletions that preceded the proposal."""
 
 
 @define

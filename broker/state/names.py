@@ -147,8 +147,8 @@ def pop_retry_topic_name(group: str, topic: str) -> str:
 def legacy_pop_retry_topic_name(group: str, topic: str) -> str:
     """Return the pop retry topic name that is used below feature level 3.
 
-    The topic is still read at higher levels. Its name is ambiguous, because different (group,
-    topic) pairs can produce the same name (see `consume.retry_filters`).
+    The broker still reads this topic at higher levels. The name is ambiguous, because different
+    (group, topic) pairs can produce the same name (see `consume.retry_filters`).
     """
     return f"{RETRY_PREFIX}{group}_{topic}"
 
@@ -176,7 +176,7 @@ def popped_topic(group: str, stored_in: str) -> str:
 
 
 def reply_topic_name(cluster: str) -> str:
-    """Return the name of the topic for the replies in request-reply messaging."""
+    """Return the name of the reply topic for request-reply messaging."""
     return f"{cluster}_REPLY_TOPIC"
 
 

@@ -1,4 +1,4 @@
-"""Tracks popped messages while they are in flight, with their handles and their due times.
+"""Tracks popped messages while they are in flight, including their handles and due times.
 
     pop         A consumer receives messages from a queue. They are then *in flight*, and are
                 hidden from the other consumers in its group.
@@ -13,19 +13,19 @@ every earlier message is either in flight or finished. The group's *progress* is
 first message in flight, or `next_offset` if there is none. The progress is stored in the offset
 table. A queue appears in this table only while it has messages in flight.
 
-The messages that one pop receives from one queue form a *checkpoint*. It contains their offsets, a
-bit mask of the messages that are still in flight, and their due time. A handle identifies a
-checkpoint by its first offset and the timestamp of the pop. Changing a message's invisible time
-moves it to a separate checkpoint.
+The messages that one pop receives from one queue form a *checkpoint*. The checkpoint holds their
+offsets, a bit mask of the messages that are still in flight, and their due time. A handle
+identifies a checkpoint by its first offset and the timestamp of the pop. When a message's invisible
+time changes, the message moves to a separate checkpoint.
 
 In a group that consumes in order (see `OrderedState`), a queue has one consumer at a time.
 While the queue has an in-flight message that is not due, other pops receive nothing. An
-unacknowledged message stays at its offset. The next pop receives it again, together with the number
-of failed attempts. The failure is counted only for the first unacknowledged message, because a
-consumer that preserves the order has not attempted the later ones.
+unacknowledged message stays at its offset. The next pop returns that message again, with its number
+of failed attempts. Only the first unacknowledged message has its count increased, because an
+ordered consumer stops at the first failure.
 
-Invariants: A message is in flight under one handle at a time. A handle has no effect once it has
-been replaced or its message is finished. A pop is declined unless its first offset matches the
+Invariants: A message is in flight under one handle at a time. A handle becomes invalid when it is
+replaced or when its message is finished. A pop is declined unless its first offset matches the
 group's position, so a message is delivered once even if the pop is proposed repeatedly. A message
 that is due stays in flight, and can still be acknowledged, until it is redelivered. The number of
 in-flight messages is bounded.
@@ -170,7 +170,7 @@ class OrderedMessage:
     changed: bool = field(default=False, eq=False, kw_only=True)
     """Whether the consumer changed the invisible time, as in `Checkpoint.changed`."""
     suspended: bool = field(default=False, kw_only=True)
-    """Whether the message was not attempted, either because the consumer suspended it or because
+    """True if the consumer did not try to process the message. Either the consumer suspended it, or
     the latest pop did not include it.
     """
 
@@ -243,9 +243,9 @@ class PopQueue:
     def first_needed_offset(self, now_ms: int) -> int | None:
         """Return the first offset that must be retained for this queue, or None.
 
-        The log must retain messages that are in flight or awaiting redelivery. This does not apply
-        to expired messages from ordered pops, which are never copied to a retry topic and are
-        subject to normal retention.
+        The log must retain messages that are in flight or awaiting redelivery. Expired messages
+        from ordered pops are an exception. They are never copied to a retry topic, so normal
+        retention applies to them.
         """
         unexpired = (offset for offset, held in self.order.held.items() if held.until_ms > now_ms)
         candidates = [*islice(unexpired, 1)]
@@ -297,7 +297,7 @@ class PopQueue:
             heapq.heapify(self._by_time)
 
     def remove(self, handle: Handle, offset: int) -> bool:
-        """Remove a message from its checkpoint. Return False if the handle does not cover it."""
+        """Remove a message from its checkpoint. Return False if it is not under this handle."""
         checkpoint = self.checkpoints.get(handle)
         bit = checkpoint.bit(offset) if checkpoint is not None else 0
         if checkpoint is None or not bit:
@@ -334,7 +334,7 @@ class Pops:
     def pop(
         self, key: PopKey, claim: Claim, *, stamped_ms: int, invisible_ms: int
     ) -> Reason | tuple[int, ...]:
-        """Put the messages of a validated claim in flight, or return a reason for declining it."""
+        """Mark a validated claim's messages as in flight, or return why the claim is declined."""
         queue = self._queues.get(key)
         count = count_offsets(claim.runs)
         if count and self.count >= CHECKPOINTS_MAX:
@@ -469,7 +469,7 @@ class Pops:
         return queue.progress
 
     def drop(self, key: PopKey) -> None:
-        """Remove all in-flight messages of a queue, which invalidates their handles."""
+        """Remove all of a queue's in-flight messages. This invalidates their handles."""
         queue = self._queues.pop(key, None)
         if queue is not None:
             self.count -= len(queue.checkpoints) + bool(queue.order.held)

@@ -62,7 +62,7 @@ class PutMessages(Struct, frozen=True, kw_only=True):
 def encode_put_messages(stamped_ms: int, messages: Sequence[Message]) -> bytes:
     """Encode the payload of a `PutMessages` command.
 
-    Messages for the same queue receive their offsets in the order given.
+    Messages for the same queue are assigned offsets in the order given.
     """
     if native.compiled and (payload := native.compiled.encode_put_messages(stamped_ms, messages)):
         return payload

@@ -23,12 +23,12 @@ from dledger_py.ledger.machine import Applied
 
 @define
 class QueueRange:
-    """The offsets of one queue, which satisfy `min_offset` <= offset < `next_offset`."""
+    """The offsets of one queue, from `min_offset` (inclusive) to `next_offset` (exclusive)."""
 
     min_offset: int = 0
     next_offset: int = 0
     last_stored_ms: int = 0
-    """The timestamp of the newest message, or 0 if the queue never had a message."""
+    """The timestamp of the newest message, or 0 if the queue has never had a message."""
 
 
 @frozen(kw_only=True)
@@ -51,13 +51,13 @@ class Queues:
     by_topic: dict[str, dict[int, QueueRange]] = field(factory=dict)
 
     def min_offset(self, topic: str, queue_id: int) -> int:
-        """Return the first offset that can be read, or 0 if the queue never had a message."""
+        """Return the first offset that can be read, or 0 if the queue has never had a message."""
         return self._get(topic, queue_id).min_offset
 
     def next_offset(self, topic: str, queue_id: int) -> int:
         """Return the offset of the next message, which RocketMQ calls the *max offset*.
 
-        Return 0 if the queue never had a message.
+        Return 0 if the queue has never had a message.
         """
         return self._get(topic, queue_id).next_offset
 

@@ -1,11 +1,11 @@
 """A compact table of recalled messages whose delivery time has not been reached.
 
-A recall is stored as a 64-bit hash of the topic, the unique id and the delivery time. This is small
-enough that producers can recall most of the messages that they send. The probability that two given
-recalls for the same minute collide is about 1 in 10^19.
+A recall is stored as a 64-bit hash of the topic, the unique id and the delivery time. Hashes take
+so little space that the table can cope even if producers recall most of their messages. The
+probability that two given recalls for the same minute collide is about 1 in 10^19.
 
-Invariants: The same recalls always produce the same table. The recalls for a minute are removed
-once messages scheduled for an hour later have been delivered.
+Invariants: The same recalls always produce the same table. A minute's recalls are removed once
+deliveries have advanced one hour past that minute.
 
 See also: `moves` decides whether to accept a recall, and prevents recalled messages from being
 delivered.
@@ -23,7 +23,7 @@ from dledger_py.broker.state.cbor import Primitives
 MINUTE_MS: Final = 60_000
 
 RETENTION_MS: Final = 3_600_000
-"""How long a recall is kept once messages with its delivery time have been delivered. This period
+"""How long a recall is kept after deliveries have reached its scheduled time. This period
 allows for clock skew between successive leaders.
 """
 

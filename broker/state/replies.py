@@ -1,7 +1,7 @@
 """The replies that the proposer of a command receives when the command is applied.
 
-A rejection that is the same on every member is returned as a reply rather than raised. The entry
-stays in the log, but has no effect. Handlers translate a `Reason` into a response code.
+Deterministic rejections are returned as replies rather than raised as exceptions. A rejected entry
+stays in the log but has no effect. Handlers translate a `Reason` into a response code.
 """
 
 from enum import Enum
@@ -37,7 +37,7 @@ MessageReply = Stored | Reason
 
 @frozen(kw_only=True)
 class Done:
-    """The command was applied. `changed` is false if it did not need to change the state."""
+    """The command was applied. `changed` is false if it left the state unchanged."""
 
     changed: bool
     created: tuple[str, ...] = ()
@@ -61,7 +61,7 @@ class Owned:
 
 @frozen(kw_only=True)
 class Popped:
-    """The outcome of each claim of each pop.
+    """The outcome of each claim, grouped by pop.
 
     The outcome is a `Reason` if the claim was declined, and a tuple otherwise. For an ordered pop,
     the tuple contains the number of earlier attempts for each message.

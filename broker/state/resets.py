@@ -1,4 +1,4 @@
-"""Tracks pending offset resets, which an operator has requested but no consumer has applied yet.
+"""Tracks pending offset resets, from the operator's request until a consumer applies them.
 
 Invariants: A reset stays pending until a consumer resumes from the new offset. The consumer either
 commits exactly that offset or pulls from it. After such a pull, the leader proposes `EndResets`.
@@ -7,8 +7,8 @@ that were consumed before the reset. A leader change therefore neither loses nor
 The latest reset of a queue wins. Resets are deleted together with their topic or group.
 
 **Source**: RocketMQ's `ConsumerOffsetManager.java`. RocketMQ loses its resets when the process
-exits. It also clears a reset with the first response that reports it, even if that response is
-lost.
+exits. It also clears a reset as soon as it has reported the new offset once, even if that response
+is lost.
 """
 
 from collections.abc import Iterable

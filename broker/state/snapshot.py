@@ -1,18 +1,18 @@
-"""Encodes and restores snapshots of the replicated state, which avoid a full log replay at startup.
+"""Encodes and restores snapshots of the replicated state, so startup need not replay the whole log.
 
     header     magic, version, the point in the log that the state represents, header CRC
     section*   kind u8, body length u32, CRC u32, body (one canonical CBOR array)
     end        a section of kind END, containing [number of preceding bytes]; nothing follows
 
 Sections appear in the order of `SectionKind`. A table uses as many sections as it needs, and its
-rows are sorted. The CRC of each section is chained to the CRC of the previous section. This detects
-sections that are missing, reordered or taken from another snapshot.
+rows are sorted. The CRC of each section is chained to the CRC of the previous section. The chain
+reveals sections that are missing, reordered or taken from another snapshot.
 
 Invariants: Equal states at the same point in the log produce identical bytes, so members can
 compare their snapshots. A snapshot is either restored completely or rejected with a reason. The
 meaning of a version never changes, and earlier versions remain readable. A broker group writes the
-snapshot version for its feature level, so that members running an older release can read it.
-Derived data is not included, because the consume queues have separate checkpoints (see
+snapshot version for its feature level, so that members running an older release can read its
+snapshots. Derived data is not included, because the consume queues have separate checkpoints (see
 `store.checkpoints`).
 
 See also: `snapshot_sections` defines the contents of the sections, and `ledger.snapshotter` decides
@@ -42,7 +42,7 @@ _BY_FEATURE_LEVEL: Final = {
     2: (5, SectionKind.USERS),
     3: (6, SectionKind.SUSPENSIONS),
 }
-"""For each feature level, the snapshot version to write and that version's last section kind."""
+"""For each feature level, the snapshot version to write and the last section kind it includes."""
 
 HEADER = struct.Struct(">8sHHQQQI")
 assert HEADER.size == 40

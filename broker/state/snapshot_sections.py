@@ -44,7 +44,7 @@ from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.state.transactions import PendingHalfMessage
 
-# The maximum number of rows per section. Encoding them holds the GIL for about a millisecond.
+# The maximum number of rows per section. Encoding a full section holds the GIL for about 1 ms.
 ROWS_MAX: Final = 1000
 BODY_BYTES_MAX: Final = 256 * 1024  # A larger section is split in half, unless it has only one row.
 

@@ -1,9 +1,9 @@
 """The tables of the replicated state. Commands read and change them, and handlers read them.
 
 Invariants: Only the state machine changes the tables, and it never awaits during a change. Handlers
-read them directly, and must not keep a view of them across an await. The tables do not contain
-files, or transient state such as connections and long polls, which may be lost when the leader
-changes.
+read them directly, and must not keep a view of them across an await. The tables contain no files.
+They also exclude transient state, such as connections and long polls, that may be lost when the
+leader changes.
 """
 
 import hashlib
@@ -65,7 +65,7 @@ class Tables:
         return applied
 
     def replace_with(self, other: "Tables") -> None:
-        """Replace the contents of these tables with those of `other`, which must not be used again.
+        """Take over the contents of `other`. The caller must not use `other` afterwards.
 
         Each table keeps its identity, so a handler that references a table sees the new contents.
         Any data that was derived from effects must be rebuilt.

@@ -1,9 +1,9 @@
 """Chooses the queue in which a delayed message waits: a delay level's queue or a timing wheel slot.
 
-All messages with the same delay level wait equally long, so their queue in `SCHEDULE_TOPIC` is
-ordered by due time. Messages with an arbitrary delivery time wait in a timing wheel, as described
-in *Hashed and Hierarchical Timing Wheels* (Varghese and Lauck, 1987). Its slots are the queues of
-`TIMER_TOPIC`:
+All messages with the same delay level wait for the same length of time, so their queue in
+`SCHEDULE_TOPIC` is ordered by due time. Messages with an arbitrary delivery time wait in a timing
+wheel, as described in *Hashed and Hierarchical Timing Wheels* (Varghese and Lauck, 1987). The
+wheel's slots are the queues of `TIMER_TOPIC`:
 
     ring 0    512 slots of 50 ms     up to 20 s ahead; due at the exact delivery time
     ring 1    256 slots of 12.8 s    up to 51 min ahead; due 2 s before the slot starts
@@ -12,9 +12,9 @@ in *Hashed and Hierarchical Timing Wheels* (Varghese and Lauck, 1987). Its slots
 When a message in ring 1 or 2 is due, it moves to the ring and slot for its remaining delay. A
 long-delayed message is therefore rewritten once or twice, plus once for every 12 hours of delay.
 
-Invariants: No message stays in one slot for more than 12 hours, so a delayed message never holds
-back log retention for longer than that. Some slots of each ring are left unused. Without this gap,
-a new leader with a slow clock could queue messages behind those for the ring's next revolution.
+Invariants: No message stays in one slot for more than 12 hours, so a delayed message never blocks
+log trimming for longer than that. Some slots of each ring are left unused. Without this gap, a new
+leader with a slow clock could queue messages behind those for the ring's next revolution.
 
 **Source**: RocketMQ's `MessageStoreConfig.java` for the delay levels, and
 docs/development/protocol/transactions-delays-pop.md.
@@ -58,7 +58,7 @@ _RINGS: Final = (
 WHEEL_QUEUES: Final = sum(ring.slots for ring in _RINGS)
 
 DELAY_MAX_MS: Final = 100 * 366 * 86_400_000
-"""The maximum delay, which is one century. A longer delay probably uses the wrong time unit."""
+"""The maximum delay, which is one century. Anything longer suggests a wrong time unit."""
 
 
 @frozen

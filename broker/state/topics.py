@@ -27,7 +27,7 @@ QUEUES_MAX: Final = 65_536
 """The maximum number of queues per topic. RocketMQ has no limit, but tools list every queue in a
 single response.
 """
-TOPICS_MAX: Final = 100_000  # This bounds the memory that clients can use up.
+TOPICS_MAX: Final = 100_000  # This bounds the memory that clients can consume.
 # Both limits affect the results of commands, so raising either requires a coordinated upgrade.
 
 

@@ -2,8 +2,8 @@
 
 A half message is a record in the half topic. It is pending from the moment its entry is applied
 until it is committed, rolled back or expired. It is resolved exactly once. The entry that records
-the outcome (the *verdict*) also stores the resulting message, if there is one, so a repeated
-verdict does not store the message twice.
+the outcome (the *verdict*) also stores the resulting message, if any. A repeated verdict therefore
+cannot store the message twice.
 
 Invariants: A half message is identified by the log position of its record. The log retains the
 record while the half message is pending, because retention respects `lowest_position`. The leader

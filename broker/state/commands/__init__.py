@@ -9,9 +9,9 @@
     users               create, update and delete users and their policies
     log                 trim the log, and raise the feature level
 
-Invariants: The proposer timestamps each command, so applying it does not require a clock. A command
-describes the desired change rather than the state that the proposer observed. Its outcome depends
-on the state at the entry's position in the log.
+Invariants: The proposer timestamps each command, so members can apply it without reading a clock. A
+command describes the desired change rather than the state that the proposer observed. Its outcome
+depends on the state at the entry's position in the log.
 
 See also: `state.codec` defines the tags and the encoding. `state.put_messages` defines
 `PutMessages`, which carries every message that a producer sends.

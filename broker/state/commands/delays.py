@@ -27,7 +27,7 @@ _MOVE: Final = converter(Move)
 
 @frozen(kw_only=True)
 class MoveMessages:
-    """Atomically store messages that are due and advance the cursor of their delay queue."""
+    """Store due messages and advance their delay queue's cursor in one atomic step."""
 
     move: Move
     messages: PutMessages

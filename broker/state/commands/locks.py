@@ -10,7 +10,7 @@ from dledger_py.ledger.machine import Applied
 
 @frozen(kw_only=True)
 class LockQueues:
-    """Lock these queues for a consumer, skipping any that another consumer in the group owns."""
+    """Lock these queues for a consumer, except those owned by another consumer in the group."""
 
     stamped_ms: int
     group: str

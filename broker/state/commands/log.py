@@ -19,7 +19,7 @@ class TrimLog:
     """Delete the log entries up to `index`. The deleted entries end at `position`.
 
     `queues` lists the new first offset of each queue, as determined by the leader. A long list is
-    split across several commands, and `index` is 0 in all but the last of them.
+    split across several commands. Only the last command has a nonzero `index`.
     """
 
     stamped_ms: int

@@ -36,7 +36,7 @@ def _accepts_commit(tables: Tables, group: str, topic: str, queue_id: int, offse
     if tables.feature_level.has(LIFECYCLES) and (
         group not in tables.groups or 0 <= offset < tables.deletions.first_offset(topic, queue_id)
     ):
-        return False  # The group, or an earlier topic with this name, has been deleted.
+        return False  # The group or an earlier topic of this name was deleted.
     # Ignore a commit for a deleted topic, so that it cannot affect a later topic with the same
     # name. Accept a commit for a removed queue, because the queue reappears unchanged if the
     # topic's queue count is increased again.

@@ -1,8 +1,8 @@
 """Commands that pop, acknowledge, extend, suspend, expire and redeliver messages.
 
-Invariants: Whenever a command changes a group's in-flight messages or its position in a queue, the
-command also stores the group's progress in the offset table. An offset reset is complete once the
-group pops from the new offset.
+Invariants: Any command that changes a group's in-flight messages or queue position also stores the
+group's progress in the offset table. An offset reset is complete once the group pops from the new
+offset.
 
 See also: `state.pops` defines *in flight* and contains the table that these commands change.
 """
@@ -97,9 +97,9 @@ class Pop:
 
 @frozen(kw_only=True)
 class PopMessages:
-    """Assign messages to consumers, and temporarily hide them from the rest of their groups.
+    """Assign messages to consumers, and temporarily hide the messages from other group members.
 
-    Each claim of each pop succeeds or fails independently.
+    Each claim succeeds or fails independently of the others.
     """
 
     stamped_ms: int
@@ -157,7 +157,7 @@ class SuspendMessages:
 
 @frozen(kw_only=True)
 class ExpirePops:
-    """End the invisible time of all messages that are still in flight under these handles.
+    """Make all messages that are still in flight under these handles due immediately.
 
     The leader proposes this command when the consumer that popped the messages has left.
     """
@@ -194,9 +194,9 @@ _DUE: Final = converter(DueMessages)
 class RedeliverMessages:
     """Move messages that were not acknowledged in time to their retry topic.
 
-    The command has no effect if, after it was proposed, a consumer acknowledged one of the messages
-    or changed its invisible time. The leader then proposes the remaining messages again. A message
-    is therefore either acknowledged or moved, but never both.
+    A consumer may acknowledge one of the messages or change its invisible time while this command
+    is pending. In that case, the command has no effect, and the leader proposes a new one for the
+    remaining messages. A message is therefore either acknowledged or moved, but never both.
     """
 
     due: DueMessages
@@ -295,7 +295,8 @@ class SetRequestMode:
 def next_pop_offset(tables: Tables, key: PopKey) -> int | None:
     """Return the offset of the group's next pop, or None if it has never consumed the queue.
 
-    The offset may be outside the queue's valid range, in which case the next pop corrects it.
+    The offset may be outside the queue's valid range, in which case the next pop moves it back into
+    range.
     """
     queue = tables.pops.get(key)
     if queue is None:
@@ -430,7 +431,7 @@ def _claim_error(tables: Tables, key: PopKey, claim: Claim) -> Reason | None:
 
 
 def _acknowledged_offsets(runs: tuple[Run, ...]) -> tuple[int, ...]:
-    """Expand runs into offsets. The result is empty if no checkpoint could contain the runs."""
+    """Expand runs into offsets. The result is empty if the runs cannot fit in a checkpoint."""
     if any(count < 1 for _first, count in runs) or count_offsets(runs) > MESSAGES_MAX:
         return ()
     return tuple(runs_to_offsets(runs))

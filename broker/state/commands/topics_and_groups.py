@@ -200,7 +200,7 @@ def _create(
 
 
 def _start_queues(tables: Tables, created: Iterable[str]) -> list[Effect]:
-    """Start the queues of re-created topics at the offsets where the deleted topics ended."""
+    """Make the queues of re-created topics continue from their previous end offsets."""
     effects: list[Effect] = []
     for topic in created:
         if ends := tables.deletions.ends(topic):

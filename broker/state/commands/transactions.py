@@ -10,9 +10,9 @@
     18      1     verdict: 1 committed, 2 rolled back, 3 expired
     19      ...   a complete `PutMessages` with one message; absent if rolled back
 
-Invariants: A single entry both stores the message and resolves the half message. With two entries,
-a leader change between them could lose the message or store it twice. As in `PutMessages`, the
-record is at the end of the payload, so that it can be read in place.
+Invariants: A single entry both stores the message and resolves the half message. If these were
+separate entries, a leader change between them could lose or duplicate the message. As in
+`PutMessages`, the record is at the end of the payload, so that it can be read in place.
 """
 
 import struct
