@@ -10,7 +10,7 @@
 
 Invariants: When `sync` returns, everything that the queues contained at the start of the checkpoint
 is on disk. The files may also contain later index entries (*units*), which are overwritten in place
-when the log is replayed. The caller's snapshot is written only after `sync`, and determines
+when the log is replayed. The caller writes its snapshot only after `sync`. The snapshot determines
 how much of each file can be trusted. When a topic is deleted, its files are *set aside* (moved to a
 separate directory) rather than removed, because a restart from the last snapshot needs them. A
 failed sync raises `FailStop` and is never retried.
@@ -40,14 +40,14 @@ from dledger_py.broker.store.queue_files import (
 )
 from dledger_py.runtime import system
 
-# Writing a tail takes 0.1 to 0.4 ms if its directory is new, and far less otherwise.
+# Writing a tail takes 0.1 to 0.4 ms in a new directory, and far less in an existing one.
 TAILS_PER_SLICE: Final = 2
 
 FILES_PER_CREATION: Final = 32  # Creating this many files takes about 5 ms.
 
 
 class CannotResume(Exception):
-    """Refused: the files do not match the snapshot. They have not been modified."""
+    """Raised when the files do not match the snapshot. The files are left unchanged."""
 
 
 @frozen(kw_only=True)
@@ -72,7 +72,7 @@ class QueueCheckpoint:
     _synced: bool = field(default=False, init=False)
     _tails_written: bool = field(default=False, init=False)
     released: bool = field(default=False, init=False)
-    """Whether `release` was called, after which a restart never uses an older checkpoint."""
+    """Whether `release` has been called. If so, a restart never uses an older checkpoint."""
     _aside_before: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -148,7 +148,7 @@ class QueueCheckpoint:
         self.released = True
 
     def record_set_aside(self, topic: str, aside_path: Path, unsynced: Mapping[Key, bool]) -> None:
-        """Record that a topic is about to be set aside, and which of its files are unsynced.
+        """Record a topic that is about to be set aside, along with its unsynced files.
 
         Call this only on the event loop.
         """
@@ -200,8 +200,8 @@ def resume(files: QueueFiles, ranges: Mapping[tuple[str, int], OffsetRange], bel
     """Restore the files to the state of a checkpoint.
 
     This function first checks all files. It then restores the topics that were deleted after the
-    checkpoint, and removes the files that no queue in `ranges` needs. It is safe to run it again
-    after a crash at any point.
+    checkpoint, and removes the files that no queue in `ranges` needs. The function can safely be
+    rerun after a crash at any point.
 
     **Raises** `CannotResume` if the files do not match the checkpoint.
     """

@@ -35,8 +35,8 @@ class ColdReads:
     """Runs blocking reads, and passes their results to callbacks on the event loop."""
 
     flush: Callable[[], None]
-    """Sends pending responses. The server's request loop normally does this, but reads complete
-    outside that loop.
+    """Sends pending responses. It is needed because reads complete outside the server's request
+    loop, which normally sends them.
     """
     host: Host
     _jobs: tuple[trio.MemorySendChannel[Job], trio.MemoryReceiveChannel[Job]] = field(

@@ -32,13 +32,13 @@ from dledger_py.broker.store.queue_files import QueueFiles
 
 TAIL_UNITS_MAX: Final = 512  # A full tail is written as one 10 KiB block.
 TAILS_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The maximum total size of all tails. It can be reached if there are many low-traffic queues, in
-which case the oldest tail is written to its file.
+"""The maximum total size of all tails. A broker with many low-traffic queues can reach this limit.
+When it does, the oldest tail is written to its file.
 """
 
 FULL_TAILS_PER_ENTRY: Final = 8
-"""The maximum number of full tails that are written per entry. Queues that receive messages in
-rotation fill up at the same time, and creating a file takes 0.2 ms. The remaining full tails are
+"""The maximum number of full tails that are written per entry. Queues that receive messages
+round-robin fill up at the same time, and creating a file takes 0.2 ms. The remaining full tails are
 written when a later message arrives.
 """
 
@@ -90,7 +90,7 @@ class ConsumeQueues:
     tails_bytes_max: int = TAILS_BYTES_MAX
     _topics: dict[str, dict[int, ConsumeQueue]] = field(factory=dict, init=False)
     _unflushed: dict[tuple[str, int], ConsumeQueue] = field(factory=dict, init=False)
-    """The queues that have a tail, starting with the oldest tail."""
+    """The queues that have a tail, oldest tail first."""
     _tail_bytes: int = field(default=0, init=False)
     _flushes: int = field(default=0, init=False)
     _checkpoint: QueueCheckpoint | None = field(default=None, init=False)
@@ -114,7 +114,7 @@ class ConsumeQueues:
     def open(
         cls, directory: Path, ranges: Mapping[tuple[str, int], OffsetRange], *, below: int
     ) -> "ConsumeQueues":
-        """Open the queues in the state of a checkpoint. See `resume` for details."""
+        """Open the queues from a checkpoint. See `resume` for details."""
         queues = cls(QueueFiles(directory))
         queues.resume(ranges, below=below)
         return queues
@@ -123,8 +123,8 @@ class ConsumeQueues:
         """Restore the queues from the files of a checkpoint. The queues must be empty.
 
         `ranges` contains the offset range of each queue at the start of the checkpoint, and `below`
-        is the log position after the last entry that had been applied at that time. The caller
-        replays the later entries, which overwrite their units in the files.
+        is the end position of the last entry applied before the checkpoint. The caller replays the
+        later entries, which overwrite their units in the files.
 
         **Blocks** for about 30 µs per queue.
 
@@ -169,8 +169,8 @@ class ConsumeQueues:
     def end_checkpoint(self) -> None:
         """Finish the current checkpoint.
 
-        If the checkpoint was not synced, leave its files for the next checkpoint. If it was
-        released, remove the files that were already obsolete when it started.
+        If the checkpoint was not synced, the next checkpoint syncs its files. If the checkpoint was
+        released, this method removes the files that were obsolete before the checkpoint began.
 
         **Raises** `FailStop` if a file cannot be removed.
         """
@@ -255,12 +255,12 @@ class ConsumeQueues:
         )
 
     def min_offset(self, topic: str, queue_id: int) -> int:
-        """Return the first offset that can be looked up, or 0 if the queue never had a message."""
+        """Return the first offset that can be looked up, or 0 if the queue was never used."""
         queue = self._get(topic, queue_id)
         return queue.min_offset if queue else 0
 
     def next_offset(self, topic: str, queue_id: int) -> int:
-        """Return the offset of the next unit, or 0 if the queue never had a message."""
+        """Return the offset of the next unit, or 0 if the queue was never used."""
         queue = self._get(topic, queue_id)
         return queue.next_offset if queue else 0
 
@@ -271,7 +271,7 @@ class ConsumeQueues:
     def offset_of(self, topic: str, queue_id: int, position: int) -> int | None:
         """Return the offset of the record at this log position, or None if it is not in the queue.
 
-        This can be used to validate a position that a client supplied.
+        Use this to validate a client-supplied position.
         """
         end = self.next_offset(topic, queue_id)
         offset = self.first_at(topic, queue_id, position)
@@ -309,8 +309,8 @@ class ConsumeQueues:
     def drop(self, topic: str) -> None:
         """Remove a deleted topic.
 
-        Files that a checkpoint may need are set aside instead of removed, because after a crash the
-        topic exists again until its deletion is replayed.
+        Files that a checkpoint may need are set aside rather than removed. After a crash, the topic
+        reappears until its deletion is replayed.
 
         **Blocks** while removing the files. **Raises** `FailStop` if a file operation fails.
         """

@@ -10,8 +10,8 @@ from dledger_py.storage.segment import READ_FILES_MAX
 
 MEMBER_DESCRIPTORS: Final = 48
 """The descriptors that a member needs in addition to its two caches of open files. They cover its
-listeners, the files that it appends to, one file for each thread that works on a snapshot, a
-checkpoint or the key index, and a few connections to each peer and name server.
+listeners, the files that it appends to, and a few connections to each peer and name server. They
+also include one file per worker thread for snapshots, checkpoints and the key index.
 """
 
 QUEUE_FILES_SHARE: Final = 4  # Consume queues may use at most a quarter of the descriptor limit.

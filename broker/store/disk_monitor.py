@@ -1,14 +1,14 @@
 """Rejects messages while the disk is nearly full, before a failed write can stop the process.
 
-There are two thresholds. They are measured in bytes of free space, because a fixed percentage would
-reserve too much on a large disk and too little on a small one.
+There are two thresholds. Both are expressed in bytes of free space, because a fixed percentage
+would reserve too much on a large disk and too little on a small one.
 
 - Below `disk_floor_bytes`, the member rejects sends with an explanatory remark. It still serves
   reads, offset commits and administrative changes, so that consumers can catch up.
 - Below half that value, the member also gives up leadership and does not stand for election.
 
-The member recovers automatically once the free space is somewhat above the threshold again. If the
-disk fills up anyway, the member stops at the first failed write.
+The member recovers automatically once the free space exceeds the threshold by a small margin. If
+the disk fills up anyway, the member stops at the first failed write.
 """
 
 from typing import Final
@@ -23,7 +23,7 @@ from dledger_py.storage import FileSystem
 
 log = structlog.get_logger()
 
-# Sends resume at this percentage of the floor, which prevents flapping.
+# To prevent flapping, sends resume only when free space reaches this percentage of the floor.
 RECOVERY_PERCENT: Final = 110
 
 

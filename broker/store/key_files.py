@@ -17,8 +17,8 @@
     ...     4 h   the hashes, grouped by range
 
 All CRCs are CRC-32C, as in the log. A file is named after the index of its first entry, padded to
-20 digits. It is written once, and has a temporary name until it is durable. A corrupt file is
-removed and rebuilt from the log.
+20 digits. Each file is written once, and keeps a temporary name until it is durable. A corrupt file
+is removed and rebuilt from the log.
 
 See also: `key_ranges` computes the hashes, and `key_index` manages the set of files.
 """
@@ -51,7 +51,7 @@ _TEMPORARY_SUFFIX: Final = ".new"
 
 
 class CorruptKeyFile(Exception):
-    """Refused: the file is corrupt. Remove it, and the index will rebuild it from the log."""
+    """Raised when a file is corrupt. Once it is removed, the index rebuilds it from the log."""
 
 
 @frozen(kw_only=True)
@@ -74,7 +74,7 @@ class KeyFile:
 
 
 def write_key_file(directory: Path, ranges: Sequence[KeyRange]) -> KeyFile:
-    """Write consecutive ranges to a new file, which is durable when this function returns.
+    """Write consecutive ranges to a new file, and make the file durable.
 
     This function blocks.
 

@@ -1,16 +1,16 @@
 """The key index: a background task that reads applied log entries and records their keys.
 
 Sends do not wait for the index. The task reads the log in a worker thread, one range at a time, and
-each range takes less than a millisecond. It pauses between ranges to limit its load. While the log
-is growing, the task runs only a small fraction of the time. Otherwise, it runs a quarter of the
-time. The index may therefore fall far behind on a busy broker. Searches compensate by scanning the
-log from `next_index` onward (see `key_search`).
+each range takes less than a millisecond. It pauses between ranges to limit its load. The task runs
+for a quarter of the time when the broker is idle, and for much less while the log is growing. The
+index may therefore fall far behind on a busy broker. Searches compensate by scanning the log from
+`next_index` onward (see `key_search`).
 
-Invariants: Only applied entries are indexed, each of them once and in order. Memory use is bounded
-by the size of one file. A file is rebuilt if it is corrupt or missing, or if it belongs to another
-log. The index never stops the broker. If it cannot write a file or read the log, it retries later.
-Detecting corruption is left to the other log readers and the scrubber. A file is removed once its
-entries have been trimmed from the log.
+Invariants: Only applied entries are indexed. They are indexed in order, exactly once. Memory use is
+bounded by the size of one file. A file is rebuilt if it is corrupt or missing, or if it belongs to
+another log. The index never stops the broker. If it cannot write a file or read the log, it retries
+later. Detecting corruption is left to the other log readers and the scrubber. A file is removed
+once its entries have been trimmed from the log.
 
 See also: `key_files` defines the file format, and `key_ranges` defines the contents of a range.
 """
@@ -34,7 +34,7 @@ from dledger_py.storage.formats import entry_crc
 log = structlog.get_logger()
 
 ROUND_INTERVAL_S: Final = 0.05
-"""The length of one round, in which the task measures the growth of the log, indexes and pauses."""
+"""The length of a round. In each round, the task measures log growth, indexes, and then sleeps."""
 
 IDLE_INTERVAL_S: Final = 0.25
 """The length of a round while there is nothing to index."""
@@ -45,14 +45,14 @@ BUSY_TIME_SHARE: Final = 0.01
 BACKLOG_TIME_SHARE: Final = 0.04
 """The fraction of time spent on indexing when the broker is idle, lightly loaded, busy, or busy
 with a large indexing backlog. Under a light load, producers wait for each response, so the fraction
-is kept small to protect latency. A fraction of 0.05 indexes about 10 MB/s. With a large backlog, a
-search cannot scan the entire unindexed part of the log, so a busy broker spends slightly more time
-on indexing.
+is kept small to avoid adding latency. A fraction of 0.05 indexes about 10 MB/s. With a large
+backlog, a search cannot scan the entire unindexed part of the log, so a busy broker spends slightly
+more time on indexing.
 """
 
 LIGHT_LOAD_BYTES_PER_S: Final = 16 * 1024
 BUSY_BYTES_PER_S: Final = 256 * 1024
-"""The log growth rates above which the broker is considered lightly loaded and busy."""
+"""The log growth rates that define the lightly loaded and busy states, respectively."""
 
 FAR_BEHIND_BYTES: Final = 256 * 1024 * 1024
 
@@ -98,7 +98,7 @@ class KeyIndex(SupervisedTask):
     last_ms: int = field(default=0, init=False)
     """The timestamp of the newest `PutMessages` command that was indexed since startup."""
     _drop_count: int = field(default=0, init=False)
-    """How often ranges were dropped. A read is discarded if this count changes while it runs."""
+    """The number of times ranges were dropped. A read that overlaps a drop is discarded."""
 
     async def work(self) -> None:
         """Keep the index up to date."""
@@ -219,7 +219,7 @@ class KeyIndex(SupervisedTask):
             self._restart()
 
     def _restart(self) -> None:
-        """Discard the index in memory, and restart indexing at the first entry of the log."""
+        """Discard the in-memory index, and restart indexing at the first entry of the log."""
         entries = self.broker.ledger.log
         self.files, self.ranges, self._hashes_bytes = [], [], 0
         self.next_index, self.next_position = entries.first_index, entries.first_position

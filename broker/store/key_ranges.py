@@ -2,14 +2,14 @@
 
 A range is a sequence of complete entries with a total size of about `RANGE_BYTES`. The records are
 not decoded. Instead, the raw bytes are scanned for the names of the key properties, so text in a
-message body that looks like such a property is also indexed. If a range does not contain the hash
-of a key, none of its records has that key. If it does contain the hash, the range must be searched.
+message body that looks like such a property is also indexed. If a key's hash is absent from a
+range, no record in the range has that key. If the hash is present, the range must be searched.
 
 Invariants: Every key of every record is indexed. A property value ends at the byte 0x02. The last
 property may omit that terminator, in which case the value ends at the first byte of the next
 record. That byte is 0, because every record is smaller than 16 MiB. Keys that contain the byte 0, 1
 or 2 cannot be found (see `is_key`). The time interval of a range is based on the timestamps of its
-commands. These differ from the timestamps of the records by at most `TIMESTAMP_TOLERANCE_MS`.
+commands. Command and record timestamps differ by at most `TIMESTAMP_TOLERANCE_MS`.
 
 See also: `stored_records` searches a range, and `key_files` stores ranges on disk.
 """
@@ -57,7 +57,7 @@ class KeyRange:
     end_position: int
     """The log position after the last entry."""
     last_crc: int
-    """The CRC of the last entry. It also covers all earlier entries, so it identifies this log."""
+    """The CRC of the last entry. CRCs are chained, so this value identifies the log."""
     first_ms: int
     last_ms: int
     """The timestamps of the oldest and the newest `PutMessages` command in the range. If there is

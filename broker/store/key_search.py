@@ -4,7 +4,7 @@
              2. search candidate ranges, newest first   1. scan fully
 
 Invariants: A message can be found as soon as it is applied. Every result matches the requested
-topic, key and time interval, and is present in its consume queue. Trimmed messages and messages of
+topic, key and time interval, and is present in a consume queue. Trimmed messages and messages of
 deleted topics are therefore not returned. A search that had to stop early is marked as incomplete.
 
 Only one search runs at a time, and it occupies a worker thread for at most a few milliseconds at a
@@ -40,7 +40,7 @@ SLICE_BYTES: Final = 256 * 1024
 """The number of log bytes searched per call in a worker thread. A call takes about 0.5 ms."""
 
 UNINDEXED_BYTES_MAX: Final = 512 * 1024 * 1024
-"""The maximum number of unindexed log bytes to scan, counted back from the end of the log. The scan
+"""The maximum number of unindexed bytes to scan, measured from the end of the log. The scan
 takes about a second, and clients time out after 5 or 6 seconds.
 """
 
@@ -53,7 +53,7 @@ WAITING_MAX: Final = 32
 """The maximum number of searches that may wait for the running search to finish."""
 
 _MATCHES_MAX: Final = 4 * MESSAGES_MAX
-"""The number of matches to keep from a scan. This exceeds what a client can request, because
+"""The number of matches to keep from a scan. This is more than a client can request, because
 some matches may belong to declined commands or deleted topics.
 """
 
@@ -64,7 +64,7 @@ class SearchResult:
 
     records: tuple[bytes, ...]
     complete: bool
-    """Whether the search examined all messages that could belong in the result."""
+    """Whether the search examined every message that could have matched."""
 
 
 @define(eq=False)
@@ -142,7 +142,7 @@ class KeySearch:
     async def _search(
         self, first_index: int, last_index: int, query: KeyQuery
     ) -> tuple[deque[int], int]:
-        """Return the log positions of the newest matching records, and the bytes searched."""
+        """Return the positions of the newest matching records, and the number of bytes searched."""
         positions: deque[int] = deque(maxlen=_MATCHES_MAX)
         searched_bytes = 0
         while first_index <= last_index:
@@ -156,7 +156,7 @@ class KeySearch:
     async def _candidate_ranges(
         self, source: list[KeyRange] | KeyFile, query: KeyQuery
     ) -> list[tuple[int, int]] | None:
-        """Search a file or memory for ranges that may contain the key. Return them newest first.
+        """Return the ranges, in a file or in memory, that may contain the key (newest first).
 
         Return None if the file is corrupt.
         """

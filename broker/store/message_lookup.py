@@ -1,8 +1,8 @@
 """Looks up a message by a client-supplied log position, such as the one in an offset message id.
 
 A client can supply any position in the log, including a position inside a message body that looks
-like a record. The bytes there are therefore only a candidate. They are accepted as a message only
-if the consume queue named in the record contains this position.
+like a record. The record found at that position is therefore only a candidate. It is accepted only
+if its consume queue contains the position.
 """
 
 from collections.abc import Awaitable, Callable

@@ -123,7 +123,8 @@ class MessageReader:
 
         This method examines at most `SELECT_BYTES_MAX` of records and stops when `is_enough`
         returns true, but it always examines at least one record. A corrupt record is an error even
-        if its properties do not match. It blocks and raises like `read`.
+        if its properties do not match. Blocking behaviour and exceptions are the same as for
+        `read`.
         """
         parts: list[memoryview] = []
         total = 0
@@ -166,7 +167,7 @@ def matching(units: bytes, codes: AbstractSet[int] | None) -> Sequence[int]:
 
 
 class RecordNotCached(Exception):
-    """The store time of the record at this position is not in the page cache."""
+    """Raised when the record at this position is not in the page cache."""
 
     def __init__(self, position: int) -> None:
         super().__init__(position)
@@ -177,8 +178,8 @@ class RecordNotCached(Exception):
 class StoredTimes:
     """Looks up the store times of messages by queue and offset.
 
-    The index is read on the event loop, because it is not thread-safe. The time is read from the
-    record, in a worker thread if the record is not in the page cache.
+    The index is not thread-safe, so it is read on the event loop. The store time comes from the
+    record itself. Records that are not in the page cache are read in a worker thread.
     """
 
     queues: ConsumeQueues
@@ -215,8 +216,8 @@ class StoredTimes:
     ) -> int:
         """Like `search`, but never waits. Store times are cached in `known_times`.
 
-        **Raises** `RecordNotCached` if a record is not in the page cache. The caller must add its
-        time to `known_times` before trying again.
+        **Raises** `RecordNotCached` if a record is not in the page cache. The caller must add that
+        record's store time to `known_times` before trying again.
         """
 
         def stored_ms(position: int) -> int:
@@ -238,7 +239,7 @@ class StoredTimes:
 
 @define(eq=False)
 class LogReader:
-    """Reads at positions that clients supply. A position outside the log raises `LookupError`."""
+    """Reads the log at client-supplied positions. Raises `LookupError` if one is out of range."""
 
     ledger: Ledger
 
@@ -251,7 +252,7 @@ class LogReader:
             raise as_fail_stop(error, f"the log cannot be read: {error}") from error
 
     def position_of(self, index: int) -> int:
-        """Return the position of an entry, or the nearest end of the log if it does not exist.
+        """Return an entry's position. For a missing entry, return the nearest end of the log.
 
         This method blocks.
         """
@@ -267,7 +268,7 @@ class LogReader:
 
 @define(eq=False)
 class IndexedReader:
-    """Reads at positions that come from the consume queues.
+    """Reads the log at positions taken from the consume queues.
 
     **Raises** `MessagesTrimmed` if retention has just deleted the position. Any other missing
     position indicates corruption.
@@ -297,7 +298,7 @@ Run = tuple[int, int, Sequence[int]]
 def _extract_records(
     buffer: bytearray, units: bytes, numbers: Sequence[int], first_offset: int
 ) -> int:
-    """Verify the records in a buffer, fill in their offsets, and move them to its front.
+    """Verify the records in a buffer, fill in their offsets, and pack them at the buffer's start.
 
     Return their total size. **Raises** `Reopen` if a record is corrupt.
     """
@@ -356,7 +357,7 @@ def _all_runs(units: bytes) -> Iterator[Run]:
 
 
 def corrupt_record(position: int) -> Reopen:
-    """Return the error for a corrupt message. Reopening the log repairs it from another member."""
+    """Return the error for a corrupt message. Reopening the log fetches a copy from a peer."""
     return Reopen(f"the body of the message at log position {position} is corrupt")
 
 

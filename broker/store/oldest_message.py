@@ -18,7 +18,7 @@ class OldestMessage:
     _position: int | None = field(default=None, init=False)
 
     def stored_ms(self) -> int:
-        """Return the store time, or -1 if there is no message or reading it would block."""
+        """Return the store time, or -1 if there are no messages or the read would block."""
         log = self.ledger.log
         if self._position is None or self._first_index != log.first_index:
             self._first_index = log.first_index

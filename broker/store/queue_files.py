@@ -28,8 +28,8 @@ from dledger_py.broker.formats import UNIT, UNITS_PER_FILE, position_in_file, qu
 from dledger_py.broker.indexed_dict import IndexedDict
 
 OPEN_FILES_MAX: Final = 256
-"""The maximum number of open queue files. A process can usually open 1024 files, and sockets and
-log segments need some of them.
+"""The maximum number of open queue files. A process can usually open 1024 files, and that allowance
+is shared with sockets and log segments.
 """
 
 # These characters are legal in Linux file names, but not on every system.
@@ -75,7 +75,7 @@ class QueueFiles:
         remove(self.directory)
 
     def create(self, keys: Iterable[Key]) -> None:
-        """Create empty files ahead of their first write, because creation may block on the disk.
+        """Create empty files before they are first written, because creation may block on the disk.
 
         Any thread may call this. Errors are ignored, because `write` creates missing files and
         reports failures. If the topic has been deleted in the meantime, its files stay empty and

@@ -1,16 +1,16 @@
 """Rebuilds the consume queues from a snapshot and a trimmed log.
 
 The snapshot contains the next offset of each queue, and the log contains the last messages of each
-queue. Offsets are consecutive, so the offset of the first remaining message is the next offset
-minus the number of remaining messages. The first pass counts the messages, and the second pass
-indexes them. If a topic was deleted, only the messages after its last deletion are included.
+queue. Offsets are consecutive, so subtracting the number of remaining messages from the next offset
+gives the queue's first offset. The first pass counts the messages, and the second pass indexes
+them. If a topic was deleted, only the messages after its last deletion are included.
 
 The log is replayed on a temporary state machine, which determines the messages that each entry
-stored. Two things cannot be derived from the remaining log. First, it does not show which
-conditional puts were declined, so these are taken from the snapshot (see `state.declined_puts`).
-Second, the topic settings at the start of the log are unknown, so every queue of every topic is
-assumed to exist. This is safe because a leader checks that a queue exists before it proposes
-messages for it.
+stored. Two things cannot be derived from the remaining log. First, the log does not show which
+conditional puts were declined, so that information comes from the snapshot (see
+`state.declined_puts`). Second, the topic settings at the start of the log are unknown, so every
+queue of every topic is assumed to exist. This is safe because a leader checks that a queue exists
+before it proposes messages for it.
 """
 
 from collections import Counter
@@ -89,7 +89,7 @@ def _count(
 def _replay(
     state: ReplicatedState, commands: Iterable[Committed]
 ) -> Iterator[IndexMessages | DropQueues]:
-    """Replay the commands and yield their queue effects. Their offsets are not valid."""
+    """Replay the commands and yield their queue effects, whose offsets are not valid."""
     machine = ReplicatedState()
     all_queues = [
         evolve(config, read_queues=QUEUES_MAX, write_queues=QUEUES_MAX, attributes=())

@@ -1,10 +1,10 @@
-"""Connects the broker's replicated state to the ledger, which has no knowledge of messages.
+"""Connects the broker's replicated state to the ledger, which knows nothing about messages.
 
 A snapshot contains the tables of the replicated state. The consume queues are synced when the
-snapshot is taken, so that a restart can resume from both. If the index files do not match the
-snapshot, the member replays the entire log instead, because the queues are derived from the log. If
-the log has also been trimmed, the member rebuilds the queues from the snapshot and the remaining
-log.
+snapshot is taken, so that a member can restore both the tables and the queues after a restart. If
+the index files do not match the snapshot, the member replays the entire log instead, because the
+queues are derived from the log. If the log has also been trimmed, the member rebuilds the queues
+from the snapshot and the remaining log.
 """
 
 from collections.abc import Callable, Iterator
@@ -85,7 +85,7 @@ class BrokerStateMachine:
     def _ensure_started(self) -> None:
         """Remove the index left by a previous run, unless it was already restored or removed.
 
-        This must not happen before the ledger has locked the directory, because another broker may
+        Call this only after the ledger has locked the directory. Until then, another broker may
         still be using the index.
         """
         if not self._started:
