@@ -1,13 +1,13 @@
 """Turns each part of a filter expression into a function of the message properties.
 
 A condition evaluates to True, False or None (null), and can be compared like any other value.
-Operands are evaluated from left to right until the result is known, so errors in the remaining
-operands are never raised. Expressions that RocketMQ rejects are also rejected here, and the error
-gives the line and column.
+Operands are evaluated from left to right until the result is known, so the remaining operands
+cannot raise errors. Expressions that RocketMQ rejects are also rejected here, and the error gives
+the line and column.
 
 Invariants: Parts are immutable, so any thread may evaluate them. An expression is nested at most
-`DEPTH_MAX` levels deep, so evaluation cannot exhaust the stack. It has at most `PARTS_MAX` parts. A
-chain of AND or OR operators counts as one part, regardless of its length.
+`DEPTH_MAX` levels deep, so evaluation cannot exhaust the stack. An expression has at most
+`PARTS_MAX` parts. A chain of AND or OR operators counts as one part, regardless of its length.
 
 Source: docs/development/protocol/consuming.md, and RocketMQ's ComparisonExpression, LogicExpression
 and UnaryExpression.
@@ -167,7 +167,7 @@ class ExpressionBuilder:
         if isinstance(part.value, bool | str | None):
 
             def evaluate(properties: Properties) -> None:
-                inner(properties)  # The operand is evaluated because it may raise.
+                inner(properties)  # Evaluate the operand anyway, so that its errors propagate.
 
             return _combined(token, evaluate, (part,))
         value = type(part.value)(-part.value)
@@ -312,7 +312,7 @@ def _equality(left: Part, right: Part) -> Evaluate:
 
 
 def _equals_string(name: str, text: str) -> Evaluate:
-    """Build a test for `property = 'text'`, which is three times faster than the general case."""
+    """Build a test for `property = 'text'`, a special case that runs three times as fast."""
 
     def evaluate(properties: Properties) -> bool | None:
         value = properties.get(name)

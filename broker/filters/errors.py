@@ -5,7 +5,7 @@ from attrs import define
 
 @define(eq=False, slots=False)
 class FilterError(ValueError):
-    """Refused: the expression is malformed. `line` and `column` start at 1 and count characters."""
+    """The expression is malformed. `line` and `column` are 1-based; columns count characters."""
 
     reason: str
     line: int

@@ -6,8 +6,8 @@ single expression. In contrast, RocketMQ's parser stops at the end of the first 
 ignores the rest, so a mistake in the ignored text silently changes which messages a consumer
 receives.
 
-The parser library is imported when the first expression is parsed, because importing it takes
-longer than starting a broker.
+The parser library is imported lazily, on first use, because the import takes longer than the rest
+of broker startup.
 
 Source: docs/development/protocol/consuming.md and SelectorParser.jj.
 """

@@ -36,10 +36,10 @@ class Incomparable(Exception):
     """
 
 
-# A digit must not be able to match two adjacent parts of a pattern. Otherwise, a long non-numeric
-# string (up to 32,767 characters) would cause excessive backtracking. Java accepts every decimal
-# digit of the Basic Multilingual Plane, whereas \d alone would also accept digits from other
-# planes.
+# Adjacent parts of a pattern must never be able to match the same digit. Otherwise, a long
+# non-numeric string (up to 32,767 characters) would cause excessive backtracking. Java accepts
+# every decimal digit of the Basic Multilingual Plane, whereas \d alone would also accept digits
+# from other planes.
 _INTEGER: Final = re.compile(r"([+-]?)(?=\d)0*(?!0)((?:(?![\U00010000-\U0010ffff])\d){0,19})")
 _DECIMAL: Final = re.compile(
     r"([+-]?(?:NaN|Infinity|(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?))[fFdD]?|"
@@ -75,7 +75,7 @@ def _parse_integer_up_to(text: str, largest: int) -> int:
 def parse_double(text: str) -> float:
     """Parse like Java's Double.valueOf.
 
-    It accepts surrounding whitespace, exponents, type suffixes and hexadecimal digits.
+    This function accepts surrounding whitespace, exponents, type suffixes and hexadecimal digits.
 
     **Raises** `Incomparable` if the text is invalid.
     """
@@ -115,7 +115,7 @@ def _rank(number: float) -> int:
 
 
 def compare(left: Any, right: Any) -> int:
-    """Return a negative number, 0 or a positive number if `left` is smaller, equal or greater.
+    """Return a negative number if `left` < `right`, 0 if they are equal, or else a positive number.
 
     Neither value may be null. If the types are unrelated, `left` counts as the smaller value, as in
     Java. For two strings, only equality is meaningful.
