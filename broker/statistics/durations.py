@@ -33,7 +33,7 @@ BUCKETS_MS: Final = (1, 3, 5, 7, 10, 100, 1_000, 2_000, 3_000)  # buckets of roc
 
 WINDOW_MS: Final = 60_000
 DURATION_MAX_MS: Final = 20_000
-"""Longer durations are counted as this value, which bounds the memory used per minute."""
+"""Durations are capped at this value, to bound the memory used per minute."""
 
 
 @define(eq=False)
@@ -48,7 +48,7 @@ class Durations:
     _previous: dict[int, int] = field(factory=dict)
 
     def add(self, started_ms: int, count: int = 1) -> None:
-        """Record that `count` operations that started at `started_ms` have just completed."""
+        """Record the completion of `count` operations that started at `started_ms`."""
         now_ms = self.monotonic_ms()
         duration_ms = now_ms - started_ms
         self.longest_ms = max(self.longest_ms, duration_ms)
@@ -81,7 +81,7 @@ class Durations:
         return 0
 
     def _recent_counts(self) -> dict[int, int]:
-        """Return the counts for the last full minute or, if there are none, the current minute."""
+        """Return the last full minute's counts, or the current minute's if there are none."""
         self._rotate(self.monotonic_ms())
         return self._previous or self._current
 

@@ -37,7 +37,7 @@ class TrafficWindows:
 
 @define(eq=False)
 class TrafficHistory:
-    """The message counts of one key in each time slot.
+    """The message count per time slot for one key.
 
     A slot's number is its start time divided by its length.
     """
@@ -79,12 +79,12 @@ class TrafficHistories(Generic[KeyT]):
         history.add(count, now_s)
 
     def recent(self, key: KeyT, now_s: int) -> TrafficWindows | None:
-        """Return the recent traffic of a key, or None if it had no traffic for a day."""
+        """Return the recent traffic of a key, or None if it has been idle for a day."""
         history = self._by_key.get(key)
         return history.recent(now_s) if history else None
 
     def sweep_steps(self, now_s: int) -> Iterator[None]:
-        """Once per hour, remove the keys that had no traffic for a day. Yield after each key."""
+        """Once per hour, remove the keys that have been idle for a day. Yield after each key."""
         hour = now_s // 3600
         if hour != self._last_sweep_hour:
             self._last_sweep_hour = hour

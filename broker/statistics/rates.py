@@ -94,7 +94,7 @@ class Tally(Generic[KeyT]):
         return self.meters[key]
 
     def recent(self, key: KeyT) -> TrafficWindows | None:
-        """Return the recent traffic of a key, or None if it had no traffic for a day."""
+        """Return the recent traffic of a key, or None if it has been idle for a day."""
         return self._histories.recent(key, self._now_s)
 
     def update_totals(self, keys: Iterable[KeyT]) -> None:
@@ -164,7 +164,7 @@ class Rates:
     committed_by_topic: Tally[str] = field(factory=Tally)
     rolled_back_by_topic: Tally[str] = field(factory=Tally)
     sizes: Histogram = field(factory=lambda: Histogram(SIZE_BUCKETS_BYTES))
-    """A histogram of body sizes. Messages stored together are each counted at their mean size."""
+    """A histogram of body sizes. Each message in a batch counts as the batch's mean size."""
     stored_baselines: DailyBaselines = field(factory=DailyBaselines)
     delivered_baselines: DailyBaselines = field(factory=DailyBaselines)
     expired_unread_by_group: Tally[tuple[str, str]] = field(factory=Tally)

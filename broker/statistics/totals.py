@@ -1,7 +1,8 @@
 """Counts traffic per topic or consumer group since startup, for metrics.
 
-Invariants: A count never decreases, so keys are never evicted. The first keys to be seen keep
-separate counts until they are deleted, and all later keys share a single count.
+Invariants: A count never decreases, so keys are never evicted. Keys get separate counts on a
+first-come, first-served basis, and keep them until they are deleted. Once the limit is reached, new
+keys share a single count.
 """
 
 from typing import Generic, TypeVar
