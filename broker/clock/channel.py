@@ -33,7 +33,7 @@ log = structlog.get_logger()
 CLOCK_CHANNEL: Final = "clock"
 
 RESPONSE_TIMEOUT_S: Final = 1.0
-"""The timeout of a clock request. A slower response would be too imprecise to be useful."""
+"""The timeout for a clock request. A slower response would be too imprecise to be useful."""
 
 IDLE_TIMEOUT_S: Final = 30.0
 """The time after which an idle connection is closed. Members send one request per second."""
@@ -109,7 +109,7 @@ def _decode_response(header: bytes, body: bytes) -> list[int]:
     """Return the fields that follow the tag of a clock response.
 
     **Raises** `PeerFrameError` if the frame is not a clock response. If the peer rejected the
-    request, the error contains its reason.
+    request, the error includes the peer's reason.
     """
     values = decode_array(header)
     if len(values) == 4 and values[0] == _RESPONSE_TAG and are_integers(values) and not body:

@@ -1,16 +1,16 @@
 """Computes the group time, which a member uses to timestamp entries and to schedule work.
 
-The group time is the machine's uptime plus an offset, so setting the wall clock does not affect it.
-The offset changes only in `synchronise`, and only by as much as is needed to agree with the wall
-clocks of a majority.
+The group time is the machine's uptime plus an offset, so it is unaffected by changes to the wall
+clock. The offset changes only in `synchronise`, and only by as much as is needed to agree with the
+wall clocks of a majority.
 
 For example, suppose that a majority of the clocks read 10:00 or later, and a majority read 10:02 or
 earlier. Any group time in that range is acceptable, and is not adjusted. When all three members
 respond, both bounds are the median of their clocks.
 
 Invariants:
-- Once a member has synchronised with a majority, a minority of wrong clocks cannot move its time
-  outside the range of the correct clocks, regardless of which members are down.
+- Once a member has synchronised with a majority, a minority of wrong clocks cannot move the
+  member's time outside the range of the correct clocks, regardless of which members are down.
 - A forward step is *confirmed* if a majority agrees with it. A single-member group never confirms a
   step. An unconfirmed step does not increase the age of stored data (see `age_limit_ms`).
 """
@@ -31,12 +31,12 @@ typical NTP error, and well below the 30 s safety margin of a queue lock.
 """
 
 GROUP_STEP_DELAY_MS: Final = 3_000
-"""How long a large skew from the majority must persist before the clock is stepped. A single
-round of readings is not enough, because two members may briefly be wrong at once.
+"""How long the group time must differ substantially from the majority's clocks before it is
+stepped. A single round of readings is not enough, because two members may briefly be wrong at once.
 """
 
 SINGLE_NODE_STEP_DELAY_MS: Final = 300_000
-"""How long a single node ignores a jump of its wall clock. The node cannot distinguish a fault from
+"""How long a single node ignores a jump in its wall clock. The node cannot distinguish a fault from
 a correction, so it assumes that a fault would have been fixed within this time.
 """
 
@@ -53,7 +53,7 @@ class ClockReading:
 
     wall_min_ns: int
     wall_max_ns: int
-    """The lower and upper bounds of the wall clock. The gap is the time taken to read it."""
+    """The lower and upper bounds of the wall clock. They differ by the duration of the read."""
     agreed_ns: int | None = None
     """The member's group time, or None if the member has not yet synchronised with a majority."""
 
@@ -70,7 +70,7 @@ class GroupClock:
     _offset_ns: int = field(init=False)
     _restored: bool = field(default=False, init=False)
     _majority_offset_ns: int | None = field(default=None, init=False)
-    """The lower bound on the majority's wall-clock offset in the last round."""
+    """The lower bound on the majority's wall-clock offset, from the latest round."""
     _skewed_since_ns: int | None = field(default=None, init=False)
     _corrected_at_ms: int = field(init=False)
     """The time at which the clock was initialised or last stepped backwards."""
@@ -115,9 +115,9 @@ class GroupClock:
     def age_limit_ms(self, age_ms: int) -> int:
         """Return `age_ms` plus a safety margin for clock error.
 
-        Code that deletes data by age uses this limit instead of `age_ms`. The margin has two parts:
-        the amount by which the group time is ahead of the majority's wall clocks, and the
-        unconfirmed steps that occurred in the last `age_ms`.
+        Code that deletes data by age uses this limit instead of `age_ms`. The margin has two parts.
+        The first is how far the group time is ahead of the majority's wall clocks. The second is
+        the sum of the unconfirmed steps in the last `age_ms`.
         """
         now_ms = self.now_ms()
         if self._majority_offset_ns is None:
@@ -140,7 +140,7 @@ class GroupClock:
         )
 
     def synchronise(self, readings: Sequence[ClockReading], voters: int) -> int:
-        """Adjust the time to the wall clocks of the voters that responded in one round.
+        """Adjust the group time to match the wall clocks of the voters that responded this round.
 
         Return the size of the step in milliseconds, which is usually 0.
         """
@@ -170,7 +170,7 @@ class GroupClock:
         return step_ms
 
     def initialise_without_majority(self) -> None:
-        """Initialise the clock from the local wall clock, or the restored time if that is later.
+        """Initialise the clock from the local wall clock or the restored time, whichever is later.
 
         No data expires by age until the clocks of a majority have been read.
         """
@@ -214,8 +214,8 @@ class GroupClock:
         if self.initialised:
             return self._offset_ns
         # The wall clocks disagree. Using the slower one ensures that no message is delivered early.
-        # But messages timestamped by a slow clock would expire early, so use the slower clock only
-        # if it is consistent with the restored time.
+        # However, messages timestamped by a slow clock would expire early, so use the slower clock
+        # only if it is consistent with the restored time.
         is_plausible = self._restored and lower_ns >= self._offset_ns - _SKEW_MAX_NS
         return lower_ns if is_plausible else upper_ns
 
@@ -261,7 +261,7 @@ class GroupClock:
             ]
 
     def _undo_steps(self) -> None:
-        """Reduce the recorded forward steps by the amount that a backward step has undone."""
+        """Subtract a backward step from the recorded forward steps."""
         now_ms = self.now_ms()
         self._steps = [
             ClockStep(to_ms=min(step.to_ms, now_ms), size_ms=size_ms)

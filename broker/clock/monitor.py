@@ -1,8 +1,8 @@
 """Compares the members' clocks, and transfers leadership if the local clock is wrong.
 
 The clocks are compared once per second. A member with a wrong wall clock still stands for election,
-because it may have the only complete log. Such a member can safely be the leader, since it uses the
-group time, but it transfers leadership to a member with a correct clock when possible.
+because it may have the only complete log. Such a member can safely be the leader, because it uses
+the group time. Even so, it transfers leadership to a member with a correct clock when it can.
 """
 
 from collections.abc import Callable

@@ -59,7 +59,7 @@ def load_time(files: FileSystem, directory: str) -> SavedTime | None:
 
 
 def newest_timestamp(entries: Log) -> int | None:
-    """Return the timestamp of the last command, or None if the newest entries have no command.
+    """Return the timestamp of the last command, or None if the newest entries contain no commands.
 
     This function blocks.
     """
