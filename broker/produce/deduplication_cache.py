@@ -6,11 +6,11 @@ persisted.
 
 Invariants:
 
-- The cache contains the newest `count` messages. It may contain up to a third more, plus the
-  messages of one log entry or one loading step. If two messages have the same identity, the cache
-  keeps the newer message.
+- The cache contains the newest `count` messages. It may exceed `count` by up to a third, plus the
+  messages of one log entry or loading step. If two messages have the same identity, the cache keeps
+  the newer message.
 - Work is done per entry, not per message. The messages of an entry share one location, and
-  eviction drops the oldest of four tables as a whole. Each message uses about 60 bytes.
+  eviction drops an entire table (the oldest of four). Each message uses about 60 bytes.
 
 See also: `duplicate_lookup` decides whether a message is a duplicate. `deduplication_loader`
 decides when the cache is enabled and loaded.
@@ -55,7 +55,7 @@ _GAP_MAX_MS: Final = 5_000  # A longer gap between two entries may be a clock ad
 
 LOAD_ENTRIES_MAX: Final = 20_000
 LOAD_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The limits on loading. A new leader serves no clients until loading is complete. That takes at
+"""The limits on loading. A new leader serves no clients until loading is complete. Loading takes at
 most a few tenths of a second if the entries are in the page cache. A busy broker group writes this
 many entries in about ten seconds.
 """
@@ -95,8 +95,8 @@ class DeduplicationCache:
     _oldest: dict[int, int] = field(factory=dict, init=False)
     _slots: bytearray = field(factory=partial(bytearray, _SLOTS), init=False)
     """A filter that identifies most new messages with a single lookup. It is indexed by the low
-    bits of an identity. Each slot contains the generation of the newest table that has an identity
-    with those bits.
+    bits of an identity. Each slot holds the generation of the newest table containing an identity
+    that maps to the slot.
     """
     _generation: int = field(default=_TABLES, init=False)
     """The generation of the newest table. The other tables have the preceding generations."""
@@ -165,8 +165,8 @@ class DeduplicationCache:
     def applied(self, committed: Committed, outcome: Applied) -> None:
         """Record an applied entry.
 
-        Its messages are read lazily, unless the proposer first supplies their identities by calling
-        `completed`.
+        The entry's messages are read lazily. They are not read at all if the proposer supplies
+        their identities first by calling `completed`.
         """
         if self.enabled and committed.payload[0] == put_messages.TAG:
             if self._unread is not None:
@@ -227,9 +227,9 @@ class DeduplicationCache:
         `payloads` returns the commands in a range of entries. If it raises `LookupError`, retention
         has removed those entries and loading stops. Any other exception propagates.
 
-        An entry's age is computed by adding up the gaps between the timestamps of all later
-        entries. Each gap is capped, because leaders' clocks may differ, and a clock jump between
-        two entries must not make messages appear old.
+        An entry's age is the sum of the timestamp gaps between it and the newest entry. Leaders'
+        clocks may differ, so each gap is capped to prevent a clock jump from making messages appear
+        old.
         """
         assert not len(self), "only an empty cache can be loaded"
         step_results: list[dict[int, int]] = []

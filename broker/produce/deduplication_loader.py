@@ -8,15 +8,15 @@ Before a planned handover, the successor loads its cache while the old leader is
 
 Invariants:
 
-- The loader reads the entries that were applied before the cache started, and later entries are
-  added to the cache as they are applied. The switch happens in a single event-loop step, so no
-  entry is missed.
+- The loader reads the entries that were applied before the cache started. Later entries are added
+  to the cache as they are applied. The switch happens in a single event-loop step, so no entry is
+  missed.
 - Requests wait until the loaded entries have been merged into the cache.
 - If the cache is stopped during loading, the loaded data is discarded.
 - A message's age is measured on this member's clock, because leaders' clocks may differ or be
   adjusted. The age counts from the message's arrival or the start of the term, whichever is later.
   The loader samples the end position of the log `SAMPLES_PER_WINDOW` times per deduplication
-  window. Messages before the oldest sample have expired.
+  window. Messages that precede the oldest sample are treated as expired.
 
 See also: `deduplication_cache` describes the cache's contents, and `duplicate_lookup` queries it.
 """
@@ -80,11 +80,11 @@ class DeduplicationLoader:
     _end_positions: deque[int] = field(
         factory=lambda: deque(maxlen=SAMPLES_PER_WINDOW + 1), init=False
     )
-    """The samples of the log's end position taken during this term."""
+    """This term's samples of the log's end position."""
 
     @property
     def loaded(self) -> bool:
-        """Whether the cache is loaded, which happens only on a current or incoming leader."""
+        """Whether the cache is loaded. Only a current or incoming leader loads it."""
         return self._loaded.is_set()
 
     def role_changed(self, view: RoleView) -> None:

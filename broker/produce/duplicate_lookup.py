@@ -1,20 +1,20 @@
 """Detects messages that a producer resends, and gives them the same response as the original.
 
-A client that gets no response resends its message, although the original may already be stored or
-in flight. A leader applies all entries from earlier terms before it serves clients, and keeps track
-of its own proposals. It therefore needs to check only two local structures: the deduplication cache
-and the pending messages in the put batch.
+A client that gets no response resends its message, even though the original may already be stored
+or in flight. A leader applies all entries from earlier terms before it serves clients, and keeps
+track of its own proposals. It therefore needs to check only two local structures: the deduplication
+cache and the pending messages in the put batch.
 
 Invariants:
 
 - Two messages are the same if they have the same topic, unique id, body, flag and producer-set
-  properties. The queue may differ, because clients retry on another queue. A message whose identity
-  hash matches but whose contents differ is stored as a new message.
+  properties. The queue may differ, because clients retry on another queue. If the identity hashes
+  match but the contents differ, the message is stored as new.
 - Three kinds of message are never treated as duplicates: messages that an operator or a consumer is
   forwarding, messages sent to a retry or dead-letter topic, and messages without a unique id.
 - A batch is a duplicate if all its messages appear consecutively in the log, in the same order.
-- A half message is a duplicate only while the original is pending. Otherwise, its producer would
-  continue a transaction that has already ended.
+- A half message is a duplicate only while the original is pending. Without this rule, the producer
+  would continue a transaction that has already ended.
 - If the original was recalled, the resent message is stored as a new message.
 - The lookup ignores messages that were removed by retention or by a topic deletion, even if the
   topic has since been re-created.
@@ -148,7 +148,7 @@ class DuplicateLookup:
     def look_up(
         self, identity: int, send: IncomingSend, *, skip: PayloadLocation | None = None
     ) -> None:
-        """Check for a duplicate, and report the result through `send`, possibly after returning.
+        """Check for a duplicate, and report the result through `send`, possibly asynchronously.
 
         `skip` is an entry that is already known not to contain the original.
         """
@@ -234,7 +234,7 @@ class DuplicateLookup:
         return candidates[::-1]
 
     def _confirm(self, candidate: Candidate, messages: Sequence[Message]) -> list[Record] | None:
-        """Return the original messages if the candidate contains them and they are still valid."""
+        """Return the original messages from the candidate, if they are present and still valid."""
         state = self.broker.state
         position, records = candidate
         originals: list[Record] = []

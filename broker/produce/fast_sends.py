@@ -1,12 +1,12 @@
 """The fast path for sends, which avoids creating an object per message.
 
-A busy broker spends two thirds of its time here. Nearly all sends have the same form: a single
-message with short field names (code 310), sent to an existing topic, with a unique id and possibly
-a tag. The fast path handles exactly these sends, and `SendHandler` handles all others. The rules of
-`SendHandler` apply to both paths.
+A busy broker spends two thirds of its time in this code. Nearly all sends have the same form: a
+single message with short field names (code 310), sent to an existing topic, with a unique id and
+possibly a tag. The fast path handles exactly these sends, and `SendHandler` handles all others. The
+rules of `SendHandler` apply to both paths.
 
-`try_handle_bulk` runs compiled code. It accepts most of the sends that `try_handle` accepts. It
-also accepts batches, and sends with long field names (code 10, which the Go client uses).
+`try_handle_bulk` runs compiled code. It accepts most of the sends that `try_handle` accepts, as
+well as batches and requests with long field names (code 10, which the Go client uses).
 
 Invariants:
 

@@ -1,4 +1,4 @@
-"""Functions that encode half messages and the records derived from them.
+"""Encodes half messages and the records derived from them.
 
 A producer's half message is stored in the half topic. The transaction bits of its sysFlag are
 cleared, and its destination topic is recorded in its properties. As in RocketMQ, a commit stores a
@@ -68,7 +68,7 @@ def added_properties(topic: str, queue_id: int, unique_id: str) -> str:
 
 
 def immunity_ms(properties: Mapping[str, str], timeout_ms: int) -> int:
-    """Return the delay, in ms, between storing a half message and its first check."""
+    """Return how long, in ms, to wait after a half message is stored before checking it."""
     text = properties.get(props.CHECK_IMMUNITY_TIME_S, "")
     if not (text.isascii() and text.isdecimal() and len(text) <= _IMMUNITY_DIGITS_MAX):
         return timeout_ms
@@ -112,7 +112,7 @@ def expired_message(
 
 
 def with_check_count(text: str, half: PendingHalfMessage) -> str:
-    """Return a half message's properties with the check count added, if it has been checked."""
+    """Return a half message's properties, plus its check count if the count is nonzero."""
     if not half.checks:
         return text
     extended = props.append(text, props.TRANSACTION_CHECK_TIMES, str(half.checks))

@@ -50,8 +50,8 @@ HALF_MESSAGE_IN_BATCH: Final = "a batch cannot contain transactional messages"
 STRIPPED_PROPERTIES: Final = frozenset(
     {props.POP_CK, props.MSG_REGION, props.TRACE_ON, props.CLUSTER}
 )
-"""The broker-added properties that are removed when a consumer sends a message back. `POP_CK` is
-the handle of an earlier delivery, and the broker adds the others again.
+"""The broker-added properties that are removed when a consumer sends a message back. `POP_CK` is a
+stale handle from an earlier delivery. The broker re-adds the other properties.
 """
 
 DELAY_BYTES_MAX: Final = 64
@@ -198,7 +198,7 @@ class MessageEncoder:
         properties = props.decode(text)
         if delay is not None:
             if not names.is_retry_topic(topic.name):
-                return None  # This is a new delay, so the sender can shorten the message.
+                return None  # The delay is new, so the sender can shorten the message.
             content = delayed_record_content(properties, body, self.broker.state.feature_level)
             if content is not None:
                 return content, delay
@@ -333,8 +333,8 @@ class MessageEncoder:
 def _is_resent(topic: str, properties: Mapping[str, str]) -> bool:
     """Check whether a consumer or an operator is resending a stored message.
 
-    Such a message has already been accepted once, so oversized properties do not cause it to be
-    rejected.
+    The broker has already accepted such a message once, so it does not reject the message for
+    oversized properties.
     """
     return (
         names.is_retry_topic(topic)

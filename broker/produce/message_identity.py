@@ -7,7 +7,7 @@ Invariants:
 - Equal identities do not prove that two messages are the same, so the records must still be
   compared.
 - An identity is based on Python's string hashes, so it is valid only within one process.
-- Messages without a unique id have no identity. Retries and dead letters have none either, because
+- Messages without a unique id do not have an identity. Neither do retries and dead letters, because
   consumers resend the same message on purpose.
 - The identity of a delayed or half message uses its destination topic, not the internal topic in
   which it is stored.
@@ -70,7 +70,7 @@ def destination_topic(data: bytes, record_start: int, end: int, topic: str) -> s
 def identified_records(payload: bytes, containing: bytes = b"") -> Iterator[tuple[int, int]]:
     """Yield the identity and payload offset of each record in a `PutMessages` command.
 
-    Only records that contain the bytes `containing` are included.
+    Records are included only if `containing` occurs in their bytes.
     """
     if payload[0] != put_messages.TAG:
         return
@@ -90,13 +90,13 @@ def identified_records(payload: bytes, containing: bytes = b"") -> Iterator[tupl
 class IdentityReader:
     """Computes the identities of many records in bulk.
 
-    Most unique ids have the same length as the previous one, and are the same distance from the end
-    of their record. The reader therefore extracts all the ids with fixed slices, and searches the
+    In consecutive records, the unique id usually has the same length and the same distance from the
+    end of the record. The reader therefore extracts all the ids with fixed slices, and searches the
     individual records only if that fails.
     """
 
     _id_to_end: int = field(default=0, init=False)
-    """How far the most recently seen unique id property starts from the end of its record.
+    """The distance from the start of the last unique id property to the end of its record.
     """
     _id_bytes: int = field(default=0, init=False)
     """The length of the most recently seen unique id property."""

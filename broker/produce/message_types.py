@@ -2,7 +2,7 @@
 
 The topic attribute `message.type` specifies the accepted type. A topic without this attribute
 accepts normal messages. The setting `enableTopicMessageTypeCheck` controls this check. RocketMQ
-performs the check in its proxies, whereas here the broker performs it.
+performs the check in its proxies rather than in the broker.
 
 Source: RocketMQ's `TopicMessageType.java` and `DefaultTopicMessageTypeValidator.java`; its proxy's
 `AbstractRemotingActivity.java` for the response code.

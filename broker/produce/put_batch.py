@@ -1,4 +1,4 @@
-"""The put batch, which collects one event-loop iteration's messages in a single log entry.
+"""The put batch, which combines the messages from one event-loop iteration into one log entry.
 
 Handlers add messages to the batch, which is proposed as one `PutMessages` command at the end of the
 iteration. Once the entry has been applied, each send receives the offsets and log positions of its

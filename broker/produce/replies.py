@@ -1,8 +1,9 @@
 """Request-reply messaging: pushes a consumer's reply to the producer that is waiting for it.
 
-A request is an ordinary message that has its sender's client id in a property. The consumer copies
-that id into its reply, and sends the reply to `<cluster>_REPLY_TOPIC` on any broker in the cluster.
-The broker finds the requester among its producers and pushes the reply to it.
+A request is an ordinary message that carries its sender's client id in a property. The consumer
+copies that id into its reply, and sends the reply to `<cluster>_REPLY_TOPIC` on any broker in the
+cluster. The broker looks up the requester among the connected producers and pushes the reply to
+that client.
 
 Invariants:
 
@@ -90,11 +91,11 @@ class ReplyHandler:
                 push = self._push(request, context)
                 response = await self.calls.call(client, push, context.frame.body)
             except (ClientTimedOut, ClientUnreachable) as error:
-                raise Refused(f"push reply message fail: {error.remark}") from error
+                raise Refused(f"cannot deliver the reply: {error.remark}") from error
         if response.code != ResponseCode.SUCCESS:
             raise Refused(
-                f"push reply message to <{client_id}> fail: the client responded with code "
-                f"{response.code}, {response.remark or 'without a remark'}"
+                f"cannot deliver the reply to <{client_id}>: the client responded with code "
+                f"{response.code} ({response.remark or 'no remark'})"
             )
         return Response(
             SendReply(
@@ -117,7 +118,7 @@ class ReplyHandler:
         return table.producer(client_id)
 
     def _validate(self, request: SendReplyMessage, context: RequestContext) -> None:
-        """Validate the reply like an ordinary message to the same topic.
+        """Validate the reply as if it were an ordinary message sent to the same topic.
 
         **Raises** `Refused` if such a message would be rejected.
         """

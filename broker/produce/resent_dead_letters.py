@@ -19,8 +19,8 @@ from dledger_py.remoting.wire import properties as props
 def is_resent(request: SendMessage) -> bool:
     """Check whether a send to a retry topic is a resent dead letter.
 
-    By contrast, a consumer that sends back a failed message increments the retry count or requests
-    a delay.
+    A consumer's retry can be told apart because it has an incremented retry count or requests a
+    delay.
     """
     return (
         request.reconsume_times == 0

@@ -39,7 +39,7 @@ from dledger_py.remoting.wire import message as records
 _REPLY: Final = send_reply_template(REGION, trace_on=True)
 
 RESENT_BODY_BYTES_MAX: Final = MESSAGE_BYTES_LIMIT + 64 * 1024
-"""The body size limit for a message that a consumer sends back to its retry topic. This is
+"""The body size limit for a message that a consumer sends back to its retry topic. It is
 independent of the configured limit, which may have been higher when the message was first stored.
 Java consumers also compress the body again, which makes an incompressible body slightly larger.
 """
@@ -143,8 +143,8 @@ class _Send:
     def stored(self, replies: Sequence[MessageReply]) -> None:
         """Respond with the ids and queue offset of the stored messages.
 
-        If the topic is new, wait until it is registered with the name servers, because consumers
-        will request its route next.
+        If the topic is new, first wait for it to be registered with the name servers, because
+        consumers will request its route next.
         """
         broker, target, encoded = self.handler.broker, self.target, self.encoded
         if isinstance(replies[0], Reason):
@@ -181,7 +181,7 @@ class _Send:
         )
 
     def failed(self, error: Exception) -> None:
-        """Report to the client that the messages were not stored or that the outcome is unknown."""
+        """Tell the client that the messages were not stored, or that the outcome is unknown."""
         self.handler.broker.rates.put_refused.total += len(self.messages)
         self.deferred.refuse(error)
 

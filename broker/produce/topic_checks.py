@@ -1,4 +1,4 @@
-"""Determines the topic and queue for a sent message, and rejects the send if they do not exist.
+"""Determines a message's target topic and queue, and rejects the send if either does not exist.
 
 A missing topic is created from the template that the request names (`TBW102`), if both the settings
 and the template allow it. Otherwise, the send is rejected with `TopicNotFound`.
@@ -128,10 +128,10 @@ class TopicChecks:
     def _retry_target(self, request: SendMessage, context: RequestContext) -> SendTarget:
         """Return the target of a message that a consumer sends directly to its group's retry topic.
 
-        The message goes to the dead-letter topic if it has been retried too many times. It also
-        goes there if the consumer group consumes in order, because such consumers retry locally and
-        send back only the messages that they give up on. A dead letter that an operator resends
-        goes to the retry topic that its consumer group reads.
+        The message goes to the dead-letter topic if it has been retried too many times. The same
+        applies if the group consumes in order, because ordered consumers retry locally and send a
+        message back only after giving up on it. A dead letter that an operator resends goes to the
+        retry topic that its consumer group reads.
         """
         broker = self.broker
         group_name = request.topic.removeprefix(names.RETRY_PREFIX)

@@ -26,8 +26,8 @@ UNSUPPORTED: Final = {
 def check_supported(properties: Mapping[str, str]) -> None:
     """Check that the broker supports all of a message's properties.
 
-    A priority is accepted on a message that was sent over gRPC, because that protocol returns it to
-    consumers as a message field (see docs/grpc.md).
+    A priority is accepted on a message that was sent over gRPC, because that protocol returns the
+    priority to consumers as a message field (see docs/grpc.md).
 
     **Raises** `IllegalMessage` if a property would be ignored.
     """
