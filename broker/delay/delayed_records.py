@@ -23,8 +23,8 @@ PACKED: Final = "__PACKED_PROPERTIES_BYTES"
 """The property that gives the size in bytes of the packed properties at the start of the body."""
 
 DESTINATION: Final = frozenset({props.REAL_TOPIC, props.REAL_QUEUE_ID, props.TIMER_OUT_MS})
-"""The properties that specify where and when a delayed message is delivered. The broker sets them,
-and discards any values that the sender supplied.
+"""The properties that specify where and when a delayed message is delivered. The broker sets these
+properties itself, and discards any values that the sender supplied.
 """
 
 _DELIVERY_PROPERTIES: Final = DESTINATION | {props.RETRY_TOPIC}
@@ -63,7 +63,7 @@ def delayed_record_content(
 
 def unpacked(record: Record, properties: Mapping[str, str]) -> Record:
     """Unpack the record if it is packed. `properties` contains its decoded properties."""
-    # A producer could also set `PACKED`, but its record would then have other properties too.
+    # A producer could also set `PACKED`, but such a record would also have other properties.
     if PACKED not in properties or properties.keys() - _DELIVERY_PROPERTIES != {PACKED}:
         return record
     size = int(properties[PACKED])

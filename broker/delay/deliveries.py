@@ -6,7 +6,7 @@ arrives, the task reads the first messages of the queue, encodes them for their 
 and proposes them as one `MoveMessages` command. Each queue has at most one entry in flight. A queue
 uses a few hundred bytes of memory, even if millions of messages are waiting in it.
 
-A message whose delivery time is still in the future moves to another delay queue (see
+If a message's delivery time is still in the future, the message moves to another delay queue (see
 `state.timer_wheel`). A message is dropped if it was recalled, if it has no destination topic, or if
 that topic was deleted after the message was sent (even if the topic has since been re-created).
 
@@ -56,8 +56,8 @@ MESSAGES_MAX: Final = 512
 BYTES_MAX: Final = 256 * 1024
 
 PAUSE_MS: Final = 100
-"""How long all moves are paused after a move is rejected. Other moves would be rejected for the
-same reason.
+"""How long to pause all moves after a rejection, since other moves would be rejected for the same
+reason.
 """
 
 Queue = tuple[str, int]
@@ -168,12 +168,12 @@ class Deliveries(Scheduler[Queue]):
         return self._corrected_due_ms(queue, due_ms)
 
     def _corrected_due_ms(self, queue: Queue, due_ms: int) -> int:
-        """Return the due time, correcting it if it came from a clock that was ahead."""
+        """Return the due time, corrected if it was computed from a fast clock."""
         wait_ms = longest_wait_ms(*queue)
         return self.broker.clock.clamp_timestamp(due_ms - wait_ms) + wait_ms
 
     def begin(self, queue: Queue, now_ms: int) -> None:
-        """Read the due messages of a queue, and then propose to move them."""
+        """Read a queue's due messages, and then propose a move for them."""
         broker = self.broker
         first = broker.state.moves.cursor(*queue)
         units = broker.queues.range(*queue, first, MESSAGES_MAX)

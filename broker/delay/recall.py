@@ -1,9 +1,9 @@
 """The recall handler, which lets a producer cancel a timed message before it is delivered.
 
 The broker responds once the recall is in the log, so no later leader will deliver the message. Like
-RocketMQ, the broker does not check that the message exists. It checks only that messages scheduled
-for that time have not been delivered yet. Recalls are enabled here, whereas RocketMQ disables them
-by default.
+RocketMQ, the broker does not check that the message exists. It checks only that messages with the
+same delivery time have not been delivered yet. Recalls are enabled here, whereas RocketMQ disables
+them by default.
 
 Source: docs/development/protocol/transactions-delays-pop.md; RecallMessageProcessor.java.
 """
@@ -66,7 +66,9 @@ class RecallHandler:
                 f"the recall handle belongs to a different broker, {handle.broker_name[:127]!r}"
             )
         if handle.deliver_ms <= broker.now_ms():
-            raise IllegalOperation("too late: the message's delivery time has passed")
+            raise IllegalOperation(
+                "it is too late to recall the message: its delivery time has passed"
+            )
         if handle.deliver_ms - broker.now_ms() > DELAY_MAX_MS:  # The recall would never expire.
             raise IllegalOperation(
                 f"the recall handle's delivery time {handle.deliver_ms} is too far in the future"

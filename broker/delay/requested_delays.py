@@ -3,7 +3,7 @@
 The following properties specify the delay, in order of precedence:
 
 - `DELAY` is a delay level.
-- `TIMER_DELAY_SEC` and `TIMER_DELAY_MS` are durations from the current time.
+- `TIMER_DELAY_SEC` and `TIMER_DELAY_MS` are durations relative to the current time.
 - `TIMER_DELIVER_MS` is a time in milliseconds since the Unix epoch.
 
 A message whose delivery time has passed is delivered immediately. Times have millisecond precision
@@ -53,7 +53,7 @@ class Delay:
 
     waiting: DelayQueue
     added: Mapping[str, str]
-    """The properties to add to the message to record the requested delay."""
+    """The extra message properties that record the requested delay."""
     deliver_ms: int | None
     """The explicit delivery time, if any. A message without one cannot be recalled."""
 
@@ -109,8 +109,8 @@ def custom_level_delay_ms(level: int, levels_ms: Sequence[int]) -> int:
     """Return a level's delay in milliseconds if it differs from RocketMQ's default, or else 0.
 
     All messages in a level's queue must have the same delay, on every member and across restarts.
-    Therefore, if an operator has changed a level's delay, messages with that level wait in the
-    timer wheel instead.
+    If an operator has changed a level's delay, messages with that level therefore wait in the timer
+    wheel rather than in the level's queue.
     """
     delay_ms = levels_ms[level - 1]
     return 0 if delay_ms in LEVELS_MS[level - 1 : level] else delay_ms
@@ -188,7 +188,7 @@ def decode_handle(text: str) -> RecallHandle:
         raise IllegalOperation(f"invalid recall handle {text[:60]!r}: {error}") from error
     if len(words) < 5 or words[0] != HANDLE_VERSION or not INTEGER_PATTERN.fullmatch(words[3]):
         raise IllegalOperation(
-            f"invalid recall handle {text[:60]!r}; use the handle that the send returned"
+            f"invalid recall handle {text[:60]!r}; use the handle from the send result"
         )
     return RecallHandle(
         topic=words[1], broker_name=words[2], deliver_ms=int(words[3]), unique_id=words[4]
