@@ -3,8 +3,8 @@
 On the leader, the task scans once per second for half messages that are due. A half message
 first becomes due when it is older than both `timeout_ms` and any immunity time that its producer
 requested (CHECK_IMMUNITY_TIME_IN_SECONDS). After that, it becomes due at increasing intervals.
-Checks are sent to the connected clients of the producer group in rotation. If no client is
-connected, the check is postponed and does not count.
+Checks are sent round-robin to the producer group's connected clients. If no client is connected,
+the check is postponed and does not count towards the limit.
 
 A half message expires if it has been checked too many times or is too old. It is then copied to the
 topic for expired half messages and is no longer pending. A half message is rolled back if its topic
@@ -63,8 +63,7 @@ HANDLED_PER_SCAN_MAX: Final = 500  # half messages to check or end per scan
 READ_BYTES_MAX: Final = 4 * 1024 * 1024  # A scan may exceed this by one record.
 
 CHECKS_BEFORE_BACKOFF: Final = 5
-"""The number of checks that use the base interval. After that, the interval doubles with each
-check.
+"""The number of checks that use the base interval. Each further check doubles the interval.
 """
 BACKOFF_FACTOR_MAX: Final = 10
 
@@ -107,7 +106,7 @@ class CheckTimes:
 
 @frozen
 class _HalfMetadata:
-    """Fields cached from a half message's record, so that it does not have to be read again."""
+    """Fields cached from a half message's record, to avoid reading the record again."""
 
     group: str
     topic: str
@@ -252,7 +251,7 @@ class CheckBack(SupervisedTask):
         for position, record in to_check:
             half = broker.state.transactions.get(position)
             metadata = self._details.get(position)
-            if half is None or metadata is None:  # It was just resolved, or the leader changed.
+            if half is None or metadata is None:  # The transaction or the term has just ended.
                 self._details.pop(position, None)
                 continue
             self._due.add(position, self._due_ms(half, metadata.immunity_ms))
@@ -267,8 +266,8 @@ class CheckBack(SupervisedTask):
     def _producers(self, metadata: _HalfMetadata) -> tuple[ConnectedClient, ...]:
         """Return the producer group's connected clients that have permission to publish.
 
-        Permissions matter because any client can claim a producer group, and a check reveals the
-        message.
+        Permissions matter because any client can claim to be in a producer group, and a check
+        request contains the message.
         """
         clients = self.broker.client_table.producers(metadata.group)
         return tuple(
@@ -331,7 +330,7 @@ class CheckBack(SupervisedTask):
             return
         if EXPIRED_TOPIC.name not in broker.state.topics:
             command = EnsureTopics(stamped_ms=now_ms, topics=(EXPIRED_TOPIC,))
-            # If the creation fails, the expiry fails too, and both are retried.
+            # If the topic cannot be created, the expiry fails too, and both are retried.
             broker.proposer.submit(encode_command(command))
 
         def done(error: Exception | None) -> None:

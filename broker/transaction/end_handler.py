@@ -58,7 +58,7 @@ class EndTransactionHandler:
     def end(
         self, request: EndTransaction, context: RequestContext
     ) -> Response[Any] | DeferredResponse[Any]:
-        """Commit or roll back a half message, and respond once that has been applied.
+        """Commit or roll back a half message, and respond once the verdict has been applied.
 
         Repeating the same verdict succeeds. The request is rejected with code 1 if the transaction
         ended with a different verdict, or if this member has no record of how it ended.
@@ -150,7 +150,7 @@ class EndTransactionHandler:
             broker.half_messages.join(position, done)
         elif in_flight is not None:
             raise Refused(
-                "the transaction is already being ended with a different verdict: "
+                "a different verdict is already in progress for this transaction: "
                 f"{in_flight.name.lower()}"
             )
         else:
@@ -215,7 +215,7 @@ class EndTransactionHandler:
             encoded = fit_properties(
                 {**other_properties, **destination, **delay.added}, required=DESTINATION
             )
-            assert encoded is not None  # The half message already had larger broker properties.
+            assert encoded is not None  # The half message's broker properties were even larger.
             text = encoded.decode()
         committed_record = copy_record(
             record,

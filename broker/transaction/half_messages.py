@@ -2,9 +2,9 @@
 
 Invariants:
 
-- A verdict is proposed only for a pending half message, and only one is in flight at a time. An
-  identical verdict that arrives in the meantime receives the same response. A conflicting verdict
-  is rejected.
+- A verdict is proposed only for a pending half message, and each half message has at most one
+  verdict in flight. An identical verdict that arrives in the meantime receives the same response. A
+  conflicting verdict is rejected.
 - At most `HALF_MESSAGES_MAX` half messages are pending or about to be stored.
 
 This state is not needed after a leader change, because a new leader has applied all earlier
@@ -34,7 +34,7 @@ ENDED_MAX: Final = 10_000
 """The number of ended transactions to remember, so that a repeated verdict can succeed."""
 
 Done = Callable[[Exception | None], None]
-"""A callback that receives None once a half message has ended, or the error to send to the client.
+"""A callback that receives None once a transaction has ended, or else the error for the client.
 """
 
 

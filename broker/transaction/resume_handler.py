@@ -44,7 +44,7 @@ class ResumeHandler:
     def resume(
         self, request: ResumeCheck, context: RequestContext
     ) -> Response[None] | DeferredResponse[Any]:
-        """Store the message as a half message again, and respond once that has been applied."""
+        """Store the message as a half message again, and respond once the entry is applied."""
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
