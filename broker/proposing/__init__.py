@@ -1,1 +1,1 @@
-"""The code that proposes entries for the replicated log."""
+"""The code that proposes entries to the replicated log."""

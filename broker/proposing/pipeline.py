@@ -19,8 +19,8 @@ from attrs import define
 from dledger_py.broker.proposing.proposer import Proposer
 
 ENTRIES_IN_FLIGHT_MAX: Final = 4
-"""The limit allows for one entry being written by the leader, one being written by the followers,
-one whose acknowledgement is in transit, and one spare.
+"""The limit covers one entry for each stage (the leader's write, the followers' writes, and the
+acknowledgement), plus one spare.
 """
 
 

@@ -30,8 +30,8 @@ from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire.codes import ResponseCode
 
 TOPIC_CREATING_COMMANDS: Final = (EnsureGroups, EnsureTopics, PutTopic)
-"""The commands that may create topics. Their responses are delayed until the topics are registered
-with the name servers, because the client will request the route next.
+"""The commands that may create topics. The broker responds only after it has registered the topics
+with the name servers, because the client's next step is to request the route.
 """
 
 
@@ -53,8 +53,8 @@ class Proposer:
     _ledger: Ledger
     _registrar: Registrar
     messages: MessageBatch = field(init=False)
-    """The batch of messages from producers. It is set after construction, because it needs the
-    proposer.
+    """The batch of messages from producers. This field is set after construction, because the batch
+    depends on the proposer.
     """
 
     def submit(
