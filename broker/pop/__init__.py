@@ -4,5 +4,5 @@ A consumer pops messages from any queue of a topic. The messages are then hidden
 consumers in its group until they are acknowledged or redelivered.
 
 A *claim* is the part of a pop that requests messages from one queue. A *handle* (receipt handle)
-identifies one delivery of a message, and the consumer needs it to acknowledge the message.
+identifies one delivery of a message, and is required to acknowledge the message.
 """

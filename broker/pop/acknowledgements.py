@@ -4,9 +4,9 @@ Acknowledgements are batched into log entries, and the broker responds once the 
 
 A receipt handle becomes outdated when its message is acknowledged, redelivered or given a new
 invisible time. As in RocketMQ, an acknowledgement with an outdated handle succeeds, because the
-consumer would have no way to act on an error. Changing the invisible time with an outdated handle
-fails. A `RENEWABLE` handle stays valid when the invisible time changes, even if the change is
-applied while a request with that handle is in flight.
+consumer would have no way to act on an error. In contrast, an attempt to change the invisible time
+with an outdated handle fails. A `RENEWABLE` handle stays valid when the invisible time changes.
+This holds even for requests that are in flight when the change is applied.
 
 Source: docs/development/protocol/transactions-delays-pop.md; AckMessageProcessor.java,
 ChangeInvisibleTimeProcessor.java.

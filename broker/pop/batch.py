@@ -1,6 +1,6 @@
-"""Batches the pops and acknowledgements of an event-loop iteration into one log entry per kind.
+"""Batches each event-loop iteration's pops and acknowledgements, with one log entry for each type.
 
-Writing a log entry per request would cost more than writing the messages.
+One log entry per request would cost more than storing the messages themselves.
 
 See also: `proposing.pipeline` explains how many entries can be in flight, and why.
 """
@@ -23,7 +23,7 @@ from dledger_py.broker.state.commands.pops import (
 )
 from dledger_py.broker.state.replies import Completed, Popped, Reason
 
-POPS_MAX: Final = 256  # Per entry. Applying this many blocks the event loop for 1 to 2 ms.
+POPS_MAX: Final = 256  # Per entry. A full entry blocks the event loop for 1 to 2 ms.
 # The maximum number of claims per entry. A full entry is typically 0.3 MB, and at most 1.2 MB.
 CLAIMS_MAX: Final = 4_096
 ACKS_MAX: Final = 1_024  # acknowledgements and invisible time changes per entry

@@ -1,8 +1,8 @@
 """Expires pops whose invisible time was computed with a clock that was ahead.
 
-If the group's clock is then set back, such a pop would hide its messages for that much longer. It
-would also block its queue if the queue is consumed in order. To prevent this, the pop's invisible
-time restarts when the clock is corrected.
+If the group's clock is later set back, such a pop would hide its messages for too long, by the size
+of the correction. It would also block its queue if the queue is consumed in order. To prevent this,
+the pop's invisible time restarts when the clock is corrected.
 """
 
 from collections.abc import Iterable
@@ -42,7 +42,7 @@ class FuturePops(Scheduler[Pop]):
         if queue is None or start_ms == pop_ms:
             return None
         invisible_ms = _until_ms(queue, handle) - pop_ms
-        # A deadline earlier than the pop's timestamp was set after the clock was corrected.
+        # If the deadline precedes the pop's timestamp, it was set after the clock correction.
         return start_ms + invisible_ms if invisible_ms >= 0 else None
 
     def begin(self, key: Pop, now_ms: int) -> None:

@@ -8,7 +8,7 @@ the leader's timestamp for the pop. The resulting deadline is part of the replic
 
 The invisible time ends early if the consumer acknowledges the message, sets a new time for it
 (`AckHandler.change`), or leaves the consumer group (see `owners`). If the time expires before the
-message is acknowledged, `redelivery` delivers the message again.
+message is acknowledged, the message is redelivered (see `redelivery`).
 """
 
 from typing import Final

@@ -5,10 +5,10 @@
 - If its connection closes, its messages are released after `RECONNECT_GRACE_MS`, unless the client
   has reconnected by then.
 
-Only the leader tracks owners, and only for consumers that send heartbeats and pops over the same
-connection. A proxy pops for many consumers over one connection and sends no heartbeats for them, so
-those consumers may still be running when that connection closes. Their messages stay hidden until
-the invisible time expires. The same is true of all messages after a leader change.
+Only the leader tracks owners. A consumer is tracked only if its heartbeats and pop requests use the
+same connection. A proxy pops on behalf of many consumers and sends no heartbeats for them. They may
+still be running when the proxy's connection closes. Their messages stay hidden until the invisible
+time expires. The same is true of all messages after a leader change.
 
 If a response cannot be delivered because the connection has closed or the consumer has left, its
 messages are released immediately, and the delivery does not count as an attempt.
@@ -16,7 +16,7 @@ messages are released immediately, and the delivery does not count as an attempt
 Invariants:
 - A handle is valid until its message is moved to the retry topic, so a late acknowledgement still
   takes effect.
-- Ownership is not replicated, but the release of messages is (`ExpirePops`).
+- Ownership is local to the leader, but releases are replicated through `ExpirePops`.
 """
 
 from collections.abc import Iterable

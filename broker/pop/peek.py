@@ -46,8 +46,8 @@ class PeekHandler:
     ) -> Response[NotificationReply] | DeferredResponse[NotificationReply]:
         """Respond as soon as a pop would find a message.
 
-        If a blocked queue will be unblocked sooner than expected, respond that there is no message
-        yet, so that the client sends a new request.
+        If a queue will be unblocked sooner than expected, respond that there is no message yet. The
+        client then sends a new request.
         """
         broker = self.broker
         self.pop_queues.check(request)
@@ -124,7 +124,7 @@ class PeekHandler:
                 continue
             try:
                 part = self.pop_queues.selection.select(query, messages_left, bytes_left)
-            except (Full, BlockingIOError):  # Filtering a shared retry topic may need the disk.
+            except (Full, BlockingIOError):  # Filtering a shared retry topic may read the disk.
                 continue
             if isinstance(part, SelectedMessages) and part.chosen:
                 parts.append(part)

@@ -1,13 +1,13 @@
 """The pop handler, which leases messages from any queue of a topic to one consumer in a group.
 
 The lease lasts for the invisible time that the consumer requests (see `invisible_time`). Only the
-leader hands out messages. It selects them (see `selection`) and responds once the claim is
-committed to the log, so no later leader can give them to another consumer. If the response is lost,
-the messages are redelivered when their invisible time expires.
+leader hands out messages. It selects the messages (see `selection`) and responds once the claim is
+committed to the log. No later leader can therefore give the same messages to another consumer. If
+the response is lost, the messages are redelivered when their invisible time expires.
 
 A pop that finds no messages is suspended until a message arrives or the client's timeout expires.
-Followers also suspend pops, and forward a pop to the leader when a message appears to be available.
-The leader does not suspend a forwarded pop.
+Followers also suspend pops. A follower forwards a pop to the leader when a message appears to be
+available. The leader does not suspend a forwarded pop.
 
 See also: `responses` encodes the response, and `acknowledgements` handles acknowledgements.
 
@@ -49,7 +49,7 @@ from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire.codes import ResponseCode
 
 LOST_RACES_MAX: Final = 16
-"""How many times a pop may repeat its search after other pops claimed its messages first."""
+"""How many times a pop may repeat its search after losing its messages to other pops."""
 
 CLAIMS_MAX: Final = 1_024
 """The maximum number of queues in one proposed pop.
@@ -66,7 +66,7 @@ thousands of queues, or with hundreds of queues and a filter that rarely matches
 EMPTY_SEARCHES_MAX: Final = 10_000
 """The maximum size of `PopHandler._empty_searches`.
 
-A full cache is cleared, which makes each suspended pop repeat its search.
+The cache is cleared when it is full. Each suspended pop then repeats its search.
 """
 
 
@@ -286,8 +286,8 @@ class PopHandler:
                 parts.append(part)
                 messages_left -= len(part.chosen)
                 bytes_left -= part.size
-                # Return previously failed messages in a separate response. If they failed again,
-                # the consumer would stop before reaching the messages from other queues.
+                # Return previously failed messages in a separate response. Otherwise, a second
+                # failure would stop the consumer before it reached the other queues' messages.
                 is_alone = part.follows_failure or (pop.request.one_queue and part.chosen)
                 if is_alone or messages_left <= 0 or bytes_left <= 0 or len(parts) >= CLAIMS_MAX:
                     break
@@ -404,7 +404,7 @@ class PopHandler:
             )
 
     def _skip_unmatched(self, pop: _Pop) -> None:
-        """Propose a skip past the messages that did not match the filter."""
+        """Propose skipping the messages that did not match the filter."""
         skips = map(
             self.pop_queues.selection.skipped,
             self.pop_queues.queries(pop.request, pop.message_filter),

@@ -42,15 +42,15 @@ MESSAGES_MAX: Final = 32
 
 
 COUNTED_QUEUES_MAX: Final = 4_096
-"""The maximum number of queues to examine when counting the remaining messages. Examining this many
-takes a few milliseconds, and a topic can have 65,536 queues.
+"""The maximum number of queues to examine when counting the remaining messages. A topic can have
+65,536 queues, and even this many take a few milliseconds to examine.
 """
 
 ATTEMPT_ID_MAX: Final = 256
 """The maximum length of an attempt id in characters. The id is stored with the queue."""
 
 RETRIES_FIRST_RATIO: Final = 5
-"""One in this many pops searches the retry topic before the main topic.
+"""One pop in every `RETRIES_FIRST_RATIO` searches the retry topic before the main topic.
 
 This ensures that neither topic starves the other.
 """
@@ -98,7 +98,7 @@ class PopQueues:
             "group.order_ignored",
             group=group,
             topic=topic,
-            advice="this group ignores the order of a FIFO topic, so messages of one message group"
+            advice="this group ignores a FIFO topic's ordering, so messages in one message group"
             " may be handled at the same time. For gRPC consumers, run `dledger admin"
             f" updateSubGroup -g {group} -o true` and restart them; in Python, pass ordered=True",
         )
@@ -108,11 +108,11 @@ class PopQueues:
     ) -> None:
         """Validate the topic, queue, consumer group and message count of a request.
 
-        **Raises** `Refused` if any of them cannot be used for a pop.
+        **Raises** `Refused` if any of them is not valid for a pop.
         """
         if max_msg_nums > MESSAGES_MAX:
             raise InvalidParameter(
-                f"the request is for {max_msg_nums} messages, but the limit is {MESSAGES_MAX}"
+                f"the request asks for {max_msg_nums} messages, but the limit is {MESSAGES_MAX}"
             )
         queue_id = None if request.queue_id == ANY_QUEUE else request.queue_id
         check_readable(self.broker.state, request.topic, queue_id, verb="popping")
@@ -224,7 +224,7 @@ class PopQueues:
             for queue_id, queue in queues.items()
             if offsets.get(queue_id) != queue.next_offset
         ]
-        if not offsets.keys() <= queues.keys():  # There is an offset for a never-used queue.
+        if not offsets.keys() <= queues.keys():  # An unused queue has an offset.
             unfinished += offsets.keys() - queues.keys()
         first = random.randrange(len(unfinished)) if unfinished else 0
         for queue_id in chain(islice(unfinished, first, None), islice(unfinished, first)):

@@ -1,9 +1,9 @@
 """Redelivers popped messages that were not acknowledged within their invisible time.
 
-The leader reads these messages and proposes to move them to the retry topic,
+The leader reads these messages and proposes moving them to the retry topic,
 `%RETRY%<group>+<topic>`. Messages that have been retried too many times go to the consumer group's
-dead-letter topic instead. Messages from one queue that are due at the same time share a log entry,
-and each queue has at most one entry in flight.
+dead-letter topic instead. Messages that are in the same queue and due at the same time share a log
+entry. Each queue has at most one entry in flight.
 
 Invariants:
 - This task keeps no essential state, so a new leader derives everything from the replicated state.
@@ -132,7 +132,7 @@ class Redelivery(Scheduler[PopKey]):
         )
 
     def begin(self, key: PopKey, now_ms: int) -> None:
-        """Read the due messages of a queue, and then propose to move them."""
+        """Read the due messages of a queue, and then propose moving them."""
         due = self._due(key, now_ms)
         if due is None:
             self.finish(key)  # The messages were acknowledged, or the clock went back.
@@ -207,8 +207,8 @@ class Redelivery(Scheduler[PopKey]):
             if retry_filter is not None and not retry_filter.matches(
                 props.decode(record.properties)
             ):
-                # An older release popped this retry for the wrong group. The right group still
-                # receives it.
+                # An older release popped this retry for the wrong group. The group that owns the
+                # retry will still receive it.
                 continue
             pop_ms = delivery.pop_ms
             if not delivery.was_attempted:

@@ -101,7 +101,7 @@ def build_response(
                 if fitted_properties is None:
                     return body  # The client builds the handle from the offsets instead.
                 text = fitted_properties.decode()
-            # If a message has a handle, clients ignore the attempt counts in the header.
+            # If a message carries its own handle, clients ignore the attempt counts in the header.
             attempts = result.counts[index] if result.counts else record.reconsume_times
             client_record = evolve(
                 record, topic=request.topic, properties=text, reconsume_times=attempts

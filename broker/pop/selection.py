@@ -1,14 +1,15 @@
 """Selects the messages for a pop. The state machine then decides whether the pop gets them.
 
-A consumer group's next offset advances when a pop is applied, but the following pop can be proposed
-sooner. A *cursor* predicts what the next offset will be once all proposals are applied. The
-prediction can be wrong, for example because another leader wrote to the log first or an operator
-reset the group. In that case the state machine declines the pop, the cursor is dropped, and the
-selection is repeated. A lost or incorrect cursor therefore costs time, but never loses a message.
+A consumer group's next offset advances when a pop is applied, but another pop may be proposed
+before that happens. A *cursor* predicts what the next offset will be once all proposals are
+applied. The prediction can be wrong, for example because another leader wrote to the log first or
+an operator reset the group. In that case the state machine declines the pop, the cursor is dropped,
+and the selection is repeated. A lost or incorrect cursor therefore costs time, but never loses a
+message.
 
 Messages that do not match the filter are skipped. Skipping advances the consumer group's offset
-just as a pop does. However, a skip is not proposed until a message matches, many messages have been
-skipped, or a suspended pop finishes.
+just as a pop does. However, the broker defers proposing a skip until a message matches, many
+messages have been skipped, or a suspended pop finishes.
 
 See also: `state.pops` defines which messages can be claimed. `pop_handler` suspends pops, reads the
 messages and sends the response.
@@ -32,7 +33,7 @@ from dledger_py.remoting.wire.message import decode_records
 MessageFilter = frozenset[int] | SqlFilter | None
 
 SCANNED_MAX: Final = 4_000
-"""The number of index entries to read from a queue at a time, which takes about 0.3 ms.
+"""The number of index entries to read from a queue at a time. One read takes about 0.3 ms.
 
 Pulls read fewer entries, because the broker does not remember how far a pull has scanned.
 """
@@ -121,8 +122,8 @@ class PopSelection:
     ) -> SelectedMessages | QueueBlocked | None:
         """Select up to `limit` messages from a queue, or return None if there are none.
 
-        The total size is at most `bytes_max`, unless the first message alone is larger. The result
-        may contain no messages and only advance the consumer group's offset.
+        The total size is at most `bytes_max`, unless the first message alone is larger. The
+        selection may be empty, in which case it only advances the consumer group's offset.
 
         **Raises** `Full` if too many messages are in flight, or `BlockingIOError` if records must
         be read from disk first.
@@ -164,7 +165,7 @@ class PopSelection:
         return self._next_offset(query.key, query.init_mode) != end
 
     def reader_for(self, query: QueueQuery) -> Callable[[], object]:
-        """Return a function that reads the records that `select` could not read without blocking.
+        """Return a function that loads the uncached records that `select` needs.
 
         Run it in a worker thread before calling `select` again.
         """
@@ -203,7 +204,7 @@ class PopSelection:
         return cursor
 
     def mark_completed(self, part: SelectedMessages, cursor: Cursor, *, succeeded: bool) -> None:
-        """Record that a proposal has finished, and drop the cursor if it was declined or lost."""
+        """Record a proposal's completion. If the proposal was declined or lost, drop the cursor."""
         cursor.in_flight -= 1
         is_obsolete = not succeeded or (cursor.in_flight <= 0 and not cursor.scanned_to)
         if is_obsolete and self._cursors.get(part.key) is cursor:
@@ -282,8 +283,8 @@ class PopSelection:
             query.message_filter, units, scanned_to, limit, bytes_max
         )
         if not selected_indexes:
-            # Skip non-matching retries immediately, because no skip is proposed for them when the
-            # pop finishes waiting.
+            # Skip non-matching retries now. The skip that is proposed at the end of a pop's wait
+            # does not cover retries.
             is_retry = query.origin is not Origin.TOPIC
             if next_offset < end or next_offset - offset >= SKIPPED_MESSAGES_MAX or is_retry:
                 return self._skip_to(query, offset, next_offset)
@@ -340,7 +341,7 @@ class PopSelection:
     def _select_released(
         self, query: QueueQuery, queue: PopQueue, limit: int, bytes_max: int
     ) -> SelectedMessages | QueueBlocked | None:
-        """Select previously popped ordered messages that are available again."""
+        """Select ordered messages that were popped earlier and are available again."""
         broker = self.broker
         until_ms = self._blocked_until_ms(query, queue)
         if self._is_in_flight(query.key):
@@ -382,7 +383,7 @@ class PopSelection:
 def _within_limits(
     units: bytes, indexes: Sequence[int], limit: int, bytes_max: int
 ) -> Sequence[int]:
-    """Return the leading indexes whose messages fit the limits. The first is always included."""
+    """Return the longest prefix of the indexes that fits the limits (at least one index)."""
     selected_indexes: list[int] = []
     total = 0
     for index in indexes[:limit]:
