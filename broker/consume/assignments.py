@@ -3,7 +3,7 @@
 The request mode determines whether a consumer group pulls or pops a topic.
 
 Any member can compute an assignment from the replicated request modes and its own table of
-connected clients. It gets the queues of other broker groups from the name servers. If the member
+connected clients. It asks the name servers for the queues of other broker groups. If the member
 does not know the client yet, or no name server responds, the response is empty and the client keeps
 its current queues.
 

@@ -1,8 +1,8 @@
 """Queue locks, which make ordered consumption possible.
 
 A lock ensures that only one consumer in a group reads from a queue at a time. Locks are part
-of the replicated state, so a leader change neither unlocks a queue that is in use nor leaves a
-released queue locked. A lock is granted once it is durable on a quorum.
+of the replicated state, so both acquisitions and releases survive a leader change. A lock is
+granted once it is durable on a quorum.
 
 Source: docs/development/protocol/consuming.md; AdminBrokerProcessor.java,
 RebalanceLockManager.java.
@@ -35,7 +35,7 @@ class LockHandler:
 
     @handles(LockQueues)
     def lock(self, request: LockQueues, context: RequestContext) -> DeferredResponse[Any]:
-        """Lock queues for a client, and respond with the queues that it owns.
+        """Lock queues for a client, and respond with the queues that the client now owns.
 
         If the client did not get all the queues it requested, it tries again after 20 s.
         """

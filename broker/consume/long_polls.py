@@ -7,7 +7,7 @@ so one code path builds every response. When a connection closes, its pulls are 
 
 Pops use a separate `LongPolls` instance. A pop can wait for any queue of a topic (`ANY_QUEUE`). It
 can also wait on several (topic, queue id) keys at the same time, with one `HeldPull` per key. When
-one of these is resumed, the others are removed.
+one `HeldPull` is resumed, the others are removed.
 
 If one event wakes many pulls, only `RESUME_BATCH_MAX` of them run immediately. The rest are
 *postponed*: the `run` task resumes them in batches, so that the event loop can serve other requests
@@ -31,7 +31,7 @@ HELD_MAX: Final = 100_000  # enough for 2,000 clients with 50 queues each
 HOLD_MS_MAX: Final = 100_000  # Clients request 15 to 20 s. Idle connections close at 120 s.
 ANY_QUEUE: Final = -1  # the queue id of a pop that accepts messages from any queue
 RESUME_BATCH_MAX: Final = 64  # A few milliseconds of work, as each pull reads up to 256 KB.
-# Compact the deadline heap when finished pulls outnumber waiting ones by more than this.
+# Compact the deadline heap when finished pulls outnumber waiting ones by more than this margin.
 FINISHED_PULLS_MAX: Final = 1_024
 
 
@@ -77,7 +77,7 @@ class LongPolls:
     _by_queue: dict[tuple[str, int], dict[HeldPull, None]] = field(factory=dict)
     """The pulls waiting on each queue, in order of arrival. Postponed pulls are not included."""
     _queue_ids: defaultdict[str, set[int]] = field(factory=lambda: defaultdict(set))
-    """The queues of each topic on which pulls have waited since the topic was last updated."""
+    """For each topic, the queues that have had suspended pulls since the topic's last update."""
     _by_deadline: list[tuple[int, int, HeldPull]] = field(factory=list)
     _by_owner: dict[int, dict[str, set[HeldPull]]] = field(factory=dict)
     """The pulls, keyed by connection id and then by consumer group."""

@@ -4,15 +4,14 @@ The Go client does not fail outstanding requests when its connection breaks. Aft
 the client waits 30 s for each suspended pull to time out. However, the client reconnects through
 the stable address within 5 s to commit its offsets. The protocol has no request that makes a client
 pull again, but a rebalance has that effect. This member therefore triggers a rebalance by briefly
-omitting the consumer from the consumer list that it sends to that client. The consumer releases its
-queues, acquires them again, and starts new pulls. The other consumers in the consumer group see no
-change.
+sending the client a consumer list that omits the client itself. The consumer releases its queues,
+acquires them again, and starts new pulls. The other consumers in the consumer group see no change.
 
 The C++ client also loses its pulls, but this workaround must not be applied to it. In version
 1.0.1, that client never pulls from a queue again if it gives up the queue while a pull is lost.
 
-A consumer queries its offset whenever it acquires a queue. If it commits an offset without having
-queried it on the same connection, it must have acquired the queue on a previous connection.
+A consumer queries its offset whenever it acquires a queue. If a commit arrives without an earlier
+query on the same connection, the consumer must have acquired the queue on a previous connection.
 
 See also: docs/decisions/stable-address.md.
 """
@@ -31,7 +30,7 @@ from dledger_py.remoting.commands.heartbeats import ConsumeType
 from dledger_py.remoting.router import Connection, RequestContext
 
 PLACEHOLDER_CONSUMER_ID: Final = "restarting-lost-pulls"
-"""The placeholder id that is sent as the only entry in the consumer list during a restart."""
+"""The only id in the consumer list that is sent while pulls are being restarted."""
 
 OMISSION_DURATION_S: Final = (
     0.1  # Long enough for a rebalance. A slower client gets another attempt.
@@ -43,10 +42,10 @@ consumer list from any of the topic's broker groups.
 """
 
 PLANNED_SHUTDOWN_GRACE_S: Final = 10.0
-"""How long restarts are suppressed after another member has shut down gracefully.
+"""How long pull restarts are suppressed after another member has shut down gracefully.
 
 That member's consumers reconnect and commit their offsets within this time. They have not lost any
-pulls, and a restart would delay an orderly consumer by another three seconds.
+pulls, and a restart would delay an ordered consumer by another three seconds.
 """
 
 _CONSUMERS_KEY: Final = "consumers that may have lost pulls"  # the key of a connection attribute

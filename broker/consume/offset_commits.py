@@ -1,8 +1,8 @@
 """Batches consumer offset commits, so that many of them share one log entry.
 
 Every client commits the offset of each of its queues every few seconds, usually without waiting for
-a response, and any pull can also carry a commit. Writing a log entry per commit would cost more
-than writing the messages.
+a response. Any pull can also carry a commit. One log entry per commit would cost more than storing
+the messages themselves.
 """
 
 from collections.abc import Callable
@@ -67,8 +67,8 @@ class OffsetCommits:
     def end_reset(self, group: str, topic: str, queue_id: int, offset: int) -> None:
         """Complete an offset reset, because the consumers have moved to the new offset.
 
-        The reset invalidates earlier offset commits (see `state.resets`), so they must be proposed
-        first. If the command is rejected, the next pull completes the reset.
+        The reset invalidates earlier offset commits (see `state.resets`), so those commits must be
+        proposed first. If `EndResets` is rejected, the next pull completes the reset.
         """
         if self.gathered:
             self.propose()
@@ -79,7 +79,7 @@ class OffsetCommits:
 
     @property
     def pending(self) -> bool:
-        """Whether any commits have not yet been applied to the replicated state."""
+        """Whether any commits are still waiting to be applied to the replicated state."""
         return bool(self.gathered) or self._pipeline.in_flight > 0
 
     def propose_if_due(self) -> None:

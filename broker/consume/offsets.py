@@ -152,10 +152,10 @@ class OffsetHandler:
     ) -> DeferredResponse[OffsetReply]:
         """Respond once all writes that were acknowledged before this request have been applied.
 
-        Pending commits are applied first. This includes one-way commits, because a departing
-        consumer sends a one-way commit and its successor queries the offset immediately. Applying
-        these commits proves that this member is still the leader, so a read barrier is needed only
-        if none are pending.
+        Pending commits are applied first. One-way commits are included, because a departing
+        consumer sends one just before its successor queries the offset. A successful commit also
+        proves that this member is still the leader, so a read barrier is needed only if no commits
+        are pending.
         """
         deferred = context.deferred()
 

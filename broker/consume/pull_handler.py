@@ -1,10 +1,10 @@
 """The pull handler, which returns messages from a queue or suspends the pull until one arrives.
 
-Any member can serve a pull from its local state, which contains only committed messages. A pull
-that has to wait is rerun once, when it times out or is woken by a new message or another event.
-Records in the page cache are read immediately, and other records are read in a worker thread.
+Any member can serve a pull from its local state, which contains only committed messages. A
+suspended pull is rerun once, after a timeout, a new message or another event wakes it. Records in
+the page cache are read immediately, and other records are read in a worker thread.
 
-Filtering by tag needs only the index. For an SQL92 expression, each pull reads and evaluates a
+Filtering by tag requires only the index. For an SQL92 expression, each pull reads and evaluates a
 limited range of records, and `nextBeginOffset` points past the records that did not match. A
 suspended pull evaluates its expression on new messages, and keeps waiting if none of them match.
 
@@ -16,9 +16,10 @@ read.
 Invariants:
 - Every response has all four header fields, because the Java clients unbox them without a null
   check.
-- A response with code 0 never has an empty body, because that crashes the ali-ons and Java clients.
-- A member reports that an offset is past the end of the queue only after confirming that it is the
-  leader. A follower may be lagging, and its response would send consumers back to messages that
+- A response with code 0 never has an empty body, because an empty body crashes the ali-ons and Java
+  clients.
+- A member reports that an offset is past the end of the queue only after confirming its own
+  leadership. A follower may be lagging, and its response would send consumers back to messages that
   they have already received. Similarly, only the leader announces offset resets (see
   `state.resets`), because other members may not know that a reset has completed.
 
@@ -107,8 +108,8 @@ _ANNOUNCED_RESETS: Final = "announced resets"
 class _Pull:
     """A pull that has passed validation.
 
-    Instances are never modified, but the class is not frozen because that would slow down every
-    pull.
+    Instances are never modified. The class is not declared frozen, because doing so would slow down
+    every pull.
 
     `hold_connection` is the connection on which the pull may be suspended, or None if it must not
     wait. `offset` is the offset to read from. It starts as the requested offset, and advances past
@@ -202,7 +203,7 @@ class PullHandler:
     def _run_or_refuse(self, pull: _Pull) -> None:
         """Run the pull like `_run`, but send any `Refused` error to the client.
 
-        This is for callbacks that run outside the router, which normally handles these errors.
+        Use this in callbacks that run outside the router, where nothing else handles these errors.
         """
         try:
             self._run(pull)
@@ -261,7 +262,7 @@ class PullHandler:
     # --- reading ---------------------------------------------------------------------------------
 
     def _run(self, pull: _Pull) -> None:
-        """Try to read, and then respond, suspend the pull, or pass the read to a worker thread."""
+        """Attempt the read. Depending on the result, respond, suspend, or use a worker thread."""
         broker = self.broker
         request = pull.request
         topic, queue_id, offset = request.topic, request.queue_id, pull.offset
@@ -361,8 +362,8 @@ class PullHandler:
     ) -> FetchedRecords:
         """Return the messages that match the filter and that the user is allowed to consume.
 
-        Other messages are skipped, except for the consumer group's own retries. Skipping a retry
-        would lose it, because the group cannot receive that message in any other way.
+        Other messages are skipped, except for the consumer group's own retries. A skipped retry
+        would be lost, because the group has no other way to receive it.
 
         **Raises** `RetryWithheld` if the first message is a retry that the user may not read.
         Errors from the access check propagate.
@@ -525,10 +526,10 @@ class PullHandler:
             raise SubscriptionMissing(request.consumer_group, request.topic)
         if subscription.sub_version < request.sub_version:
             # Java consumers increase the subscription version at each rebalance, and sometimes do
-            # not announce it until the next heartbeat, 20 s later. RocketMQ rejects their pulls
-            # until then. Clients also filter by tag themselves, so it is safe to send them all
-            # messages. Only the broker evaluates SQL92 expressions, so SQL92 subscriptions must be
-            # up to date.
+            # not report the new version until the next heartbeat, 20 s later. RocketMQ rejects
+            # their pulls in the meantime. Clients also filter by tag themselves, so it is safe to
+            # send them all messages. Only the broker evaluates SQL92 expressions, so SQL92
+            # subscriptions must be up to date.
             if not is_by_tag(subscription.expression_type):
                 raise SubscriptionOutdated(request.consumer_group, request.topic)
             return None

@@ -5,7 +5,8 @@ Below feature level 3, `%RETRY%a_b_c` contains the pop retries of consumer group
 group has its own offset in that topic, and uses the record properties to skip other groups'
 retries.
 
-Invariant: A record is delivered if its properties do not identify its owner, so no retry is lost.
+Invariant: No retry is lost. If a record's properties do not identify its owner, the record is
+delivered.
 
 See also: docs/decisions/pop-retry-topics.md.
 """

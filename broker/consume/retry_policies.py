@@ -1,4 +1,4 @@
-"""Retry policies, which set how long a consumer group waits before a message is retried.
+"""Retry policies, which set the delay before a consumer group's failed message is retried.
 
 An operator sets the policy as JSON, and the broker stores the JSON unchanged:
 
@@ -6,8 +6,8 @@ An operator sets the policy as JSON, and the broker stores the JSON unchanged:
     {"type":"EXPONENTIAL","exponentialRetryPolicy":{"initial":5000,"max":7200000,"multiplier":2}}
 
 The policy applies whenever a consumer lets the broker choose the delay. (In RocketMQ, only pops and
-proxies use it.) A consumer group without a policy uses the delay levels, starting at 10 s, which
-matches RocketMQ's default policy.
+proxies use it.) A consumer group without a policy uses the delay levels, starting at 10 s. These
+delays match RocketMQ's default policy.
 
 Source: RocketMQ's `CustomizedRetryPolicy.java`, `ExponentialRetryPolicy.java`,
 `GroupRetryPolicy.java`.

@@ -148,7 +148,7 @@ class SendBackHandler:
     def _marked_if_popped(self, record: Record, group: GroupConfig) -> Record:
         """Set `FIRST_POP_TIME` on a dead letter if the consumer group uses pop mode.
 
-        `resent_dead_letters` uses this property to distinguish popped from pulled messages.
+        `resent_dead_letters` uses this property to tell popped messages from pulled ones.
         """
         broker = self.broker
         is_popped = broker.state.pops.get((group.name, record.topic, record.queue_id)) is not None
@@ -198,7 +198,7 @@ class SendBackHandler:
         property_map = props.decode(record.properties)
         for key in DELAY_PROPERTIES:
             property_map.pop(key, None)
-        if names.is_dead_letter_topic(topic.name):  # Record the retry topic that it came from.
+        if names.is_dead_letter_topic(topic.name):  # Record the message's retry topic.
             group = topic.name.removeprefix(names.DEAD_LETTER_PREFIX)
             property_map.setdefault(props.REAL_TOPIC, names.retry_topic_name(group))
             property_map.setdefault(props.REAL_QUEUE_ID, "0")
