@@ -183,7 +183,7 @@ class Broker:
         if listeners_of(context):
             children.append(Child("shared listeners", lambda: SharedListeners(context)))
         children.append(Child("monitor", lambda: self.monitor))
-        if alone:  # Several members in one process hand over together; see `node`.
+        if alone:  # `node` coordinates the handover if there are several members.
             children.append(handover_child((context,)))
         return Supervisor("broker", children, Strategy.REST_FOR_ONE)
 
@@ -210,8 +210,8 @@ class Broker:
     def _cleanup_on_exit(self) -> Iterator[None]:
         """Close the consume queues on exit.
 
-        If a reader found corruption in the log, also delete the segment summaries. This forces a
-        check of the whole log at the next startup.
+        If a reader found corruption in the log, also delete the segment summaries. This forces the
+        broker to check the whole log at the next startup.
         """
         context = self.context
         try:
@@ -286,7 +286,7 @@ class Broker:
         leads = context.leadership.leads
         if leads != self._was_leading:
             self._was_leading = leads
-            context.long_polls.wake_all()  # Their clients may need to pull from another member.
+            context.long_polls.wake_all()  # Consumers may need to switch to another member.
             self.pop_queues.selection.forget()
             self._reschedule()
         if leads:

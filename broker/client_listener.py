@@ -35,7 +35,10 @@ from dledger_py.remoting.wire.frame import Frame
 log = structlog.get_logger()
 
 DRAIN_STEP_S: Final = 0.25
-"""The duration of each of the first two steps. The total is less than any client's retry delay."""
+"""The duration of each of the first two steps.
+
+Together, the two steps take less time than any client's retry delay.
+"""
 
 OUTSTANDING_REQUESTS_TIMEOUT_S: Final = 1.0  # The time limit for the third step.
 IDLE_CHECK_INTERVAL_S: Final = (
@@ -43,14 +46,15 @@ IDLE_CHECK_INTERVAL_S: Final = (
 )
 
 ISOLATION_DRAIN_TIMES_S: Final = (2, 6, 15, 30)
-"""When an isolated member drains its clients, in seconds after losing contact with its group.
+"""The times at which an isolated member drains its client connections.
 
-The member drains several times, because some load balancers are slow to notice failing probes. It
-eventually stops draining, because it may be the only member left.
+They are in seconds since the member lost contact with its group. Connections are drained several
+times, because some load balancers are slow to notice failing probes. The member eventually stops
+draining, because it may be the only one left.
 """
 
 GO_AWAY_VERSION: Final = 477
-"""The first Java client version (5.3.2) that is sent GO_AWAY, as in RocketMQ.
+"""The earliest Java client version (5.3.2) to which the broker sends GO_AWAY, as in RocketMQ.
 
 Earlier versions do not reconnect reliably.
 """
@@ -104,7 +108,7 @@ class ClientListener:
             nursery.cancel_scope.cancel()
 
     async def _drain_when_isolated(self) -> None:
-        """Drain clients while this member is cut off from its group.
+        """Drain client connections while this member is cut off from its group.
 
         Some load balancers keep existing connections open even after a member's probes fail.
         """

@@ -28,7 +28,7 @@ from dledger_py.remoting.commands.heartbeats import (
 MessageFilter = frozenset[int] | SqlFilter | None
 """A set of tag hashes, an SQL92 expression, or None to match all messages."""
 
-_CACHED_LENGTH_MAX: Final = 1024  # Longer ones, possibly megabytes, are not cached.
+_CACHED_LENGTH_MAX: Final = 1024  # Longer expressions are not cached.
 
 
 def consuming_group(state: ReplicatedState, name: str) -> GroupConfig | None:

@@ -69,7 +69,10 @@ class BrokerContext:
 
     routes: Routes
     server: Server
-    """The server for clients. It is created by `serve`, and replaced when the listener restarts."""
+    """The server that handles client connections.
+
+    `serve` creates it, and it is replaced when the listener restarts.
+    """
 
     def __init__(
         self,
@@ -95,7 +98,7 @@ class BrokerContext:
         self.now_ms = now_ms  # The group time, used for timestamps in entries.
         self.monotonic_ms = monotonic_ms  # For deadlines within this process.
         self.run_in_thread = environment.host.run_in_thread  # For calls that may block.
-        # The address in this member's routes, encoded as in stored messages.
+        # The address that this member advertises, in the encoding that stored messages use.
         self.store_host = store_host
         self.stopping = False  # Whether a graceful shutdown has started.
 
@@ -231,7 +234,7 @@ class BrokerContext:
     def flush(self) -> None:
         """Propose batched commands and send pending responses.
 
-        Call this after doing work outside the server's own iterations.
+        Call this after doing any work outside the server's request loop.
         """
         self.propose_batched()
         self.server.flush()

@@ -12,7 +12,10 @@ from dledger_py.storage import FileSystem, RealFiles
 
 @frozen(kw_only=True)
 class Environment:
-    """The environment of a member. The defaults use this machine; simulations replace them."""
+    """The environment of a member.
+
+    By default, it uses the real machine. Simulations substitute their own components.
+    """
 
     host: Host = field(factory=RealHost)
     files: FileSystem = field(factory=RealFiles)

@@ -20,7 +20,7 @@ class NoLeader(Refused):
     code = ResponseCode.SERVICE_NOT_AVAILABLE
 
     def __init__(self, why: str = "the broker group has no leader at the moment") -> None:
-        super().__init__(f"{why}; nothing was stored, try again")
+        super().__init__(f"{why}; nothing was stored, so try again")
 
 
 class OutcomeUnknown(Refused):
@@ -52,8 +52,8 @@ class TooBusy(Refused):
 
     def __init__(self) -> None:
         super().__init__(
-            "too many requests are waiting to be stored; nothing was stored, try again after a "
-            "pause"
+            "too many requests are waiting to be stored; nothing was stored, so try again after "
+            "a pause"
         )
 
 
@@ -80,7 +80,7 @@ class TooManyHalfMessages(Refused):
     def __init__(self, half_messages_max: int) -> None:
         super().__init__(
             f"the limit of {half_messages_max} open transactions has been reached; nothing was "
-            "stored, try again when some have been committed or rolled back"
+            "stored, so try again when some have been committed or rolled back"
         )
 
 
@@ -144,7 +144,7 @@ class NotSupported(Refused):
 
     def __init__(self, what: str, instead: str = "") -> None:
         """Create the error. `instead` suggests an alternative, or explains why none is needed."""
-        super().__init__(f"not supported by this broker: {what}{instead and '; '}{instead}")
+        super().__init__(f"this broker does not support {what}{instead and '; '}{instead}")
 
 
 class SubscriptionUnreadable(Refused):
@@ -263,7 +263,7 @@ class TooManyCalls(Refused):
 
     def __init__(self) -> None:
         super().__init__(
-            "too many requests to clients are in progress; nothing was done, try again"
+            "too many requests to clients are in progress; nothing was done, so try again"
         )
 
 

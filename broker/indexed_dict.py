@@ -76,7 +76,7 @@ class IndexedDict(dict[KeyT, ValueT]):
         return type(self), (), None, None, iter(self.items())
 
     def _unsupported(self, *_arguments: Any, **_named: Any) -> Any:
-        raise TypeError("this method of dict would bypass the indexes")
+        raise TypeError("this dict method is not supported, because it would bypass the indexes")
 
     update = popitem = __ior__ = _unsupported
 

@@ -1,4 +1,4 @@
-"""Checks stored messages against the permissions of their original topic before returning them.
+"""Checks the permissions of a stored message's original topic before the message is returned.
 
 The guard checks the topic named in the request. That check is sufficient for an ordinary topic.
 This module checks individual messages in two cases: when the topic contains messages from other
@@ -37,14 +37,14 @@ class RetryWithheld(NotPermitted):
     """The group's next retry message comes from a topic that this user may not consume.
 
     The error text differs from that of a normal access denial, so that consumers keep reading their
-    other topics and try this one again later.
+    other topics and return to the retry topic later.
     """
 
     def __init__(self, record: Record, missing_permission: Permission) -> None:
         super().__init__(
-            f"the retry at offset {record.queue_offset} of {record.topic} needs Sub on "
-            f"{missing_permission[0]!r}; grant that permission, or reset the group's offset in "
-            "the retry topic to skip the message"
+            f"the retry at offset {record.queue_offset} of {record.topic} requires the Sub "
+            f"permission on {missing_permission[0]!r}; grant that permission, or reset the "
+            "group's offset in the retry topic to skip the message"
         )
 
 
@@ -147,7 +147,7 @@ def filter_for_pop(
     access = MessageAccess.of(broker, context, topic, SUB)
     if access is None or not broker.guard.enforces:
         return requested_filter
-    # A trace names its topics in the message body, which filters cannot inspect.
+    # A trace message lists its topics in its body, which filters cannot inspect.
     if is_trace_topic(topic):
         broker.guard.require(context, (EVERY_TOPIC, SUB))
         return requested_filter
@@ -159,7 +159,8 @@ def filter_for_pop(
             return matches(requested_filter, properties)
         return is_own_retry
 
-    # The text must identify the user, because filters with the same text share their scan progress.
+    # The filter's text must identify the user, because filters with the same text share their scan
+    # progress.
     return SqlFilter(
         f"{requested_filter} for {requester.account.user.name} at {requester.source}", evaluate
     )

@@ -62,8 +62,8 @@ REOPENINGS_MAX: Final = 5
 REOPENING_WINDOW_S: Final = 600
 """The time window in which a process may reopen its ledgers up to `REOPENINGS_MAX` times.
 
-Ledgers are reopened to repair them. If the limit is exceeded, the repair is evidently not working,
-and the process exits.
+A ledger is reopened as part of a repair. If the limit is exceeded, the process assumes that the
+repair is not working and exits.
 """
 
 
@@ -221,8 +221,8 @@ async def serve(config: BrokerConfig) -> None:
 
     async with trio.open_nursery() as nursery:
         # Keep the metrics and gRPC ports open during a graceful shutdown. A load balancer drops a
-        # member's client connections if the probe port is closed. The load balancer also keeps
-        # sending gRPC clients here until the probes fail.
+        # member's client connections if the probe port is closed. It also keeps routing gRPC
+        # clients to this member until the probes fail.
         shielded_nursery = await nursery.start(_keep_nursery)
         shielded_nursery.cancel_scope.shield = True
         try:

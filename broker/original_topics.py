@@ -1,4 +1,4 @@
-"""Determines a stored message's original topic, which is the topic that its producer sent it to.
+"""Determines a stored message's original topic, which is the topic that the producer specified.
 
 Most messages are stored in their original topic. Delayed and transactional messages wait in system
 topics. Retries and dead letters are copies in a consumer group's topics, and a trace can describe
@@ -111,7 +111,7 @@ class OriginalTopics:
     def of_properties(self, topic: str, properties: Mapping[str, str]) -> Iterator[str]:
         """Yield the same topics as `of_record`, using only the message's properties.
 
-        A trace yields `UNKNOWN`, because it names its topics in the body.
+        For a trace message, yield `UNKNOWN`, because the topics are listed in the message body.
         """
         if topic in _STAGING_TOPICS:
             topic = properties.get(props.REAL_TOPIC, UNKNOWN)

@@ -66,7 +66,7 @@ def fit_properties(properties: Mapping[str, str], required: Collection[str] = ()
         for key in _BOOKKEEPING
         if key in properties and key not in required
     }
-    # The last separator is optional, and a batch may have stored the message without it.
+    # The last separator is optional, and may be missing if the message was sent in a batch.
     free_bytes = props.PROPERTIES_SIZE_MAX + 1 - len(encoded) + sum(sizes.values())
     if free_bytes < 0:
         return None
@@ -80,7 +80,7 @@ def fit_properties(properties: Mapping[str, str], required: Collection[str] = ()
 
 
 def fit_stored_properties(properties: Mapping[str, str]) -> bytes:
-    """Encode a stored message's properties with `fit_properties`. They are guaranteed to fit."""
+    """Encode a stored message's properties with `fit_properties`, which always succeeds here."""
     encoded = fit_properties(properties)
     assert encoded is not None  # The producer's properties fitted in the stored record.
     return encoded

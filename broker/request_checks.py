@@ -1,4 +1,7 @@
-"""Request checks shared by several handlers. Each returns the value it looked up, or raises."""
+"""Request checks that are shared by several handlers.
+
+Each check returns the value that it looked up, or raises an error.
+"""
 
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.errors import InvalidParameter, QueueNotFound, TopicNotFound
@@ -42,12 +45,17 @@ def client_host(context: RequestContext) -> bytes:
         try:
             return pack_host(host, int(port))
         except ValueError as error:
-            raise InvalidParameter(f"{BORN_HOST} {forwarded_address!r} is not host:port") from error
+            raise InvalidParameter(
+                f"invalid {BORN_HOST} {forwarded_address!r}: expected host:port"
+            ) from error
     return context.connection.packed_remote
 
 
 def destination_of(record: Record) -> str:
-    """Return the topic whose permissions apply to a message, even one in a system topic."""
+    """Return the topic whose permissions apply to a message.
+
+    This also works for messages that are stored in a system topic.
+    """
     if names.producers_may_send(record.topic):
         return record.topic
     return props.find(record.properties, props.REAL_TOPIC) or record.topic

@@ -14,7 +14,7 @@ from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 
-TICK_S: Final = 0.025  # The longest that an offset commit or long poll timeout is delayed.
+TICK_S: Final = 0.025  # The maximum delay of an offset commit or a long poll timeout.
 # The number of meters to sample before yielding to the event loop. One batch takes up to 2 ms.
 METERS_PER_SLICE: Final = 250
 # How often to check for expired clients, as in RocketMQ. Clients expire after 120 s.

@@ -47,7 +47,10 @@ def _topic_text(topic: TopicConfig) -> Raw:
 
 
 def topic_table_on_wire(topics: Topics, term: int) -> wire_topics.TopicTable:
-    """Convert the topic table to its wire form. Java requires the empty static topic fields."""
+    """Convert the topic table to its wire form.
+
+    The fields for static topics are empty, but RocketMQ's Java code requires them.
+    """
     version = version_on_wire(topics.data_version, term)
     table: dict[str, Any] = {topic.name: _topic_text(topic) for topic in topics}
     return wire_topics.TopicTable(

@@ -124,7 +124,7 @@ class GroupHandler:
         response = broker.proposer.propose_and_respond([deletion, *retry_topic_deletions], context)
         if resets:
             recreate_group(broker, name)
-        # The state machine declines these resets if automatic group creation is disabled.
+        # The state machine rejects these resets if automatic group creation is disabled.
         for reset in resets:
             broker.proposer.propose(reset)
         return response

@@ -53,9 +53,9 @@ class LookupHandler:
         self.broker.guard.require(context, on_topic(request.topic, LOOK_UP))
         access = MessageAccess.of(self.broker, context, request.topic, LOOK_UP)
         unique = request.by_unique_key or request.index_type == BY_UNIQUE_KEY
-        # Java's tools derive an open-ended time range from the timestamp embedded in the unique id.
-        # That timestamp comes from the producer's clock, which may be wrong, so ignore the start of
-        # the range.
+        # The Java admin tools derive an open-ended time range from the timestamp embedded in the
+        # unique id. That timestamp comes from the producer's clock, which may be wrong, so ignore
+        # the start of the range.
         is_derived = unique and request.end_timestamp == NUMBER_MAX
         query = KeyQuery(
             topic=request.topic,

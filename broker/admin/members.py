@@ -40,7 +40,7 @@ class MemberHandler:
         nodes = self.broker.ledger.members.names
         if node not in nodes:
             raise InvalidParameter(
-                f"node {node!r} is not a member; the group has {', '.join(nodes)}"
+                f"node {node!r} is not a member; the members are {', '.join(nodes)}"
             )
         self._require_leadership()
         try:
@@ -66,10 +66,11 @@ class MemberHandler:
     ) -> Response[Any]:
         """Add or remove a member, and wait until the change is committed."""
         if request.change not in ("add", "remove"):
-            raise InvalidParameter(f"change must be add or remove, not {request.change!r}")
+            raise InvalidParameter(f"change must be 'add' or 'remove', not {request.change!r}")
         if not _NODE.fullmatch(request.node):
             raise InvalidParameter(
-                f"node {request.node!r}: expected a letter followed by a number, such as n3"
+                f"invalid node name {request.node!r}: expected a letter followed by a number, "
+                "such as n3"
             )
         self._require_leadership()
         try:
@@ -86,7 +87,7 @@ class MemberHandler:
         except ValueError as error:
             raise InvalidParameter(str(error)) from error
         except ChangeRefused as error:
-            raise Refused(f"the members were not changed: {error}") from error
+            raise Refused(f"the membership was not changed: {error}") from error
         except Indefinite as error:
             raise OutcomeUnknown from error
         return Response()

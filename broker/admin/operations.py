@@ -49,7 +49,7 @@ class StatusHandler:
 
     @handles(GetConsumerConnections)
     def consumers(self, request: GetConsumerConnections, context: RequestContext) -> Response[None]:
-        """Return a group's consumers, and the settings and subscriptions in their heartbeats."""
+        """Return a group's consumers, with the settings and subscriptions that they reported."""
         group = self.broker.client_table.consumer_group(request.consumer_group)
         if group is None:
             raise NotOnline(request.consumer_group)

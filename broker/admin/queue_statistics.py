@@ -54,7 +54,7 @@ from dledger_py.remoting.router import Refused, RequestContext, Response, handle
 from dledger_py.remoting.wire.message import unpack_host
 
 ENTRIES_MAX: Final = 1_000  # Consume queue entries per response. Tools request 10.
-TPS_WINDOW_S: Final = 10  # The averaging window for the TPS column in the tools.
+TPS_WINDOW_S: Final = 10  # The averaging window for the admin tools' TPS column.
 INT64_MAX: Final = 2**63 - 1
 
 
@@ -149,8 +149,7 @@ class QueueStatisticsHandler:
     ) -> Response[None]:
         """For each queue, return the lowest committed offset across all consumer groups.
 
-        The result is `INT64_MAX` for any queue in which `compare_group` is behind all of these
-        groups.
+        The result for a queue is `INT64_MAX` if `compare_group` is behind all the other groups.
         """
         topic, offsets = request.topic, self.broker.state.offsets
         compared_offsets = dict(offsets.of_topic(request.compare_group, topic))
@@ -296,7 +295,7 @@ class QueueStatisticsHandler:
         that have unconsumed messages. If no topic is requested, the default is every topic for
         which the group has a subscription or a committed offset.
 
-        Deleted topics are omitted, because the tools fail on a topic without a route. Topics that
+        Deleted topics are omitted, because admin tools fail if a topic has no route. Topics that
         the group has unsubscribed from are also omitted, unless they are in `topic_list`.
         """
         broker = self.broker

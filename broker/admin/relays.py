@@ -46,7 +46,7 @@ from dledger_py.remoting.wire.message import (
 
 # The maximum number of consumers that one status request may query.
 QUERIED_CONSUMERS_MAX: Final = 256
-# The maximum total size of the consumers' responses, which is half the maximum frame size.
+# The maximum total size of the consumers' responses. It is half the maximum frame size.
 TABLE_BYTES_MAX: Final = 8 * 1024 * 1024
 
 
@@ -130,7 +130,7 @@ class RelayHandler:
         return Response(body=encode_body(ConsumerStatus(consumer_table=table)))
 
     def _check_recipient(self, client: ConnectedClient, group: str, record: Record) -> None:
-        """Check that the consumer may consume the message. **Raises** AccessDenied if not."""
+        """Check that the consumer is authorised for the message. **Raises** AccessDenied if not."""
         broker = self.broker
         topic_permission = on_consumed_topic(destination_of(record), group)
         for need in (topic_permission, *needs_of_record(broker, record, SUB)):
@@ -145,7 +145,7 @@ class RelayHandler:
             else:
                 allowed = broker.guard.connection_may(client.connection, need)
             if not allowed:
-                reason = f"consumer {client.client_id!r} may not consume {need[0]!r}"
+                reason = f"consumer {client.client_id!r} is not allowed to consume from {need[0]!r}"
                 raise AccessDenied(reason, reason)
 
     def _consumer(self, group: str, client_id: str) -> ConnectedClient | None:

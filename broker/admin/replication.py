@@ -38,7 +38,10 @@ class ReplicationStatusHandler:
     async def status(
         self, request: GetReplicationStatus, context: RequestContext
     ) -> Response[None]:
-        """Return the followers' status on the leader, or this member's own status on a follower."""
+        """Return the replication status.
+
+        The leader reports the status of its followers. A follower reports its own status.
+        """
         broker = self.broker
         view, statistics = broker.ledger.view, broker.ledger.statistics()
         if view.role != "leader" or statistics is None:
@@ -125,5 +128,8 @@ class ReplicationStatusHandler:
         )
 
     def _speed(self) -> int:
-        """Return the log's growth in bytes/s, which equals a caught-up follower's transfer rate."""
+        """Return the log's growth rate in bytes/s.
+
+        This is also the transfer rate to a follower that has caught up.
+        """
         return round(self.broker.rates.logged_bytes.per_second(SPEED_WINDOW_S))

@@ -42,8 +42,8 @@ QUEUES_PER_SLICE: Final = 32  # Queues searched before yielding to other request
 OFFSETS_PER_ENTRY_MAX: Final = 16_384
 """The maximum number of copied offsets in one log entry.
 
-With maximum-length names, a full entry is 7 MB. A consumer group can have far more
-offsets, in which case the copy needs several entries.
+With maximum-length names, a full entry is 7 MB. If a consumer group has more offsets than this, the
+copy uses several entries.
 """
 
 assert QUEUES_MAX < 100_000, "a reset of all queues of a topic must fit in one log entry"
@@ -78,9 +78,9 @@ class ResetHandler:
     def reset(self, request: ResetOffsets, context: RequestContext) -> DeferredResponse[Any]:
         """Reset a consumer group to a point in time, or to an offset in one queue.
 
-        **Raises** TopicNotFound, QueueNotFound or GroupNotFound if the request names something that
-        does not exist, NotOnline if a client-side reset finds no consumer, and Refused if the reset
-        is invalid.
+        **Raises** TopicNotFound, QueueNotFound or GroupNotFound if the topic, queue or group does
+        not exist, NotOnline if a client-side reset finds no consumer, and Refused if the reset is
+        invalid.
         """
         broker = self.broker
         if not broker.leadership.leads:

@@ -19,7 +19,8 @@ from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.remoting.wire.codes import OUR_VERSION
 
 VERSION_TEXT: Final = {479: "V5_3_3"}[OUR_VERSION]
-# The tools display thread pools. This broker has none: one event loop serves all requests.
+# RocketMQ's tools display thread pool statistics. This broker has no thread pools, because one
+# event loop serves all requests.
 POOLS: Final = ("send", "pull", "litePull", "query", "ack")
 
 FREE_BUFFERS_WITHOUT_POOL: Final = 2**31 - 1
@@ -165,7 +166,7 @@ class RuntimeTable:
         }
 
     def _pops(self) -> dict[str, str]:
-        """Return counts of unacknowledged pops, suspended requests and redeliveries.
+        """Return the counts of in-flight messages, suspended requests and redeliveries.
 
         RocketMQ does not have these keys.
         """
@@ -219,7 +220,7 @@ def format_disk_usage(usage: shutil._ntuple_diskusage) -> str:
 
 
 def _bytes_text(count: int) -> str:
-    """Format a size as RocketMQ does, and as its exporter expects: `97.9 GiB` or `512 B`."""
+    """Format a size in the RocketMQ style that the exporter expects: `97.9 GiB` or `512 B`."""
     if count < 1024:
         return f"{count} B"
     power = min((count.bit_length() - 1) // 10, len(_UNITS))

@@ -26,7 +26,7 @@ from dledger_py.remoting.commands.settings_text import decode_settings
 from dledger_py.remoting.commands.topics import DataVersion
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 
-MEMBER_TIMEOUT_S: Final = 3.0  # Per member. Tools wait five seconds for the response.
+MEMBER_TIMEOUT_S: Final = 3.0  # Per member. Admin tools time out after five seconds.
 CHANGES_MAX: Final = 100  # Settings per request.
 
 
@@ -53,7 +53,7 @@ class SettingsHandler:
         """Change settings on every member of the broker group.
 
         **Raises** NotPermitted or InvalidParameter if the change is rejected, in which case no
-        member has changed. **Raises** Refused if any member failed to save the change.
+        member applies it. **Raises** Refused if any member failed to save the change.
         """
         changes = decode_settings(context.frame.body)
         if not changes:

@@ -115,8 +115,8 @@ class TopicHandler:
     ) -> Response[None] | DeferredResponse[Any]:
         """Delete a topic, if it exists, together with its queues and its consumer offsets.
 
-        The tools send this request to every member, and each member forwards it, so the leader
-        receives it several times.
+        Admin tools such as mqadmin send this request to every member. Each follower forwards the
+        request, so the leader receives it several times.
         """
         broker = self.broker
         if not broker.leadership.leads:
@@ -167,14 +167,15 @@ class TopicHandler:
         for change in changes:
             if change == ("message.type", "MIXED") and not self.broker.config.mixed_topics:
                 raise InvalidParameter(
-                    "message.type MIXED: mixed topics are not enabled; set mixed_topics = true"
+                    "message.type=MIXED is not allowed because mixed topics are not enabled; set "
+                    "mixed_topics = true"
                 )
             if change in UNSUPPORTED_ATTRIBUTES:
-                raise NotSupported(f"{change[0]} {change[1]}: {UNSUPPORTED_ATTRIBUTES[change]}")
+                raise NotSupported(f"{UNSUPPORTED_ATTRIBUTES[change]} ({change[0]}={change[1]})")
             if change[0] == "reserve.time" and change[1] not in (None, "-1"):
                 raise NotSupported(
-                    f"reserve.time {change[1]}: per-topic retention; use the broker settings "
-                    "retention_hours and retention_bytes instead"
+                    f"per-topic retention (reserve.time={change[1]})",
+                    "use the broker settings retention_hours and retention_bytes instead",
                 )
         return changes
 

@@ -39,8 +39,8 @@ UNSUPPORTED: Final[Mapping[int, UnsupportedRequest]] = {
     61: UnsupportedRequest("timer metrics (GET_TIMER_METRICS)", _DELAY_ADVICE),
     353: UnsupportedRequest(
         "blocking a consumer group from one topic (UPDATE_AND_GET_GROUP_FORBIDDEN)",
-        "use updateSubGroup -s false to stop a group, or updateTopicPerm -p 2 to close a topic "
-        "to all consumers",
+        "use updateSubGroup -s false to stop a group, or updateTopicPerm -p 2 to block all "
+        "consumers of a topic",
     ),
     354: UnsupportedRequest(
         "comparing queues in RocksDB (CHECK_ROCKSDB_CQ_WRITE_PROGRESS)", _ROCKSDB
@@ -83,16 +83,18 @@ UNSUPPORTED: Final[Mapping[int, UnsupportedRequest]] = {
     ),
     200056: UnsupportedRequest(
         "moving popped messages between stores (POP_ROLLBACK)",
-        "popped messages are only ever tracked in the replicated state",
+        "popped messages are tracked only in the replicated state",
     ),
     **dict.fromkeys((*range(200070, 200073), *range(200074, 200080)), _LITE),
 }
 
 
 def with_unsupported_routes(routes: Routes) -> Routes:
-    """Return `routes` with an additional route that rejects each unsupported code.
+    """Return `routes` with an additional route for each unsupported code.
 
-    **Raises** TypeError if one of these codes already has a handler.
+    These routes reject every request.
+
+    **Raises** TypeError if an unsupported code already has a handler.
     """
     handled_codes = UNSUPPORTED.keys() & routes.by_code.keys()
     if handled_codes:

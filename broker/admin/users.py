@@ -103,13 +103,14 @@ class UserHandler:
 
     @handles(GetUserTable)
     def table(self, request: GetUserTable, context: RequestContext) -> Response[UserTableReply]:
-        """Return the users and their encrypted secrets. Without a cluster key, return none."""
+        """Return the users and their encrypted secrets, or no users if there is no cluster key."""
         broker = self.broker
         if broker.guard.keys and broker.guard.caller(context).name != SERVER_USER:
-            raise NotPermitted("only servers may read the table of users")
+            raise NotPermitted("only servers are allowed to read the user table")
         if not broker.has_caught_up():
             raise Refused(
-                "this member is still loading the users", code=ResponseCode.SERVICE_NOT_AVAILABLE
+                "this member is still loading user accounts",
+                code=ResponseCode.SERVICE_NOT_AVAILABLE,
             )
         users = list(broker.state.users) if broker.guard.keys else []
         if users != self._digested_users:
@@ -215,8 +216,8 @@ class UserHandler:
     def _ciphertext_to_store(self, name: str, encrypted: str) -> str:
         """Return the stored ciphertext if the user's secret is unchanged, or else `encrypted`.
 
-        Encrypting the same secret twice gives different ciphertexts, and the state machine cannot
-        compare the secrets because it does not have the key.
+        Encrypting the same secret twice gives different ciphertexts. The state machine cannot
+        compare the secrets itself, because it does not have the key.
         """
         existing_user, keys = self.broker.state.users.get(name), self.broker.guard.keys
         if existing_user is None or keys is None:
@@ -262,7 +263,7 @@ def _valid_name(name: str) -> str:
 def _subject_user(subject: str) -> str:
     kind, _, name = subject.partition(":")
     if kind.lower() != "user":
-        raise ValueError(f"subject {subject[:64]!r}: expected User:<name>")
+        raise ValueError(f"invalid subject {subject[:64]!r}: expected User:<name>")
     return name
 
 

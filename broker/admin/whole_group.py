@@ -1,9 +1,9 @@
-"""Makes admin responses cover the whole broker group when it is behind a load balancer.
+"""Extends admin responses to cover the whole broker group when the group is behind a load balancer.
 
-Tools assume that the address with broker id 0 belongs to the leader. They expect a changed setting
-to be visible immediately, and they expect the statistics from that address to include all messages.
-A stable address can reach any member. A follower therefore forwards reads to the leader, and every
-member adds the other members' statistics to its own.
+Admin tools assume that the address with broker id 0 belongs to the leader. They expect a changed
+setting to be visible immediately, and they expect the statistics from that address to include all
+messages. However, a request to a stable address can reach any member. A follower therefore forwards
+reads to the leader, and every member adds the other members' statistics to its own.
 
 Invariants:
 - A member that does not respond in time is omitted. If there is no leader, a member responds from
@@ -30,14 +30,14 @@ from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 MEMBER_TIMEOUT_S: Final = 0.5
 """The timeout for another member's response.
 
-It is short because a healthy member responds within milliseconds, and tools send many requests in a
-row.
+The timeout is short because a healthy member responds within milliseconds, and admin tools send
+many requests in a row.
 """
 
 SEARCH_TIMEOUT_S: Final = 3.0
 """The timeout for a search by key on the leader, which may have to read the log.
 
-Tools wait five seconds, so there is still time to search locally afterwards.
+Admin tools wait five seconds, so there is still time to search locally afterwards.
 """
 
 LEADER_READ_CODES: Final = (

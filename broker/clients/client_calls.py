@@ -31,7 +31,7 @@ from dledger_py.remoting.router import RequestContext, Response
 from dledger_py.remoting.wire.frame import Frame, render_fields
 from dledger_py.remoting.wire.schema import Request
 
-CLIENT_TIMEOUT_S: Final = 10.0  # The timeout for a client's response, as in Java.
+CLIENT_TIMEOUT_S: Final = 10.0  # The response timeout, as in the Java broker.
 MEMBER_TIMEOUT_S: Final = CLIENT_TIMEOUT_S + 1.0  # Allows for the other member's own timeout.
 IN_FLIGHT_MAX: Final = 8_192  # Calls in flight. Each one is a task.
 IN_FLIGHT_BYTES_MAX: Final = 128 * 1024 * 1024  # Eight frames of the maximum size.
@@ -47,7 +47,7 @@ class ClientCalls:
 
     @contextmanager
     def track_in_flight(self, size_bytes: int) -> Iterator[None]:
-        """Count a request and its bytes as in flight. **Raises** TooManyCalls if over a limit."""
+        """Count a request as in flight. **Raises** TooManyCalls if a limit is exceeded."""
         if (
             self._in_flight >= IN_FLIGHT_MAX
             or self._in_flight_bytes + size_bytes > IN_FLIGHT_BYTES_MAX

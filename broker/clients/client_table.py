@@ -42,7 +42,7 @@ from dledger_py.remoting.commands.heartbeats import (
 )
 from dledger_py.remoting.router import Connection
 
-HEARTBEAT_TIMEOUT_MS: Final = 120_000  # As in Java. Clients send four heartbeats in this time.
+HEARTBEAT_TIMEOUT_MS: Final = 120_000  # As in RocketMQ. This is four heartbeat intervals.
 RECONNECT_GRACE_MS: Final = 40_000
 """How long to wait for a client that lost its connection. Its next heartbeat is due within 30 s."""
 CLIENTS_MAX: Final = 100_000
@@ -53,15 +53,15 @@ DISCONNECTED_BYTES_MAX: Final = SUBSCRIPTION_BYTES_MAX // 4
 """The memory limit for the subscriptions of groups whose consumers have all disconnected."""
 
 OVERLAP_MS: Final = 1_000
-"""How long two connections with the same client id must overlap to count as two clients.
+"""The minimum overlap between two connections that indicates a duplicate client id.
 
 Each connection must carry a heartbeat at least this long after the other was opened. The margin is
-needed because a heartbeat sent just before a connection was abandoned may be read slightly later.
+needed because the broker may still read a last heartbeat shortly after the client has abandoned the
+connection.
 """
 
 CLOSE_CALLBACK_KEY: Final = "client table watches"
-"""The connection attribute that is set once the client table has registered its close callback on
-that connection.
+"""The connection attribute that records whether the client table has registered a close callback.
 """
 
 _TAG_BYTES: Final = 100  # Memory per tag: a string, its hash, and references to them.
@@ -84,7 +84,7 @@ class ConnectedClient:
     since_ms: int = field(init=False)
     """The time of the first heartbeat on this connection."""
     reported: bool = field(default=False, init=False)
-    """Whether a conflict with another client that has this id has been logged."""
+    """Whether a duplicate id has already been logged for this client."""
 
     def __attrs_post_init__(self) -> None:
         self.since_ms = self.heartbeat_ms
@@ -125,9 +125,9 @@ class HeartbeatChanges:
     """The consumer groups whose consumers or subscriptions changed."""
     id_conflicts: tuple[ClientIdConflict, ...] = ()
     disagreements: tuple[Disagreement, ...] = ()
-    """The subscription conflicts that have persisted and have not been reported before."""
+    """The persistent subscription conflicts that have not been reported yet."""
     limit_error: str = ""
-    """Why part of the heartbeat was not recorded, or an empty string if all of it was."""
+    """The reason why part of the heartbeat was not recorded, or an empty string."""
 
 
 @define(eq=False)
@@ -311,7 +311,7 @@ class ClientTable:
     """The producers, keyed by client id and then by group. Replies are addressed by client id."""
     _consumer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
     _producer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
-    """The groups that each connection has joined.
+    """The producer groups that each connection has joined.
 
     An entry is removed when the connection closes or the group becomes empty.
     """
@@ -344,12 +344,12 @@ class ClientTable:
                 > SUBSCRIPTION_BYTES_MAX
             ):
                 limit_error = (
-                    "no room for more subscriptions: the limit for all groups is "
+                    "cannot add the subscriptions: the total size for all groups is limited to "
                     f"{SUBSCRIPTION_BYTES_MAX} bytes"
                 )
                 continue
             if existing_client is None and self._clients >= CLIENTS_MAX:
-                limit_error = f"no room for more clients: the limit is {CLIENTS_MAX}"
+                limit_error = f"too many clients are connected; the limit is {CLIENTS_MAX}"
                 continue
             self._consumers[data.group_name] = group
             self._forget_disconnected(data.group_name)
@@ -400,7 +400,7 @@ class ClientTable:
                 continue
             if existing_client is None:
                 if self._clients >= CLIENTS_MAX:
-                    return f"no room for more clients: the limit is {CLIENTS_MAX}"
+                    return f"too many clients are connected; the limit is {CLIENTS_MAX}"
                 self._clients += 1
             clients[client.client_id] = client
             self._producers[producer.group_name] = clients
@@ -528,7 +528,7 @@ class ClientTable:
         return tuple(self._producers.get(group, {}).values())
 
     def producer(self, client_id: str) -> ConnectedClient | None:
-        """Return the producer with this id, in any group, that sent the most recent heartbeat."""
+        """Return the most recently seen producer with this id, regardless of its group."""
         clients = self._producers_by_id.get(client_id)
         return max(clients.values(), key=lambda client: client.heartbeat_ms) if clients else None
 
@@ -545,7 +545,7 @@ class ClientTable:
         return [group.name for group in self._consumers.values() if topic in group.subscriptions]
 
     def pulled(self, group: str, topic: str, queue_id: int, next_offset: int) -> None:
-        """Record a group's delivery offset in a queue. The progress statistics report it."""
+        """Record a group's delivery offset in a queue, for use in the progress statistics."""
         consumer_group = self._consumers.get(group)
         if consumer_group is not None:
             consumer_group.pulled[topic, queue_id] = next_offset

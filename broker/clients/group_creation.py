@@ -16,9 +16,8 @@ from dledger_py.broker.state.groups import GroupConfig
 GROUPS_PER_ENTRY_MAX: Final = 1_000
 """The maximum number of consumer groups that one log entry creates.
 
-With maximum-length names, a full entry is 250 kB. An entry creates either all of its
-groups or none. A heartbeat may list 100,000 groups (`client_table`), which is too many for one
-entry.
+With maximum-length names, a full entry is 250 kB. Each entry is applied atomically. A heartbeat may
+list 100,000 groups (see `client_table`), which is too many for one entry.
 """
 
 
@@ -55,7 +54,7 @@ def missing_groups(broker: BrokerContext, group_names: Iterable[str]) -> Sequenc
 def recreate_group(broker: BrokerContext, name: str) -> None:
     """Re-create a group whose deletion has just been proposed.
 
-    Its consumers are still running, and their next heartbeat would re-create it anyway.
+    The group's consumers are still running, so their next heartbeat would re-create it anyway.
     """
     if broker.leadership.leads and broker.config.auto_create_groups:
         for command in _create_commands(broker, [name]):

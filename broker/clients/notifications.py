@@ -9,7 +9,10 @@ from dledger_py.remoting.commands.heartbeats import MessageModel
 
 
 def notify_consumers(broker: BrokerContext, groups: Iterable[ConsumerGroup]) -> None:
-    """Notify the groups' locally connected consumers. Each member notifies its own."""
+    """Notify the groups' consumers that are connected to this member.
+
+    The other members notify the remaining consumers.
+    """
     for group in groups:
         settings = broker.state.groups.get(group.name)
         if group.message_model is MessageModel.BROADCASTING or (

@@ -1,8 +1,8 @@
 """Local stand-ins for the connections between clients and other members of the broker group.
 
-The client table treats them like local connections. A request sent on such a connection is
-forwarded to the member that the client is connected to. Examples are transaction checks, replies
-and requests from operators.
+The client table treats these stand-ins like local connections. A request sent on a stand-in is
+forwarded to the member that the client is connected to. Such requests include transaction checks,
+replies and requests from operators.
 """
 
 from collections.abc import Callable
@@ -68,7 +68,7 @@ class MemberLink:
 class RemoteConnection:
     """A `router.Connection` to a client of another member.
 
-    It counts as `closed` while that member is unreachable.
+    The connection counts as `closed` while that member is unreachable.
     """
 
     def __init__(self, client: SharedClient) -> None:

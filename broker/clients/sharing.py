@@ -175,7 +175,9 @@ class ClientSharing(SupervisedTask):
             with trio.move_on_after(LONG_POLL_WAIT_S):
                 await self._changed.wait()
         if not self._running:
-            raise Refused("this member is starting or stopping, or has no stable_address")
+            raise Refused(
+                "cannot share clients: this member is not running, or stable_address is not set"
+            )
         changes = self._table.changes(request.after, self.broker.monotonic_ms())
         return Response(body=encode_body(changes))
 
@@ -189,7 +191,9 @@ class ClientSharing(SupervisedTask):
         try:
             fields = msgspec.json.decode(request.client_fields, type=dict[str, str])
         except msgspec.DecodeError as error:
-            raise InvalidParameter(f"clientFields is not an object of strings: {error}") from error
+            raise InvalidParameter(
+                f"clientFields must be a JSON object with string values: {error}"
+            ) from error
         client_request = _decoder(request.client_code)(fields)
         local_connection, guard = self._local_connections.get(request.connection), self.broker.guard
         if local_connection is None or (
@@ -249,7 +253,7 @@ class ClientSharing(SupervisedTask):
         polled_members.discard(member)
 
     async def _poll(self, member: str) -> None:
-        """Copy a member's clients until the connection fails. The error propagates."""
+        """Copy a member's clients until the connection fails, and let that error propagate."""
         address = self.broker.client_address_of(member)
         if address is None:
             return
@@ -314,8 +318,8 @@ class ClientSharing(SupervisedTask):
             self._remote_connections[identity] = connection
         notify_consumers(broker, changes.changed)
         if shared_client.is_consumer and shared_client.presence is Presence.CONNECTED:
-            # Create the group here if necessary, because the member that reported it may be a
-            # follower.
+            # Create the group here if necessary, because the member that reported the client may be
+            # a follower.
             ensure_groups(broker, (shared_client.group,))
 
     def _remove_remote(self, identity: ClientIdentity) -> None:

@@ -24,7 +24,7 @@ from dledger_py.remoting.commands.heartbeats import (
 REPORT_DELAY_MS: Final = 60_000
 """How long a difference must persist before it is reported.
 
-Two heartbeat intervals are long enough for one consumer to be replaced by another.
+This is two heartbeat intervals, which is enough time to replace a consumer.
 """
 
 TOPIC_BYTES: Final = 200  # Memory per topic and expression, excluding their characters.
@@ -65,7 +65,8 @@ class Subscriptions:
         old_filters = self._consumers.get(client_id)
         if old_filters == topic_filters:
             return
-        # Consumers that agree share one mapping, so they can be compared by identity.
+        # Consumers with equal subscriptions share one mapping, so the mappings can be compared by
+        # identity.
         shared_filters = next(
             (other for other in self._consumers.values() if other == topic_filters), topic_filters
         )

@@ -115,7 +115,7 @@ class HeartbeatHandler:
         user = broker.guard.producer_user(context)
         if data.producer_data_set:
             broker.guard.record_producer(connection, data.client_id, user)
-        # A client may omit its subscriptions because another broker has accepted such heartbeats.
+        # A client may omit its subscriptions because another broker has allowed it to do so.
         if data.without_sub:
             complete = broker.client_table.refresh(data, client, heartbeat_ms)
             # Only full heartbeats can be shared with other members.
@@ -220,7 +220,8 @@ class HeartbeatHandler:
     def role_changed(self) -> None:
         """Create any missing consumer groups after this member has become the leader.
 
-        The member could not create them when it received their heartbeats as a follower.
+        The member was still a follower when it received the heartbeats, so it could not create the
+        groups at that time.
         """
         consumers = self.broker.client_table.consumer_groups()
         ensure_groups(self.broker, (group.name for group in consumers))

@@ -1,10 +1,9 @@
 """Raises the broker group's feature level once every member supports a higher one.
 
-If the group's level is below the highest level that this release supports, the leader queries the
-other members for their highest levels. A release that predates feature levels rejects the query,
-and is assumed to support only the initial level. The level is not raised as long as any member is
-unresponsive. That member might run an old release, which would stop at the first entry that it does
-not understand.
+If this release supports a higher level than the group uses, the leader asks the other members which
+levels they support. A release that predates feature levels rejects the query, and is assumed to
+support only the initial level. The level is not raised while any member is unresponsive. That
+member might run an old release, which would stop at the first entry that it does not understand.
 
 See also: `state.feature_level` lists the features of each level.
 """

@@ -59,7 +59,7 @@ class ConnectionOrder:
         self._unsent.append(write)
 
     async def wait_turn(self, write: ForwardedWrite) -> None:
-        """Wait until the write may be sent or has completed. This yields only if it must wait."""
+        """Wait until the write may be sent or has completed. Yield only if waiting is necessary."""
         while not write.has_ended and not self._is_next(write):
             write.turn = trio.Event()
             await write.turn.wait()

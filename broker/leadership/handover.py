@@ -4,8 +4,8 @@ The supervisor starts this task last and therefore stops it first, while all oth
 still running. A process that is the leader of several broker groups transfers leadership in all of
 them concurrently.
 
-The member's health probes start failing at this point. A member behind a load balancer keeps
-serving for another `drain_ms`, so that no new connection arrives at a closed port.
+The member's health probes start failing when the shutdown begins. A member behind a load balancer
+keeps serving for another `drain_ms`, so that no new connection arrives at a closed port.
 
 See also: `client_listener` performs the next step, which closes client connections.
 """

@@ -64,7 +64,8 @@ PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
 # This equals the server's memory limit for incomplete frames.
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 RESPONSE_TIMEOUT_S: Final = 3.0  # Measured from arrival. It equals the clients' send timeout.
-# How long to wait for a deposed leader. It normally answers all pending requests immediately.
+# How long to wait for a deposed leader, which normally responds to all pending requests
+# immediately.
 DEPOSED_GRACE_S: Final = 0.05
 DIAL_TIMEOUT_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
 RECONNECT_DELAY_S: Final = (
@@ -80,7 +81,7 @@ DRAIN_POLL_INTERVAL_S: Final = 0.001
 
 @frozen(kw_only=True)
 class LeadershipStatistics:
-    """How many requests are pending, and how many have been forwarded or rejected since startup."""
+    """The numbers of pending requests, and of requests forwarded or rejected since startup."""
 
     forwarded: int
     refused: int
@@ -88,7 +89,7 @@ class LeadershipStatistics:
 
 
 class LocalMember(Protocol):
-    """The parts of `BrokerContext` that are used by components that cannot import it."""
+    """A subset of `BrokerContext`, for components that cannot import that class."""
 
     @property
     def ledger(self) -> Ledger: ...
@@ -102,7 +103,7 @@ class LocalMember(Protocol):
 class Leadership:
     """Tracks whether this member may write, and forwards requests to other members.
 
-    It is an actor because it owns the connections to those members.
+    This class is an actor because it owns the connections to those members.
     """
 
     node: str
@@ -174,10 +175,10 @@ class Leadership:
                         self.broker.redispatch(write.context.connection, write.context.frame)
 
     async def ask(self, member: str, context: RequestContext, timeout_s: float) -> Frame | None:
-        """Forward a request to a specific member, leader or not, and return its response.
+        """Forward a request to a specific member, which need not be the leader.
 
-        Return None if the member is unreachable or does not respond in time. In that case, the
-        member may still have executed the request.
+        Return the response, or None if the member is unreachable or does not respond in time. Even
+        if the result is None, the member may have executed the request.
         """
         if self._nursery is None:
             return None
@@ -401,7 +402,7 @@ class Leadership:
     async def _connection(self, member: str) -> Connection:
         """Return the connection to a member, opening it if necessary.
 
-        **Raises** Unreachable if it cannot be opened.
+        **Raises** Unreachable if the connection cannot be opened.
         """
         assert self._nursery is not None
         async with self._dial_locks.setdefault(member, trio.Lock()):

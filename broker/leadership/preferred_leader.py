@@ -44,7 +44,10 @@ INITIAL_PAUSE_S: Final = 1.0
 """The waiting period if the preferred member has not lost leadership before."""
 
 FAILURE_PAUSE_S: Final = 5.0
-"""The waiting period after the preferred member's first failure. It spans a few elections."""
+"""The waiting period after the preferred member's first failure.
+
+It is long enough for a few elections.
+"""
 
 PAUSE_FACTOR: Final = 4
 """The factor by which the waiting period grows after each further failure."""
@@ -88,7 +91,7 @@ class HandoverPolicy:
 
     @property
     def pause_s(self) -> float:
-        """How long the preferred member must be ready without interruption."""
+        """How long the preferred member must be continuously ready before a transfer."""
         if not self.failures:
             return INITIAL_PAUSE_S
         factor: int = PAUSE_FACTOR ** min(self.failures - 1, EXPONENT_MAX)
@@ -124,7 +127,10 @@ class HandoverPolicy:
 
 
 def can_take_over(statistics: LedgerStatistics, preferred: str, *, silence_ticks_max: int) -> bool:
-    """Check, on the leader, whether the preferred member is connected and nearly up to date."""
+    """Check whether the preferred member is connected and nearly up to date.
+
+    Only the leader calls this function.
+    """
     raft = statistics.raft
     if preferred not in raft.voters or raft.transferring_to is not None:
         return False
@@ -139,7 +145,7 @@ def can_take_over(statistics: LedgerStatistics, preferred: str, *, silence_ticks
 
 @define(eq=False)
 class PreferredLeader(SupervisedTask):
-    """Transfers leadership to the preferred member. This task runs on all other members."""
+    """Transfers leadership to the preferred member. This task runs on every other member."""
 
     broker: BrokerContext
     clocks: ClockMonitor

@@ -34,8 +34,7 @@ class DueList(Generic[KeyT]):
     _heap: list[tuple[int, KeyT]] = field(factory=list, init=False)
     """The heap of due times.
 
-    Moving a key to an earlier time leaves a stale element behind, but the first element is never
-    stale.
+    Rescheduling a key leaves a stale element in the heap, but the top element is never stale.
     """
 
     def __len__(self) -> int:
@@ -72,7 +71,7 @@ class DueList(Generic[KeyT]):
 
 @define(eq=False)
 class Scheduler(SupervisedTask, Generic[KeyT]):
-    """Sleeps until a key is due, and then starts its work.
+    """Sleeps until a key is due, and then starts the work for that key.
 
     Subclasses implement `all_keys`, `due_ms` and `begin`.
     """

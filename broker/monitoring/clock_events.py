@@ -9,7 +9,7 @@ from dledger_py.monitoring.health import describe_skew, describe_span
 
 @define(eq=False)
 class ClockEvents:
-    """Reports each change in the state of the clock once."""
+    """Reports one event for each change in the state of the clock."""
 
     broker: BrokerContext
     events: Events

@@ -34,7 +34,7 @@ LEVELS: Final = {
 EVENTS_PER_KEY_MAX: Final = 100
 """The number of events kept per event key, such as `leader.elected`.
 
-The limit is per key so that events about many stuck consumers cannot displace election events.
+The limit is per key so that a flood of stuck-consumer events cannot displace election events.
 """
 
 

@@ -51,7 +51,8 @@ class BrokerMonitor(SupervisedTask):
     ) -> None:
         """Create the monitor.
 
-        `shared_credentials` belong to the peer listener, if several broker groups share one.
+        `shared_credentials` are the credentials of the peer listener, if that listener is shared by
+        several broker groups.
         """
         self.events = Events(broker)
         self.group_events = GroupEvents(self.events)
@@ -74,7 +75,7 @@ class BrokerMonitor(SupervisedTask):
         return readiness.why_not_ready(self._broker, ledger)
 
     def serves_as_leader(self) -> bool:
-        """Check whether a load balancer that targets the leader should route clients here."""
+        """Check whether a load balancer should treat this member as the leader."""
         return self._running and self._broker.leadership.leads and not self._broker.stopping
 
     async def collect(self, samples: Samples) -> None:

@@ -218,8 +218,8 @@ class NameMetrics:
 def version_text(number: int) -> str:
     """Format a version number as a label, such as `v5_3_3` for 479.
 
-    In MQVersion.java, each release from 4.0.0 to 5.9.9 has two consecutive numbers, first for its
-    snapshot and then for the final release.
+    In MQVersion.java, each release from 4.0.0 to 5.9.9 has two consecutive numbers: one for the
+    snapshot and one for the final release.
     """
     release, is_final = divmod(number - VERSION_4_0_0 + 1, 2)
     if not 0 <= release < 200:

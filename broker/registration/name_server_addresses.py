@@ -18,7 +18,8 @@ from dledger_py.runtime.addresses import is_ip, join_address
 
 log = structlog.get_logger()
 
-# The interval between DNS lookups. A new name server gets no routes until a lookup finds it.
+# The interval between DNS lookups. A new name server receives no registrations until a lookup finds
+# it.
 RESOLVE_INTERVAL_S: Final = 5.0
 # The shorter interval used while lookups are failing or an address is unreachable.
 RESOLVE_RETRY_INTERVAL_S: Final = 0.5

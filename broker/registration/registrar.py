@@ -122,9 +122,9 @@ class Registrar:
     def when_registered(self, callback: Callable[[], None]) -> None:
         """Call `callback` once the name servers know all topics, or after `PROPAGATION_TIMEOUT_S`.
 
-        If they are already up to date, `callback` is called immediately. A name server is ignored
-        if it is unreachable, rejects this member, or timed out the last time a client waited for
-        it.
+        If the name servers are already up to date, `callback` is called immediately. A name server
+        is ignored if it is unreachable or rejects this member, or if the previous wait for it timed
+        out.
         """
         if self._known_change() >= self._changes:
             callback()
@@ -147,7 +147,7 @@ class Registrar:
     async def ask(self, request: Request[Any]) -> bytes:
         """Send a request to the first reachable name server, and return the response body.
 
-        **Raises** ClientError if none is reachable or the request is rejected.
+        **Raises** ClientError if no name server is reachable or the request is rejected.
         """
         failure: ClientError = Unreachable("name servers", "none of them is connected")
         for connection in tuple(self._connections.values()):
@@ -235,8 +235,8 @@ class Registrar:
     async def _serve(self, name: NameServerName, name_server: NameServerAddress) -> None:
         """Stay registered with one name server, reconnecting as needed.
 
-        If the name stops resolving to this address, the registration continues until the connection
-        closes, because clients may still be using that name server.
+        If the host name stops resolving to this address, the member stays registered until the
+        connection closes, because clients may still be using that name server.
         """
         while name_server in name.addresses:
             try:

@@ -82,8 +82,8 @@ def choose_trim_point(
 
     `timestamps` maps a boundary's index to the timestamp of the first entry after that boundary. It
     contains only the boundaries that have been looked up. All entries before a boundary are older
-    than its timestamp. A timestamp in the future came from a wrong clock and says nothing about the
-    age, so the next boundary is used instead.
+    than the boundary's timestamp. If a timestamp is in the future, it came from a wrong clock, so
+    the next boundary is used instead.
     """
     trim_point = None
     expired_so_far = limits.age_ms > 0

@@ -108,7 +108,8 @@ COMBINED_KEYS: Final[Mapping[str, str]] = {
 
 IGNORED_KEYS: Final = (
     ignore_keys(
-        "messages older than fileReservedTime are deleted at any hour (retention_hours)",
+        "messages older than fileReservedTime are deleted regardless of the time of day "
+        "(retention_hours)",
         *("deleteWhen", "delete.+Interval", "deleteFileBatchMax", "maxBatchDeleteFilesNum"),
         *("clean.+", "destroyMapp?edFile.+", "redelete.+"),
     ),
@@ -197,7 +198,7 @@ IGNORED_KEYS: Final = (
         "brokerPermission",
     ),
     ignore_keys(
-        "this broker does not have this feature, or needs no setting for it",
+        "this feature is either unsupported or needs no configuration",
         *(
             "rocketmqHome",
             "(in)?[bB]rokerContainer",
@@ -370,9 +371,9 @@ def _data_directory(properties: Properties) -> None:
         )
         if store_file is not None:
             raise ValueError(
-                f"{directory} contains {store_file}, so it is the store of a RocketMQ broker; this "
-                "broker cannot read its messages and must not share the directory, so use an "
-                "empty directory"
+                f"{directory} contains {store_file}, so it is the store of a RocketMQ broker. "
+                "This broker cannot read those messages and must not share the directory; use "
+                "an empty directory instead"
             )
 
 

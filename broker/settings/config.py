@@ -159,8 +159,7 @@ class BrokerConfig:
     cluster_name: str = setting("DefaultCluster", doc="the cluster name that clients see")
     cluster_id: str = setting(
         "dledger",
-        doc="the id with which members identify their cluster; they reject peers with a "
-        "different id",
+        doc="the id that identifies this cluster; members reject peers that have a different id",
     )
     broker_name: str = setting(
         "broker-a", doc="the name of the broker group; must be the same on all members"
@@ -193,9 +192,9 @@ class BrokerConfig:
     )
     learn_members: bool = setting(
         False,
-        doc="get the other members' client addresses from the members themselves; the members "
-        "setting then lists only this node, and ledger.peers lists all nodes; enabled by "
-        "RocketMQ's dLegerPeers",
+        doc="get the other members' client addresses from the members themselves; if enabled, "
+        "members lists only this node, and ledger.peers lists all nodes; setting RocketMQ's "
+        "dLegerPeers enables this option",
     )
     preferred_leader: str = setting(
         "",
@@ -215,8 +214,9 @@ class BrokerConfig:
     )
     groups: tuple[GroupSettings, ...] = setting(
         (),
-        doc="several broker groups to run in one process; each has its own broker_name, members "
-        "and subdirectory of data_dir, and they share the peer listener and all other settings",
+        doc="the broker groups to run in this process, if there are several; each has its own "
+        "broker_name, members and subdirectory of data_dir, and they share the peer listener "
+        "and all other settings",
     )
     flush: str = setting(
         "sync",
@@ -225,8 +225,8 @@ class BrokerConfig:
     )
     deduplication_messages: int = setting(
         60_000,
-        doc="how many recent messages are remembered so that they are not stored twice when a "
-        "producer resends them; each uses 80 bytes of memory; 0 disables deduplication",
+        doc="the number of recent messages to remember in order to detect duplicate sends; each "
+        "message uses 80 bytes of memory; 0 disables deduplication",
     )
     deduplication_s: int = setting(
         120,
@@ -458,7 +458,10 @@ class BrokerConfig:
         return ((host, port),) if vip is None else ((host, port), (host, vip))
 
     def proxy_config(self) -> ProxyConfig | None:
-        """Return the gRPC proxy's configuration, or None if it is off or has no name servers."""
+        """Return the gRPC proxy's configuration.
+
+        Return None if the proxy is disabled or no name servers are configured.
+        """
         if not self.grpc.enabled or not self.namesrv:
             return None
         host = self.by_group()[0].listen.rpartition(":")[0]

@@ -1,4 +1,4 @@
-"""Parses the `delay_levels` setting, such as `1s 5s 10s 30s 1m`, which starts with level 1.
+"""Parses the `delay_levels` setting, such as `1s 5s 10s 30s 1m`. The first duration is level 1.
 
 **Source**: RocketMQ's `ScheduleMessageService.java` (parseDelayLevel).
 """

@@ -29,7 +29,10 @@ FILE_NAME: Final = "founders.json"
 
 
 class WrongSettings(FailStop):
-    """Fatal: the settings do not match this machine or its data, so restarting will not help."""
+    """A fatal error raised when the settings do not match this machine or its data.
+
+    Restarting will not help.
+    """
 
     exit_code = EXIT_SETTINGS
 
@@ -79,10 +82,10 @@ def _read_initial_members(directory: Path) -> tuple[str, ...]:
 
 
 def _bootstrapped_alone(data_dir: Path, node: str) -> bool:
-    """Check whether the member created a single-member group, in which it voted for itself.
+    """Check whether the member created a single-member group and voted for itself.
 
-    A member that voted for another member belongs to a larger group, even if that group was killed
-    before it wrote a configuration entry.
+    A member that voted for another member belongs to a larger group, even if that group was stopped
+    before a configuration entry was written.
     """
     files, directory = RealFiles(), str(data_dir)
     try:

@@ -71,7 +71,7 @@ HINTS: Final[Mapping[str, str]] = {
     "brokerRole": "the members of a broker group elect their leader",
     "flushDiskType": "the durability of an acknowledged message must not vary over time",
 }
-"""Advice for the settings that `settings.apache` has no explanation for."""
+"""Advice for the settings that `settings.apache` does not explain."""
 
 
 def _advice_for(name: str) -> str:

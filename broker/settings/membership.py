@@ -133,8 +133,8 @@ def parse_address(address: str, *, of: str) -> tuple[str, int]:
         return host, port
     if not _HOST.fullmatch(host) or _NUMBERS.fullmatch(host):
         raise ValueError(
-            f"address {address!r} of {of!r}: {host!r} is neither a host name nor an IP address; "
-            "expected host:port, such as 10.0.0.1:10911"
+            f"invalid address {address!r} for {of!r}: {host!r} is neither a host name nor an IP "
+            "address; expected host:port, such as 10.0.0.1:10911"
         )
     return host, port
 
@@ -208,8 +208,8 @@ def _check_members(node: str, group: GroupAddresses) -> None:
     members = group.members
     if members and node not in members and not group.name:
         raise ValueError(
-            f"members does not list this node, {node!r}, only {', '.join(members)}; set node to "
-            f"one of these, or add {node!r} and its address to members on all nodes"
+            f"members lists {', '.join(members)} but not this node, {node!r}; set node to one of "
+            f"the listed names, or add {node!r} and its address to members on all nodes"
         )
     with _group_errors(group):
         for name, address in members.items():
@@ -244,7 +244,7 @@ def _check_peers(
         )
     if node not in peers:
         raise ValueError(
-            f"ledger.peers does not list this node, {node!r}, only {', '.join(peers)}. "
+            f"ledger.peers lists {', '.join(peers)} but not this node, {node!r}. "
             f"{_peers_advice(groups)}"
         )
     if members and members != set(peers) and not allow_missing:

@@ -13,8 +13,8 @@ from dledger_py.broker.state.topics import QUEUES_MAX
 NAME_BYTES_MAX: Final = 64
 """The maximum length of a cluster or broker group name, in UTF-8 bytes.
 
-Log files store names of up to this length. Some topic names also consist of a 29-byte prefix
-followed by such a name, and topic names are limited to 127 bytes.
+Log files store names of up to this length. In addition, some topic names consist of a 29-byte
+prefix followed by such a name, and topic names are limited to 127 bytes.
 """
 
 FORBIDDEN_IN_NAMES: Final = frozenset("/\\:;,\"'`<>")
@@ -63,7 +63,10 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
     "ledger.scrub_max_bytes_per_s": (0, TERABYTE),
     "ledger.fetch_max_bytes_per_s": (64 << 10, TERABYTE),
 }
-"""The valid range of each numeric setting. An out-of-range value often has the wrong unit."""
+"""The valid range of each numeric setting.
+
+A value that is out of range was often given in the wrong unit.
+"""
 
 
 def check_range(setting: str, value: int) -> None:

@@ -8,7 +8,7 @@ from dledger_py.broker.settings.membership import ANY_ADDRESS, normalise_address
 def check_stable_address(address: str, member_addresses: Iterable[str]) -> None:
     """Check the stable address of one broker group. An empty address is valid.
 
-    **Raises** ValueError if clients cannot connect to it, or if it is the address of a member.
+    **Raises** ValueError if clients cannot connect to the address, or if it belongs to a member.
     """
     if not address:
         return

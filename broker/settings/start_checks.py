@@ -1,7 +1,7 @@
 """Checks the configured ports, addresses and directories against this machine at startup.
 
 The checks run before anything is written. If they ran later, the broker would already have created
-its group and might have been elected.
+its group and might have been elected leader.
 
 See also: `settings.membership` detects settings that conflict with each other.
 """
@@ -44,7 +44,7 @@ METRICS_PORT: Final = 5557  # The same default as in RocketMQ.
 
 
 async def wait_for_names(config: BrokerConfig) -> None:
-    """Wait until this process can resolve the host names that it advertises or listens on."""
+    """Wait until the host names that this process advertises or listens on can be resolved."""
     groups = config.by_group()
     async with open_name_waiter(partial(open_metrics_port, config)) as names:
         for group in groups:
@@ -186,7 +186,7 @@ def _check_node(config: BrokerConfig) -> None:
 
 
 def _other_node_here(config: BrokerConfig) -> str | None:
-    """Return the member that has this machine's address, or None if that is `config.node`."""
+    """Return the other member that has this machine's address, or None if there is none."""
     own_host = _advertised(config).host
     if is_local_host(own_host):
         return None
