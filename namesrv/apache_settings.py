@@ -63,7 +63,7 @@ INSTEAD: Final = (
         *("client.+", "writeBuffer.+", "useEpoll.+", "enableShutdown.+", "shutdownWait.+"),
     ),
     ignore_keys(
-        "this name server does not have this feature, or needs no setting for it",
+        "this feature is either unsupported or needs no configuration",
         *("rocketmqHome", "configStorePath", "configBlackList", "productEnvName", "clusterTest"),
         *("notifyMinBrokerIdChanged", "waitSecondsForService", "metrics?[A-Z].+"),
     ),

@@ -98,7 +98,7 @@ class NameServer:
     ) -> None:
         """Serve until cancelled. Report the listening addresses through `task_status`.
 
-        **Raises** AddressUnavailable, inside an exception group, if it cannot listen.
+        **Raises** AddressUnavailable, inside an exception group, if the server cannot listen.
         """
         async with trio.open_nursery() as nursery:
             addresses = await nursery.start(self.server.run)
@@ -128,7 +128,7 @@ class NameServer:
 async def serve(config: NamesrvConfig) -> None:
     """Run a name server, and announce when it is ready.
 
-    **Raises** FailStop if it cannot listen or cannot use its data directory.
+    **Raises** FailStop if the server cannot listen or cannot use its data directory.
     """
     # This task runs until the process exits.
     trio.lowlevel.spawn_system_task(process.return_freed_memory)

@@ -26,7 +26,7 @@ A larger entry is almost certainly a mistake.
 
 
 class EntryRefused(Exception):
-    """Refused: the table is full or the entry is too large. Nothing was changed."""
+    """Raised when the table is full or the entry is too large. Nothing has been changed."""
 
 
 @define

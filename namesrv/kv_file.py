@@ -16,7 +16,7 @@ FILE_NAME = "kvConfig.json"
 """The file's name. It is the same as in RocketMQ, so that an existing file can be copied."""
 
 LOCK_NAME = "namesrv.lock"
-"""The lock file's name. A broker uses a different name, so both can share a directory."""
+"""The lock file's name. Brokers use a different name, so they can share the directory."""
 
 
 @frozen

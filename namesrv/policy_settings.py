@@ -28,7 +28,7 @@ from dledger_py.storage.files import replace_file
 log = structlog.get_logger()
 
 FILE_NAME: Final = "namesrv-settings.json"
-"""The file's name. A broker uses a different name, so both can share a directory."""
+"""The file's name. Brokers use a different name, so they can share the directory."""
 
 VERSION_KEY: Final = "dledgerVersion"
 """The key under which a name server reports its version, alongside its settings."""

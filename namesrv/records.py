@@ -123,13 +123,13 @@ class RegistrationResult:
 
     accepted: bool = True
     is_new: bool = False
-    """Whether this address was not previously registered with this broker id."""
+    """True if this address was not previously registered with this broker id."""
     master_address: str | None = None
     ha_server_address: str | None = None
 
 
 class RegistrationRefused(Exception):
-    """Refused: the registration changed nothing."""
+    """Raised when a registration is rejected. Nothing has been changed."""
 
 
 def _option(default: bool, doc: str) -> bool:

@@ -68,7 +68,7 @@ For comparison, RocketMQ's name server remains usable up to about 50,000 topics.
 """
 
 LEADERLESS_SCANS: Final = 2
-"""How many consecutive expiry scans must find no leader before routes show no master.
+"""The number of consecutive expiry scans without a leader before the master is removed from routes.
 
 Until then, routes still show the stable address as the master's address, because clients cache a
 route for 30 s and an election is much shorter. Afterwards, routes show the stable address as a
@@ -106,7 +106,7 @@ class _Group:
 
 @define
 class _Member:
-    """A live member. It has no id if another member has taken over its id."""
+    """A live member. Its id is unset if another member has taken it over."""
 
     broker_name: str
     last_contact_ms: int
@@ -155,9 +155,9 @@ class RouteTable:
     ) -> RegistrationResult:
         """Add or update a member, unless its id is held by a member with a newer data version.
 
-        **Raises** RegistrationRefused if the broker name belongs to another group or a table is
-        full. It is also raised if a member whose id is not registered sends exactly one topic. Such
-        a request is an incremental update that arrived before the member's first full registration.
+        **Raises** RegistrationRefused if the broker name belongs to another group, if a table is
+        full, or if a member with an unregistered id sends exactly one topic. In the last case, the
+        request is an incremental update that arrived before the member's first full registration.
         """
         key = (registration.cluster, registration.address)
         if registration.origin is not None:
@@ -429,7 +429,7 @@ class RouteTable:
     def _check_replaces_no_member(
         self, registration: Registration, others: Mapping[str, RegistrationOrigin]
     ) -> None:
-        """Reject a broker that would replace a member but cannot identify its own group yet."""
+        """Reject a broker that would replace a member but cannot yet identify its own group."""
         group = self._groups.get(registration.broker_name)
         holder = group.addresses.get(registration.broker_id) if group else None
         for address, other in others.items():
@@ -578,7 +578,7 @@ class RouteTable:
         return evolve(group.broker_data(), broker_addrs={shown_id: stable_address})
 
     def _stable_address(self, group: _Group) -> str | None:
-        """Return the group's stable address. If members disagree, use the lowest id's value."""
+        """Return the group's stable address. If members disagree, the lowest broker id wins."""
         members = (
             self._members.get((group.cluster, address))
             for _, address in sorted(group.addresses.items())

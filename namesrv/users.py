@@ -1,8 +1,8 @@
 """The users that a name server knows. Brokers register users in the same way as topics.
 
 For each broker group, the name server uses the newest table from a connected member. A group's
-users are therefore removed when all its members have disconnected. However, if no broker at all is
-connected, the last known users are kept until a broker registers.
+users are therefore removed when all its members have disconnected. However, if no brokers are
+connected at all, the last known users are kept until a broker registers.
 """
 
 from collections.abc import Sequence

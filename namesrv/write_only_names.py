@@ -31,7 +31,8 @@ SUFFIX: Final = "~write-only"
 _INTERNAL_PREFIXES: Final = ("%RETRY%", "%DLQ%", "rmq_sys_", "RMQ_SYS_")
 """The prefixes of topics whose routes get no alias.
 
-Tools query every broker name in the routes of these topics, and would count the results twice.
+Admin tools query every broker name in the routes of these topics, so an alias would make them count
+the results twice.
 """
 
 
