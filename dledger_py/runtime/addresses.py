@@ -74,7 +74,7 @@ def look_up(host: str) -> list[Address]:
     try:
         results = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except UnicodeError as error:
-        raise OSError(errno.EINVAL, "it is not a valid host name") from error
+        raise OSError(errno.EINVAL, "the name is not a valid host name") from error
     addresses = [Address(family, address) for family, _, _, _, address in results]
     if len(addresses) > 1:
         addresses.sort(
@@ -84,7 +84,7 @@ def look_up(host: str) -> list[Address]:
 
 
 def pin(host: str, addresses: list[Address]) -> None:
-    """Use these addresses for the name until the process exits.
+    """Use these addresses for `host` until the process exits.
 
     DNS servers can disagree about a new name for a while, and they may be unreachable when a
     listener is reopened.

@@ -145,7 +145,7 @@ def first_expiry(certificate: str, ca: str) -> Expiry | None:
 def check_dates(certificate: str) -> None:
     """Check that the first certificate in the file is currently valid.
 
-    **Raises** ValueError if it is not, and OSError if the file cannot be read.
+    **Raises** ValueError if the certificate is not valid, and OSError if the file cannot be read.
     """
     for leaf in _read(certificate)[:1]:
         valid_from, valid_until = leaf.not_valid_before_utc, leaf.not_valid_after_utc

@@ -32,7 +32,7 @@ _VERIFY_MODES: Final = {
 
 @frozen(kw_only=True)
 class TlsSettings:
-    """The settings in the `[tls]` table. `ClientTls` reads the files that they name."""
+    """The settings in the `[tls]` table. `ClientTls` loads the configured files."""
 
     mode: Literal["disabled", "permissive", "enforcing"] = setting(
         "disabled",
@@ -65,7 +65,9 @@ class TlsSettings:
                 f"client_certificates = {self.client_certificates!r} requires ca to be set"
             )
         if self.connect and not self.ca:
-            raise ValueError("connect = true requires ca to be set, to verify the other servers")
+            raise ValueError(
+                "connect = true requires ca to be set, so that other servers can be verified"
+            )
 
 
 @frozen(kw_only=True)
@@ -79,10 +81,10 @@ class ClientTls:
     """The SSL contexts built from `TlsSettings`. A `Server` reloads them when the files change."""
 
     def __init__(self, settings: TlsSettings) -> None:
-        """Load the files that the settings name.
+        """Load the configured files.
 
-        **Blocks** on file I/O. **Raises** SettingsError, naming the setting and the file, if a file
-        is unusable.
+        **Blocks** on file I/O. **Raises** SettingsError if a file is unusable. The message names
+        the setting and the file.
         """
         self.settings = settings
         files = (settings.certificate, settings.key, settings.ca)

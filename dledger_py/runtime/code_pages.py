@@ -62,7 +62,10 @@ def _western(text: str, position: int) -> float:
 
 
 def _cyrillic(text: str, position: int) -> float:
-    """Score a Cyrillic character. Letters occur within words, and capitals at the start."""
+    """Score a Cyrillic character.
+
+    Cyrillic letters usually appear next to each other, and capitals usually start a word.
+    """
     neighbours = text[max(position - 1, 0) : position] + text[position + 1 : position + 2]
     is_next_to_ascii = any(character.isascii() and character.isalpha() for character in neighbours)
     if is_next_to_ascii or not "\u0410" <= text[position] <= "\u0451":
@@ -109,5 +112,7 @@ _SCORERS: Final = {
     "cp932": _japanese,
     "cp949": _korean,
 }
-"""The scoring function of each code page. It rates a character from 0 (rare) to 1 (common).
+"""The scoring function for each code page.
+
+Each function rates a character from 0 (rare) to 1 (common).
 """

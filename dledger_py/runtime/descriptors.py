@@ -26,15 +26,17 @@ from attrs import define, field
 log = structlog.get_logger()
 
 PROCESS_DESCRIPTORS: Final = 96
-"""The number of descriptors that every program needs. They cover standard streams, listeners,
-pollers, 32 probe connections, the resolver, late imports, and connections to other servers.
+"""The number of descriptors that every program needs.
+
+This covers the standard streams, listeners, pollers, 32 probe connections, the resolver, lazy
+imports, and connections to other servers.
 """
 
 CLIENT_SHARE_DIVISOR: Final = 4  # Clients always get at least a quarter of the limit.
 FIRST_REQUEST_TIMEOUT_S: Final = (
     1.0  # Enough for a TLS handshake and a request on a long-distance link.
 )
-LOG_INTERVAL_S: Final = 10.0  # Per port, because rejected clients would flood the log.
+LOG_INTERVAL_S: Final = 10.0  # Per port. Logging every rejection would flood the log.
 
 
 @define(eq=False)
@@ -133,7 +135,7 @@ def file_limit() -> int:
 
 
 def reserve(descriptors: int = 0) -> None:
-    """Reserve this many descriptors, plus `PROCESS_DESCRIPTORS`, for the server's own use."""
+    """Reserve `descriptors` plus `PROCESS_DESCRIPTORS` descriptors for the server's own use."""
     limit, reserved = file_limit(), PROCESS_DESCRIPTORS + descriptors
     budget = connection_budget()
     budget.limit = max(limit - reserved, limit // CLIENT_SHARE_DIVISOR)

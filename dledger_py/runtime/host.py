@@ -31,8 +31,10 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 Work = Generator[float | None, T | None, None]
-"""A generator that a worker thread runs. It yields how long to wait for the next item (None means
-no timeout). The worker then sends it the item, or None if the wait timed out.
+"""A generator that runs in a worker thread.
+
+The generator yields a timeout for the next item, or None to wait indefinitely. The worker sends the
+next item into the generator, or None if the wait timed out.
 """
 
 
@@ -100,7 +102,7 @@ class Host(Protocol):
         ...
 
     def monotonic_s(self) -> float:
-        """Return monotonic time, for deadlines and durations that do not use the loop's clock.
+        """Return the monotonic time, for measurements that do not use the event loop's clock.
 
         Any thread may call this.
         """
@@ -119,8 +121,8 @@ class Host(Protocol):
     def cpu_ns(self) -> int:
         """Return the CPU time that the calling thread has used.
 
-        This measures the cost of work independently of other load on the machine. A call is ten
-        times as expensive as reading the other clocks.
+        This measures the cost of work independently of other load on the machine. Reading this
+        clock is ten times as expensive as reading the others.
         """
         ...
 

@@ -1,8 +1,8 @@
 """Reduces the cost of a server's imports. Import this module before any other.
 
-structlog imports rich for coloured tracebacks if rich is installed, and the command line tool
-installs it. Server logs use plain tracebacks, so this module hides rich from structlog. That saves
-5 MB of memory and 30 ms of startup time per process.
+If the `rich` package is installed, structlog imports it for coloured tracebacks. The command line
+tool depends on `rich`, but server logs use plain tracebacks, so this module hides the package from
+structlog. That saves 5 MB of memory and 30 ms of startup time per process.
 """
 
 import gc

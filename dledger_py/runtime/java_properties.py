@@ -1,8 +1,8 @@
 """Parses Java property files, the format of RocketMQ's server settings.
 
-**Source**: `java.util.Properties.load(Reader)`. In addition, an XML comment at the start of the
-file is skipped. One of RocketMQ's sample files starts with a licence in such a comment. Java treats
-the comment's lines as keys.
+**Source**: `java.util.Properties.load(Reader)`. Unlike Java, this parser skips an XML comment at
+the start of the file. One of RocketMQ's sample files has its licence in such a comment, and Java
+treats those lines as keys.
 """
 
 import re

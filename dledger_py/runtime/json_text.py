@@ -34,7 +34,7 @@ _ADVICE: Final = (
 
 
 class InvalidJson(ValueError):
-    """Refused: the text is not valid JSON. The message gives the location and a suggested fix."""
+    """Raised when the text is not valid JSON. The message gives the location and a fix."""
 
 
 class JsonObject(dict[str, Any]):
@@ -46,7 +46,7 @@ class JsonObject(dict[str, Any]):
 def parse_json(text: str) -> Any:
     """Parse the text, returning objects as `JsonObject`.
 
-    **Raises** InvalidJson if it is invalid.
+    **Raises** InvalidJson if the text is invalid.
     """
     if not text.strip():
         raise InvalidJson("it is empty")
@@ -71,9 +71,9 @@ def parse_json(text: str) -> Any:
     except json.JSONDecodeError as error:
         raise InvalidJson(_explain(error)) from error
     except RecursionError as error:
-        raise InvalidJson("it is nested too deeply") from error
+        raise InvalidJson("the JSON is nested too deeply") from error
     except ValueError as error:  # Python limits the number of digits in an integer.
-        raise InvalidJson("it has a number that is too long") from error
+        raise InvalidJson("the JSON contains a number that is too long") from error
 
 
 def _standardise(text: str) -> tuple[str, deque[list[int]]]:
@@ -124,7 +124,7 @@ def _explain(error: json.JSONDecodeError) -> str:
     elif error.msg == "Extra data":
         advice = "the document has already ended here; check for an extra closing bracket"
     elif error.msg.startswith("Expecting ','") and rest[0] in '"{':
-        advice = "a comma is missing before this"
+        advice = "a comma is missing before this point"
     elif error.msg.startswith("Invalid control character"):
         advice = "a closing quote is missing, or a string contains a line break"
     else:

@@ -1,7 +1,7 @@
 """Makes Linux system calls through the C library, for Python builds that do not expose them.
 
-Python provides a call only if it was declared in the headers at build time. Portable builds, such
-as conda-forge's, use old headers, so they lack some calls that the running kernel supports. Each
+Python exposes a system call only if the headers declared it at build time. Portable builds, such as
+conda-forge's, use old headers, so they lack some calls that the running kernel supports. Each
 function here behaves like its standard library counterpart, and raises OSError with ENOSYS if the C
 library or the kernel does not support the call.
 

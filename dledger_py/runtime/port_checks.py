@@ -33,7 +33,7 @@ log = structlog.get_logger()
 RESOLVE_PAUSE_S: Final = 0.5
 REMINDER_INTERVAL_S: Final = 30.0  # How often to log that the server is still waiting.
 STALE_DNS_TIMEOUT_S: Final = 60.0
-"""How long a name may resolve to another machine before that counts as a configuration error.
+"""How long a name may resolve to another machine before a configuration error is reported.
 
 After a pod is replaced, DNS caches return its old address for a while, usually 30 s.
 """
@@ -49,9 +49,9 @@ class ListenAddress:
 
 
 class CannotListen(Exception):
-    """Refused: a server cannot listen on an address, and nothing was started.
+    """Raised when a server cannot listen on an address. Nothing has been started.
 
-    The message is one sentence for an operator.
+    The message is a single sentence that can be shown to an operator.
     """
 
     def __init__(self, listen_address: ListenAddress, reason: str, *, absent: bool = False) -> None:

@@ -43,8 +43,8 @@ before the next older generation is collected.
 MALLOPT: Final = {-1: 4 << 20, -3: 768 << 10, -8: 1}
 """Values for glibc's `M_TRIM_THRESHOLD`, `M_MMAP_THRESHOLD` and `M_ARENA_MAX` (see malloc.h).
 
-The two thresholds are in bytes, and are larger than a log entry. This lets glibc reuse entry
-buffers, whereas a fresh block from the kernel costs one page fault per 4 KiB.
+The two thresholds are in bytes, and are larger than a log entry, so glibc reuses entry buffers. A
+fresh block from the kernel would cost one page fault per 4 KiB.
 """
 
 TRIM_INTERVAL_S: Final = 10.0
@@ -76,7 +76,7 @@ def run(main: Callable[[Unpack[Ts]], Awaitable[object]], *args: *Ts) -> int:
 
 
 def announce_ready(**facts: object) -> None:
-    """Notify the parent process that this process is ready, if the parent requested that.
+    """Notify the parent process that this process is ready, if a notification was requested.
 
     The notification is one JSON line with `pid` and `facts`. The environment variable is removed,
     because the descriptor number would mean something else in a child process.
@@ -106,10 +106,10 @@ def raise_file_limit() -> int:
 async def return_freed_memory() -> None:
     """Tune glibc to reuse freed buffers, and return free memory to the kernel periodically.
 
-    This function runs until it is cancelled. Without it, glibc retains freed blocks that lie
-    between allocated ones. In a broker, these add up to 25 MB after a period of load. The tuning is
-    permanent and affects the whole process, so only standalone programs call this function. It has
-    no effect with other C libraries.
+    This function runs until it is cancelled. By default, glibc retains freed blocks that lie
+    between allocated ones. In a broker, these blocks add up to 25 MB after a period of load. The
+    tuning is permanent and affects the whole process, so only standalone programs call this
+    function. It has no effect with other C libraries.
     """
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "malloc_trim"):

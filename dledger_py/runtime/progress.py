@@ -49,9 +49,7 @@ class StepState:
     done: int
     total: int
     left_s: int | None
-    """The estimated time left, based on the speed so far. It is None if the remaining work has not
-    decreased.
-    """
+    """The estimated time left, based on the speed so far, or None if no progress has been made."""
 
     @property
     def percent(self) -> int:

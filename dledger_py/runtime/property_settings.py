@@ -40,8 +40,9 @@ class KeyMapping:
 
     setting: str
     read: Callable[[str], Any] = str.strip
-    """Converts the string to the equivalent TOML value. If the string is invalid, it raises a
-    ValueError that states the expected form.
+    """Converts the string to the equivalent TOML value.
+
+    If the string is invalid, this function raises a ValueError that states the expected form.
     """
 
 
@@ -128,7 +129,7 @@ class PropertyFormat:
         return TranslatedFile(given=tuple(properties.given), notes=tuple(properties.notes))
 
     def hint(self, name: str) -> str:
-        """Return a hint that names the setting to use if a TOML file contains a RocketMQ key."""
+        """Return a hint that names the TOML equivalent of a RocketMQ key."""
         setting = self.combined.get(name)
         if name in self.key_mappings:
             setting = self.key_mappings[name].setting
@@ -229,8 +230,8 @@ def _decode(data: bytes) -> tuple[str, NotText | None]:
     """Decode a property file, and return the text and an optional error.
 
     Java reads these files as ISO 8859-1, in which every byte is a character. Comments may therefore
-    be in any code page, but keys and values may not. The caller must raise the returned error if
-    any key or value is not ASCII.
+    use any code page, but keys and values must not depend on one. The caller must raise the
+    returned error if any key or value is not ASCII.
     """
     try:
         return decode_text(data), None

@@ -35,7 +35,10 @@ class _Lookup:
 
 @define(eq=False)
 class SharedResolver(trio.abc.HostnameResolver):
-    """A resolver for `trio.socket.set_custom_hostname_resolver`. Trio passes it only host names."""
+    """A resolver for `trio.socket.set_custom_hostname_resolver`.
+
+    Trio calls it only for host names, never for IP addresses.
+    """
 
     _lookups: OrderedDict[_Query, _Lookup] = field(factory=OrderedDict)
 

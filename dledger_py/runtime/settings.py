@@ -67,8 +67,9 @@ with `dledger`. They are always ignored, so no setting may have such a name.
 """
 
 NAMES_SHOWN_MAX: Final = 20
-"""The maximum number of ignored variables that a note lists. Kubernetes sets 15 variables for a
-service with two ports.
+"""The maximum number of ignored variables to list in the warning.
+
+Kubernetes sets 15 variables for a service with two ports.
 """
 
 EXIT_SETTINGS = 78
@@ -80,7 +81,10 @@ DERIVED = "derived from other settings"
 
 
 class SettingsError(ValueError):
-    """Refused: the settings are invalid, and nothing was started. The message names the source."""
+    """Raised when the settings are invalid. Nothing has been started.
+
+    The message names the source of the invalid value.
+    """
 
     exit_code = EXIT_SETTINGS
 
@@ -90,7 +94,7 @@ def setting(default: T, *, doc: str, reloadable: bool = False) -> T:
 
     A `reloadable` setting can be changed with `reload` while the process runs.
     """
-    # The return type follows attrs' stubs, which type the assignment as the field's value.
+    # As in attrs' stubs, the return type is the field's type, so the assignment type-checks.
     return field(default=default, metadata={"doc": doc, "reloadable": reloadable})
 
 
@@ -294,7 +298,10 @@ class _Merge(Generic[T]):
         return built
 
     def _build(self, cls: type[Any], prefix: Key, base: Any) -> Any:
-        """Build a `cls` from the collected values, taking the rest from `base` or the defaults."""
+        """Build an instance of `cls` from the collected values.
+
+        Any other values come from `base` or the defaults.
+        """
         arguments: dict[str, Any] = {}
         for attribute in attrs.fields(cls):
             key = (*prefix, attribute.name)
@@ -484,7 +491,7 @@ def _describe(kind: Any) -> str:
         return "one of " + ", ".join(repr(choice.value) for choice in kind)
     if _is_table_list_type(kind):
         field_names = ", ".join(attribute.name for attribute in attrs.fields(get_args(kind)[0]))
-        return f"tables with {field_names}"
+        return f"an array of tables with the keys {field_names}"
     if get_origin(kind) is tuple:
         return f"a list in which each item is {_describe(get_args(kind)[0])}"
     if get_origin(kind) is dict:

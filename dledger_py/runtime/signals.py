@@ -81,7 +81,7 @@ def _has_terminal() -> bool:
 
 
 def _discard_output() -> None:
-    """Redirect output to /dev/null, because writing to a closed terminal aborts the shutdown."""
+    """Redirect output to /dev/null. Writing to a closed terminal would abort the shutdown."""
     with open(os.devnull, "wb") as devnull:
         for descriptor in (1, STDERR):
             if not os.path.isfile(descriptor):

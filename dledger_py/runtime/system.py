@@ -32,7 +32,7 @@ IS_LINUX: Final = sys.platform == "linux" and os.access("/proc/self", os.F_OK)
 TCP_USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
 
 UPTIME_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""The monotonic clock that includes time spent in suspend. On macOS, that is CLOCK_MONOTONIC."""
+"""The monotonic clock that keeps running during system suspend. On macOS, it is CLOCK_MONOTONIC."""
 
 SIOCGIFADDR: Final = 0x8915 if sys.platform == "linux" else 0xC0206921
 """The ioctl that returns the IPv4 address of an interface. macOS and the BSDs use a different

@@ -41,7 +41,7 @@ The patterns assume that the text starts with two ASCII characters.
 
 
 class NotText(ValueError):
-    """Refused: the file cannot be decoded reliably. The message gives the location and a fix."""
+    """Raised when a file cannot be decoded reliably. The message gives the location and a fix."""
 
 
 def read_file(path: Path, bytes_max: int | None = None) -> bytes:
@@ -54,7 +54,9 @@ def read_file(path: Path, bytes_max: int | None = None) -> bytes:
     with path.open("rb") as file:
         data = file.read(bytes_max + 1)
     if len(data) > bytes_max:
-        raise NotText(f"it is larger than {bytes_max >> 20} MiB; check that this is the right file")
+        raise NotText(
+            f"the file is larger than {bytes_max >> 20} MiB; check that this is the right file"
+        )
     return data
 
 
@@ -79,7 +81,7 @@ def decode_text(data: bytes) -> str:
             text = content.decode(encoding)
         except UnicodeDecodeError as error:
             raise NotText(
-                f"it is encoded as {encoding.upper()} but is damaged at byte "
+                f"the file is encoded as {encoding.upper()} but is damaged at byte "
                 f"{len(mark) + error.start} ({error.reason}); save it again as UTF-8"
             ) from error
     text = text.replace("\r\n", "\n").replace("\r", "\n")
@@ -135,8 +137,8 @@ def _describe_nul_bytes(text: str) -> str:
     line = text.count("\n", 0, text.index("\0")) + 1
     if not text.strip("\0"):
         return (
-            "it contains only NUL bytes, so its content was lost (power failure or full disk); "
-            "restore the file"
+            "the file contains only NUL bytes, so its content was lost (power failure or full "
+            "disk); restore the file"
         )
     if not text[text.index("\0") :].strip("\0\n"):
         return (

@@ -69,7 +69,7 @@ _FIRST_BYTES: Final = b"\x15\x16"
 
 
 class TlsError(OSError):
-    """Refused: one side rejected the other's certificate. The connection is unusable."""
+    """Raised when one side rejects the other's certificate. The connection is unusable."""
 
 
 class NotTls(TlsError):
@@ -107,16 +107,16 @@ class TlsFiles:
             return None
         if missing:
             raise ValueError(
-                f"{' and '.join(missing)} missing: tls_certificate, tls_key and tls_ca must be "
-                "set together"
+                f"{' and '.join(missing)} must also be set; TLS requires tls_certificate, tls_key "
+                "and tls_ca"
             )
         return cls(certificate=certificate, key=key, ca=ca)
 
     def load(self, name: str) -> Contexts:
         """Load the files, and verify with a local handshake that they are valid for `name`.
 
-        **Blocks** on file I/O. **Raises** ValueError, naming the setting and the file, if the files
-        are invalid.
+        **Blocks** on file I/O. **Raises** ValueError if the files are invalid. The message names
+        the setting and the file.
         """
         dialling = self._member_context(ssl.PROTOCOL_TLS_CLIENT)
         listening = self._member_context(ssl.PROTOCOL_TLS_SERVER)
@@ -169,8 +169,8 @@ class TlsFiles:
     ) -> tuple[str, ...]:
         """Run a handshake between the two contexts, and return the names in the certificate.
 
-        **Raises** ValueError if the handshake fails, which means that it would also fail with
-        another member.
+        **Raises** ValueError if the handshake fails. A handshake with another member would then
+        fail too.
         """
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
         client = dialling.wrap_bio(to_client, to_server)
@@ -226,7 +226,7 @@ class TlsSocket:
                 done = self.try_handshake()
             except TlsError:
                 with suppress(OSError):
-                    self.push()  # Send the alert that gives the peer the reason.
+                    self.push()  # Send the alert that tells the peer why.
                 raise
             await self._push_all(host)
             if done:

@@ -23,8 +23,9 @@ LOOKALIKES: Final = {
     **dict.fromkeys("\u2013\u2014\u2212\uff0d", "a dash; write -"),
     **dict.fromkeys("\uff03", "a full-width number sign; write #"),
 }
-"""Characters that typesetting or an input method substitutes for ASCII ones, each with a
-description and a fix.
+"""Characters that word processors and input methods substitute for ASCII characters.
+
+Each one maps to a description and a fix.
 """
 
 FENCES: Final = ("```", "~~~")
