@@ -86,7 +86,7 @@ def test_consumer_group_is_blocked_at_a_denied_retry_until_the_topic_is_allowed(
 
     assert (["order"], "1") == (bodies(first), first.fields["nextBeginOffset"])
     assert 16 == refused.code
-    assert "offset 1 of %RETRY%hr needs Sub on 'Topic:Payroll'" in refused.remark
+    assert "offset 1 of %RETRY%hr requires the Sub permission on 'Topic:Payroll'" in refused.remark
     assert not is_denial(refused.code, refused.remark)
     broker.ask(CreateAcl(subject="User:eve"), encode_body(acl("Allow Sub Topic:Payroll")))
     assert [SECRET, "order"] == bodies(pull(broker, by, RETRY, 1, "hr"))
@@ -127,7 +127,7 @@ async def test_message_is_not_delivered_directly_to_a_consumer_without_permissio
     broker.beat("mine", "orders", by=by)
     request = ConsumeDirectly(consumer_group="mine", client_id="c1", msg_id=message_id)
 
-    with pytest.raises(Refused, match="'c1' may not consume 'Topic:Payroll'"):
+    with pytest.raises(Refused, match="'c1' is not allowed to consume from 'Topic:Payroll'"):
         await broker.ask_async(request)
     assert not any(by.told_bodies)
 

@@ -55,7 +55,7 @@ MEMBERS = {"n0": "127.0.0.1:3", "n1": "127.0.0.1:4"}
         ({"ledger": LedgerSettings(fetch_max_bytes_per_s=0)}, "ledger.fetch_max_bytes_per_s = 0"),
         ({"ledger": LedgerSettings(segment_size_bytes=0)}, "ledger.segment_size_bytes = 0"),
         ({"ledger": LedgerSettings(snapshot_every_bytes=0)}, "ledger.snapshot_every_bytes = 0"),
-        ({"ledger": LedgerSettings(tls_certificate="c", tls_ca="a")}, "tls_key missing"),
+        ({"ledger": LedgerSettings(tls_certificate="c", tls_ca="a")}, "tls_key must also be set"),
         (
             {"ledger": LedgerSettings(tls_certificate="c", tls_key="k", tls_ca="a")},
             "tls_certificate = 'c': No such file",

@@ -463,7 +463,7 @@ def test_the_total_size_of_subscriptions_is_limited(harness, monkeypatch) -> Non
     kept = [group.name for group in harness.table.consumer_groups()]
 
     assert [0, 1] == sorted({answer.code for answer in answers})
-    assert "no room" in answers[-1].remark
+    assert "cannot add the subscriptions" in answers[-1].remark
     assert kept == [f"g{n}" for n in range(len(kept))]
     assert 1 < len(kept) < 9
     again = harness.beat("g0", "orders", client_id="c", by=harness.connect())

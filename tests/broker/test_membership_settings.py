@@ -106,7 +106,7 @@ def test_the_printed_settings_include_those_derived_from_members(tmp_path) -> No
     "settings, complaint",
     [
         # A name appears in only one of the lists.
-        ({"node": "n3"}, "members does not list this node, 'n3', only n0, n1, n2"),
+        ({"node": "n3"}, "members lists n0, n1, n2 but not this node, 'n3'"),
         (
             {"peers": {"n0": PEERS["n0"]}},
             "ledger.peers does not list 'n1', 'n2'. If you omit ledger.peers, it defaults to"
@@ -117,7 +117,7 @@ def test_the_printed_settings_include_those_derived_from_members(tmp_path) -> No
             f"members does not list 'n1', 'n2'. List every node in members, for example {EXAMPLE}",
         ),
         ({"members": {}, "peers": PEERS}, "members is empty"),
-        ({"peers": {"n1": PEERS["n1"]}}, "ledger.peers does not list this node, 'n0'"),
+        ({"peers": {"n1": PEERS["n1"]}}, "ledger.peers lists n1 but not this node, 'n0'"),
         ({"members": {**MEMBERS, "broker-3": "10.0.0.4:10911"}}, "members lists 'broker-3'"),
         (
             {"members": {"n3": "10.0.0.4:10911"}, "node": "n3", "ledger": {"join": True}},

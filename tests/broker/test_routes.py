@@ -55,7 +55,7 @@ def test_known_unsupported_codes_are_rejected_by_name(tmp_path) -> None:
 
     assert {3} == {answer.code for answer in client.answers}
     assert {
-        code: f"not supported by this broker: {missing.what}; {missing.instead}"
+        code: f"this broker does not support {missing.what}; {missing.instead}"
         for code, missing in UNSUPPORTED.items()
     } == {answer.opaque: answer.remark for answer in client.answers}
 

@@ -150,7 +150,8 @@ def test_table_entries_from_several_sources_are_merged(toml: Any) -> None:
         ("[ledgr]\nheartbeat_ms = 1", "there is no setting ledgr; did you mean ledger?"),
         (
             "[sheds]\ngates = {}",
-            "sheds = {'gates': {}}: expected tables with colour, gates (write [[",
+            "sheds = {'gates': {}}: expected an array of tables with the keys colour, gates"
+            " (write [[",
         ),
         (
             "members = {n0 = 1}",
@@ -321,10 +322,10 @@ def test_list_of_tables_can_come_from_a_file_or_an_override(toml: Any) -> None:
     [
         (
             "sheds=[{color = 1}]",
-            r"tables with colour, gates \(extra fields found \(color\) @ \[0\]",
+            r"tables with the keys colour, gates \(extra fields found \(color\) @ \[0\]",
         ),
         ("sheds=[{}, {gates = {a = 'b'}}]", r"@ \[1\].gates\['a'\]"),
-        ("sheds=3", "expected tables with colour, gates$"),
+        ("sheds=3", "expected an array of tables with the keys colour, gates$"),
     ],
 )
 def test_error_in_a_list_of_tables_includes_its_position(line, complaint) -> None:

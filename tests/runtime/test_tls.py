@@ -288,7 +288,7 @@ async def test_older_tls_versions_are_rejected(tmp_path):
 def test_tls_files_must_be_configured_together():
     assert TlsFiles.of(certificate="", key="", ca="") is None
     assert TlsFiles("c", "k", "a") == TlsFiles.of(certificate="c", key="k", ca="a")
-    with pytest.raises(ValueError, match=r"^tls_key and tls_ca missing: "):
+    with pytest.raises(ValueError, match=r"^tls_key and tls_ca must also be set; "):
         TlsFiles.of(certificate="c", key="", ca="")
 
 
