@@ -74,10 +74,10 @@ from dledger_py.remoting.wire.properties import CORRELATION_ID
 PRODUCER_GROUP = "python-producer"
 
 PULL_GROUP = "DEFAULT_CONSUMER"
-"""The default consumer group for pulls. Every broker has this group built in."""
+"""The default consumer group for pulls. It is predefined on every broker."""
 
 INVISIBLE_S_MAX = 300.0
-"""The longest invisible time that this client requests, as in Java. Brokers allow 12 hours."""
+"""The maximum invisible time, which matches the Java client's limit. Brokers allow 12 hours."""
 
 _render = msgspec.json.encode
 
@@ -176,18 +176,18 @@ class Client:
         delay: timedelta | datetime | None = None,
         timeout_s: float | None = None,
     ) -> Receipt:
-        """Send one message, and return a `Receipt` that says where it was stored.
+        """Send one message, and return a `Receipt` with its storage location.
 
         - *topic*: the topic name.
         - *body*: the payload, at most 4 MiB.
         - *tag*: a label that consumers can filter by.
         - *keys*: search keys for finding the message later. They must not contain whitespace.
         - *group*: the message group (FIFO key). Messages in the same group go to the same queue.
-          They stay in order as long as each send completes before the next one starts.
+          Their order is preserved as long as each send completes before the next one starts.
         - *properties*: string names and values that consumers can read and filter by.
         - *queue*: the id of the queue to send to. By default the client chooses one.
         - *delay*: a `timedelta` or a timezone-aware `datetime`. Consumers see the message only
-          after that delay or at that time. Until then, `recall` can cancel it.
+          after that delay or at that time. Until then, you can cancel the message with `recall`.
         - *timeout_s*: the total timeout across all attempts. The default is the client's timeout.
 
         **Durability**: when this method returns, the broker has acknowledged the message. With the
@@ -195,7 +195,7 @@ class Client:
 
         **Raises** SendRefused if the message was not stored, and SendUncertain if it may have been
         stored. Raises NoQueue if *queue* does not exist, and ValueError or TypeError if an argument
-        is invalid; nothing is sent in these cases.
+        is invalid. In those three cases, nothing is sent.
         """
         unique_id = self._ids.make()
         if delay is not None:
@@ -238,9 +238,9 @@ class Client:
     ) -> tuple[Receipt, ...]:
         """Send several messages atomically, and return one `Receipt` for each, in order.
 
-        The messages are stored at consecutive offsets in one queue, or not at all. Each item of
-        *messages* is either a body or an `Outgoing`, which adds a tag, keys and properties. The
-        other arguments are the same as for `send`.
+        The messages are stored at consecutive offsets in one queue, or are not stored at all. Each
+        item of *messages* is either a body or an `Outgoing`, which adds a tag, keys and properties.
+        The other arguments are the same as for `send`.
 
         **Raises** the same errors as `send`, TypeError if *messages* is a single message, and
         ValueError if the batch is empty or larger than 4 MiB.
@@ -370,16 +370,16 @@ class Client:
         delay: timedelta | datetime | None = None,
         timeout_s: float | None = None,
     ) -> AbstractAsyncContextManager[Transaction]:
-        """Return a context manager that sends a message if and only if its block succeeds.
+        """Return a context manager that sends a message if and only if the block succeeds.
 
         On entry, the broker stores a *half message*, which consumers cannot see, and the block
         receives a `Transaction`. The message is committed when the block exits normally. It is
-        rolled back if the block calls `roll_back()`, raises or is cancelled; exceptions propagate.
-        The arguments are the same as for `send`, and *timeout_s* applies separately to sending the
-        half message and to committing it.
+        rolled back if the block calls `roll_back()`, raises an exception or is cancelled.
+        Exceptions are not suppressed. The arguments are the same as for `send`, and *timeout_s*
+        applies separately to sending the half message and to committing it.
 
         If the broker receives neither a commit nor a rollback, it asks a connected client in the
-        producer group for the outcome. The first check comes after 6 s, and is repeated every 30 s.
+        producer group for the outcome. The broker first checks after 6 s, and then every 30 s.
         The client that sent the message remembers the outcome. Other clients call the function
         passed to `connect(check=...)`, which must determine whether the block's work was done. Give
         the message a key that `check` can use to look up that work.
@@ -444,17 +444,18 @@ class Client:
         - *subscriptions*: a topic, a list of topics, or a mapping from topics to filters. A filter
           is a tag expression (`"a || b"`, or `"*"` for all messages) or `Sql("amount > 5")`.
         - *concurrency*: the maximum number of unacknowledged messages that the application can hold
-          at a time. This option starts no tasks. To handle messages concurrently, iterate over the
-          consumer in several tasks.
+          at a time. This option does not start any tasks. To handle messages concurrently, iterate
+          over the consumer in several tasks.
         - *from_*: where to start reading a queue that has no committed offset: `"last"`, `"first"`,
           or a `datetime` with a time zone.
-        - *ordered*: deliver the messages of each queue one at a time, which keeps each message
-          group in order. A message is delivered only after the previous one has been acknowledged,
-          and no other consumer reads the queue meanwhile. A failed message blocks its queue while
-          it is retried. Unless `retry_after` is given, the delay starts at 1 s and grows to at most
-          60 s. Retries are unlimited unless *max_reconsume_times* is set.
-        - *broadcast*: deliver all messages to every consumer, starting at *from_*. The group
-          commits no offsets, and the broker does not redeliver messages.
+        - *ordered*: deliver the messages of each queue one at a time, which preserves the order
+          within each message group. A message is delivered only after the previous one has been
+          acknowledged, and no other consumer reads the queue meanwhile. While a failed message is
+          being retried, its queue is blocked. Unless `retry_after` is given, the retry delay starts
+          at 1 s and grows to at most 60 s. Retries are unlimited unless *max_reconsume_times* is
+          set.
+        - *broadcast*: deliver all messages to every consumer, starting at *from_*. The group does
+          not commit offsets, and the broker does not redeliver messages.
         - *max_reconsume_times*: how many times a failed message is redelivered before it becomes a
           dead letter. The default is the broker's setting for the group, usually 16.
 
@@ -504,7 +505,8 @@ class Client:
         - *group*, *subscriptions*, *concurrency*: the same as for `consumer`.
         - *from_*: where a new group starts: `"first"` or `"last"`.
         - *invisible_s*: how long a popped message is hidden from other consumers, from 1 to 300
-          seconds. If it is not acknowledged in that time, the broker redelivers it to any consumer.
+          seconds. If the message is not acknowledged in that time, the broker redelivers it,
+          possibly to another consumer.
         - *ordered*: if true, the broker withholds the rest of a queue until the messages already
           popped from it have been acknowledged.
 
@@ -518,8 +520,8 @@ class Client:
             )
         if checked_position(from_) not in ("first", "last"):
             raise ValueError(
-                f"a pop consumer cannot start at a time ({from_}); use from_='first' or 'last',"
-                " or call reset_offset()"
+                f"a pop consumer cannot start from a timestamp ({from_}); use from_='first' or "
+                "'last', or call reset_offset()"
             )
         context = open_pop_consumer(
             self._services,
@@ -585,7 +587,7 @@ class Client:
     async def min_offset(self, topic: str, queue_id: int, *, broker: str | None = None) -> int:
         """Return the offset of the oldest message that the queue still stores.
 
-        See `pull` for how the queue is selected and which errors are raised.
+        Queue selection and errors are the same as for `pull`.
         """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.min_offset(queue, self._timeout_s)
@@ -593,7 +595,7 @@ class Client:
     async def max_offset(self, topic: str, queue_id: int, *, broker: str | None = None) -> int:
         """Return the offset at which the queue's next message will be stored.
 
-        See `pull` for how the queue is selected and which errors are raised.
+        Queue selection and errors are the same as for `pull`.
         """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.max_offset(queue, self._timeout_s)
@@ -604,7 +606,7 @@ class Client:
         """Return the offset of the first message that was stored at or after *at*.
 
         *at* must have a time zone. If there is no such message, the result is the same as
-        `max_offset`. See `pull` for how the queue is selected and which errors are raised.
+        `max_offset`. Queue selection and errors are the same as for `pull`.
         """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.search_offset(queue, at, self._timeout_s)
@@ -614,8 +616,8 @@ class Client:
     ) -> int | None:
         """Return the offset that *group* has committed for a queue, or None if there is none.
 
-        The result reflects every commit that was confirmed before this call. See `pull` for how the
-        queue is selected and which errors are raised.
+        The result reflects every commit that was confirmed before this call. Queue selection and
+        errors are the same as for `pull`.
         """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.committed_offset(queue, checked_group(group), self._timeout_s)
@@ -627,7 +629,7 @@ class Client:
 
         This method is meant for applications that use `pull`. The offset may move forwards or
         backwards. If the group has connected consumers, their next commit overwrites the offset.
-        See `pull` for how the queue is selected and which errors are raised.
+        Queue selection and errors are the same as for `pull`.
 
         **Durability**: when this method returns, the offset is as durable as an acknowledged
         message.

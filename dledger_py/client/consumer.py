@@ -8,10 +8,11 @@
 Invariants:
 
 * Delivery is at least once. A queue's committed offset never passes an unacknowledged message, so a
-  crash or a rebalance may repeat messages but never skips any.
+  crash or a rebalance may cause duplicates but never loses messages.
 * A failed message is sent back to the broker, which counts the retry. The broker either redelivers
   the message later, possibly to another consumer, or moves it to the dead-letter queue. The message
-  is complete once the broker has accepted it. Otherwise this consumer redelivers it locally.
+  is complete once the broker has accepted it. If the broker does not accept the message, this
+  consumer redelivers it locally.
 * In broadcast mode, a failed message is retried locally. If it exceeds the consumer's retry limit,
   it is logged and dropped.
 * In ordered mode, a failed message blocks its queue and is retried locally. If it exceeds the
@@ -62,7 +63,7 @@ from dledger_py.remoting.wire.message import parse_offset_message_id
 logger = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
-"""The time allowed for committing and leaving the group on close, even after a cancellation."""
+"""How long a closing consumer may take to commit and leave its group, even if cancelled."""
 
 SEND_BACK_TIMEOUT_S = 5.0
 """How long to try sending a message back to the broker before redelivering it locally."""
@@ -74,7 +75,7 @@ SHORTEST_DELAY_LEVEL = 1
 """The shortest delay level: 1 s."""
 
 UNLIMITED_RETRIES = 2**31 - 1
-"""The retry limit to use when a message is sent back without having failed.
+"""The retry limit for messages that are sent back although they have not failed.
 
 It is high enough that the message never becomes a dead letter.
 """

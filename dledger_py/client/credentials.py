@@ -75,8 +75,8 @@ def find_credentials(
 ) -> Credentials | None:
     """Return the credentials from the first source that is set, or None.
 
-    The order is: the key arguments, *file*, the keys in the environment, and the file named in the
-    environment.
+    The sources are checked in this order: the key arguments, *file*, the keys in the environment,
+    and the file named in the environment.
 
     **Raises** InvalidSetting if that source is incomplete or invalid.
     """
@@ -84,7 +84,7 @@ def find_credentials(
         return _pair({"access_key=": access_key, "secret_key=": secret_key})
     if file is not None:
         return Credentials.read(file)
-    # A variable that was filled from a file often has a trailing newline.
+    # A value that was read from a file often has a trailing newline.
     variables = {
         name: os.environ.get(name, "").rstrip("\r\n")
         for name in (ACCESS_KEY_VARIABLE, SECRET_KEY_VARIABLE)

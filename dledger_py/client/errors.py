@@ -1,4 +1,4 @@
-"""The client's exceptions, which all derive from either `Refused` or `Indefinite`.
+"""The client's exceptions, each of which derives from either `Refused` or `Indefinite`.
 
 * `Refused` means that the operation definitely did not happen.
 * `Indefinite` means that it may have happened, as after a timeout or a lost connection. For a send,
@@ -27,8 +27,8 @@ _DENIAL = re.compile(
 class ClientError(Exception):
     """The base class of all client errors. It is never raised directly.
 
-    `retryable` says whether the same call may succeed later. `hint` suggests what the user can do,
-    and may be empty.
+    `retryable` indicates whether the same call may succeed later. `hint` suggests what the user can
+    do, and may be empty.
     """
 
     retryable: bool = False
@@ -67,7 +67,7 @@ def format_response(code: int, remark: str | None) -> str:
 
 
 worded = format_response
-"""An older name of `format_response`, which is kept for compatibility."""
+"""An alias for `format_response`, kept for backward compatibility."""
 
 
 class ResponseError(Refused):
@@ -111,7 +111,7 @@ def is_denial(code: int, remark: str | None) -> bool:
 
 
 class Unreachable(Refused):
-    """The client could not connect to `address`, so nothing was sent. `reason` says why."""
+    """The client could not connect to `address`, so nothing was sent. `reason` gives the cause."""
 
     retryable = True
 
@@ -231,7 +231,7 @@ class GarbageReceived(ConnectionLost):
         hint = hint or (f"it speaks {protocol}" if protocol else "")
         super().__init__(message, retryable=retryable, hint=hint)
         self.protocol = protocol
-        """The protocol that the server speaks instead, or None if it was not recognised."""
+        """The protocol that the server actually speaks, or None if it was not recognised."""
 
 
 class MalformedAnswer(Indefinite):
@@ -281,9 +281,10 @@ class CommitUncertain(Indefinite):
     """A transaction's block succeeded, but the commit was not confirmed in time.
 
     The half message is stored, and the broker will request the outcome in a transaction check. If
-    this client is still connected, it responds with a commit. Otherwise, another process in the
-    producer group calls its own `check` function to determine the outcome. Do not undo the block's
-    work, and do not resend the message. `topic` and `unique_id` identify the message.
+    this client is still connected at that point, it responds with a commit. Otherwise, another
+    process in the producer group calls its own `check` function to determine the outcome. Do not
+    undo the block's work, and do not resend the message. `topic` and `unique_id` identify the
+    message.
     """
 
     retryable = False

@@ -56,11 +56,11 @@ async def connect(
     - *client_id*: the id that identifies this client to brokers. By default a unique id is
       generated.
     - *timeout_s*: the default timeout for each call, and the timeout for finding a name server.
-    - *startup_wait_s*: how long to keep trying if all addresses refuse connections. This allows a
-      name server to start shortly after its clients. The default is the smaller of 3 s and
+    - *startup_wait_s*: how long to keep trying if all addresses refuse connections. This allows
+      clients to be started shortly before the name server. The default is the smaller of 3 s and
       *timeout_s*.
     - *access_key*, *secret_key*: the credentials for signing requests.
-    - *credentials_file*: a file that contains those two keys.
+    - *credentials_file*: a file that contains the access key and secret key.
     - *tls*: True, False, the path of a CA file, or an `ssl.SSLContext`.
     - *environment*: a `ClientEnvironment` that replaces the clock, network and randomness in
       simulations. *surroundings* is an older name for this argument.

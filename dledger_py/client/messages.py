@@ -30,8 +30,8 @@ BODY_BYTES_MAX = 4 * 1024 * 1024
 """The maximum size of a body or a batch. This is RocketMQ's default limit."""
 
 INFLATED_BYTES_MAX = 64 * 1024 * 1024
-"""The maximum size of a decompressed body. It keeps a small malicious message from exhausting
-memory.
+"""The maximum size of a decompressed body. This limit prevents a small malicious message from
+exhausting memory.
 """
 
 TOPIC_CHARACTERS_MAX = 127
@@ -61,9 +61,9 @@ _ARGUMENTS = {
 }
 
 _RESENT_EXTRA_BYTES = 256
-"""The extra property bytes allowed when a dead letter is resent with a new unique id.
+"""The extra space for properties, in bytes, when a dead letter is resent with a new id.
 
-To stay within the size limit, the broker omits some of the properties that it normally adds.
+If the properties would exceed the size limit, the broker omits some that it normally adds.
 """
 
 _COMPRESSIONS = {0x000: "zlib", 0x100: "lz4", 0x200: "zstd", 0x300: "zlib"}
@@ -72,7 +72,8 @@ _COMPRESSIONS = {0x000: "zlib", 0x100: "lz4", 0x200: "zstd", 0x300: "zlib"}
 def not_a_string(what: str, value: object) -> TypeError:
     """Return the error for a *value* that should be a string.
 
-    Values are not converted, because consumers would then receive a string where a number was sent.
+    Values are not converted, because a producer could then send a number and consumers would
+    receive a string.
     """
     return TypeError(f"{what} must be a str, not {type(value).__name__} ({value!r:.80})")
 
@@ -182,7 +183,7 @@ class _AckScope:
             " use `async with message.ack_on_success():`"
         )
 
-    __exit__ = __enter__  # Python looks for both methods before it calls the first.
+    __exit__ = __enter__  # Python requires both methods before it calls either.
 
     async def __aenter__(self) -> "Message":
         message = self.message
@@ -262,7 +263,7 @@ class Received:
     delivery_attempt: int = 1
     """The delivery attempt number, starting at 1.
 
-    It increases with each failure that this consumer knows about.
+    It counts only the failures that this consumer knows about.
     """
 
     stored_body: bytes = field(repr=False)

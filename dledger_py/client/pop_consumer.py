@@ -7,16 +7,17 @@
 
 Invariants:
 
-* Queues are not assigned and offsets are not committed. The broker tracks how long each message is
-  invisible, so a group may have more consumers than queues.
+* Queues are not assigned and offsets are not committed. The broker tracks each message's invisible
+  time instead, so a group may have more consumers than queues.
 * Each message is acknowledged once, using its handle (see `pop_acks`). If the acknowledgement is
-  missing or lost, the broker redelivers the message to any consumer after its invisible time.
+  missing or lost, the message's invisible time expires and the broker redelivers it, possibly to
+  another consumer.
 * A message does not expire before the application has seen it (see `pop_prefetch`). If an unseen
   message has to be returned, the consumer asks the broker not to count a delivery attempt.
 * In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
-  rest of the queue meanwhile. If a message fails, the messages popped after it are returned with
-  it. If a pop's response is lost, the pop is repeated with the same attempt id to recover its
-  messages.
+  rest of the queue meanwhile. If a message fails, it is returned to the broker together with the
+  messages that were popped after it. If a pop's response is lost, the consumer recovers the
+  messages by repeating the pop with the same attempt id.
 
 See docs/features/pop.md for the broker's guarantees.
 """
@@ -78,7 +79,7 @@ POP_MESSAGES = 32
 """The maximum number of messages that brokers return for one pop."""
 
 POLL_TIMEOUT_S = 15.0
-"""How long the broker may suspend a pop that finds no messages. Java uses the same value."""
+"""How long the broker may suspend a pop that finds no messages. The Java client does the same."""
 
 ROUTE_CHECK_INTERVAL_S = 20.0
 """How often to check whether a topic has new brokers."""
@@ -88,7 +89,7 @@ CLOSE_TIMEOUT_S = 5.0
 RESPONSE_WAIT_S = 0.1
 """How long a closing consumer waits for a pop response.
 
-After this time, it assumes that the broker has suspended the pop as a long poll.
+After this time, the consumer assumes that the broker has suspended the pop as a long poll.
 """
 
 EMPTY_RESPONSE_PAUSE_S = 0.05
@@ -277,7 +278,7 @@ class PopConsumer:
     # --- reporting outcomes ----------------------------------------------------------------------
 
     def _end_delivery(self, message: Received) -> PoppedMessage | None:
-        """End the delivery of *message* and return its state, or None if it has already ended."""
+        """End the delivery and return the message's state, or None if it was not in progress."""
         if self._metrics is not None:
             self._metrics.completed(message, self.group, success=False)
         self._stall.completed += 1
@@ -307,7 +308,7 @@ class PopConsumer:
             self._notify()
 
     def _return_successors(self, popped: PoppedMessage) -> None:
-        """In ordered mode, return the messages after *popped*, so that they cannot overtake it."""
+        """In ordered mode, send back the successors of *popped* so that they cannot overtake it."""
         for later in self._prefetch.release(popped):
             self._complete(later, self._suspend, 0.0)
 
@@ -415,7 +416,7 @@ class PopConsumer:
     async def _pop_loop(self, queue: Queue, subscription: Subscription) -> None:
         """Pop until the consumer stops.
 
-        This task belongs to the client, so it can still wait for its last response after the
+        This task belongs to the client, so it can still wait for the final pop response after the
         consumer has closed.
         """
         try:

@@ -157,7 +157,7 @@ class Puller:
         return (await self._requester.ask(queue, request, timeout_s)).header.offset
 
     async def search_offset(self, queue: Queue, at: datetime, timeout_s: float) -> int:
-        """Return the first offset stored at or after *at*, or the next offset if there is none."""
+        """Return the offset of the first message stored at or after *at*, or the end offset."""
         request = SearchOffset(
             topic=queue.topic, queue_id=queue.queue_id, timestamp=as_timestamp_ms(at)
         )
@@ -179,7 +179,7 @@ class Puller:
             raise
 
     async def commit_offset(self, queue: Queue, group: str, offset: int, timeout_s: float) -> None:
-        """Set the committed offset of *group*, forwards or backwards."""
+        """Move the committed offset of *group* forwards or backwards."""
         request = UpdateConsumerOffset(
             consumer_group=group,
             topic=queue.topic,
@@ -216,8 +216,8 @@ def pull_request(
 ) -> PullMessage:
     """Build a pull request that includes its subscription.
 
-    A broker can then respond even if it has not received a heartbeat from this client, as may
-    happen after a leader change.
+    The subscription lets a broker respond even if it has not received a heartbeat from this client,
+    for example after a leader change.
     """
     return PullMessage(
         consumer_group=group,

@@ -9,8 +9,8 @@
 
 Invariants:
 
-* The client connects once per process, on the first call from any thread. If connecting fails, that
-  call raises and the next call tries again.
+* The client connects once per process, on the first call from any thread. If the connection attempt
+  fails, that call raises an exception and the next call tries again.
 * A forked process (gunicorn, uWSGI, Celery) opens a new connection, and does not touch its parent's
   connection.
 * The client is closed by `close` or when the process exits. After that, every call raises

@@ -64,7 +64,7 @@ class Subscription:
 
     @property
     def selection(self) -> Selection:
-        """The filter in the form that the user passed."""
+        """The filter as the user originally specified it."""
         if self.expression_type == TAG_EXPRESSION:
             return self.expression
         return Sql(self.expression)

@@ -16,7 +16,7 @@ Invariants:
 * The async client runs on an event loop in a background thread for the duration of the `with`
   block. Each call blocks the calling thread.
 * Any number of threads may share a client or a consumer.
-* Every call has a timeout. A loop over a consumer has no timeout, and runs until the block exits,
+* Every call has a timeout. However, a loop over a consumer runs until the block exits,
   `stop` is called, or the user presses Ctrl-C.
 * A client belongs to the process that created it. In a forked child, every call raises
   ClientForked, and leaving the block does not affect the parent's connections.
@@ -155,8 +155,8 @@ class Message(Received):
         """Return a context manager that acknowledges the message if its block succeeds.
 
         If the block raises an `Exception`, the exception is logged and suppressed, and the message
-        is redelivered as if `nack(retry_after)` had been called. Ctrl-C propagates and does not
-        count as a failure.
+        is redelivered as if `nack(retry_after)` had been called. A KeyboardInterrupt (Ctrl-C)
+        propagates and does not count as a failure.
         """
         return _AckScope(self, self._checked_source(), as_seconds(retry_after))
 
@@ -276,7 +276,7 @@ class Client:
 
     @_same_signature_as(AsyncClient.send)
     def send(self, *arguments: Any, **options: Any) -> Receipt:
-        """Send one message, and return a `Receipt` that says where it was stored."""
+        """Send one message, and return a `Receipt` with its storage location."""
         receipt: Receipt = self._call(AsyncClient.send, *arguments, **options)
         return receipt
 
@@ -304,7 +304,7 @@ class Client:
 
     @_same_signature_as(AsyncClient.transaction)
     def transaction(self, *arguments: Any, **options: Any) -> AbstractContextManager[Transaction]:
-        """Return a context manager that sends a message if and only if its block succeeds."""
+        """Return a context manager that sends a message if and only if the block succeeds."""
         context = self._thread.open(self._client.transaction(*arguments, **options))
         return sync_context(context, "mq.transaction(...) as transaction")
 

@@ -6,13 +6,15 @@
 Invariants:
 
 * The half message is stored before the block starts. Consumers see it only after the commit.
-* The client records the outcome before reporting it, and uses that record to answer the broker's
-  checks. A lost commit or rollback is therefore recovered as long as this client stays connected,
-  even without a `check` function. Checks that arrive while the block is running get no response.
+* The client records the outcome before reporting it, and uses that record to respond to the
+  broker's checks. The client can therefore recover from a lost commit or rollback as long as it
+  stays connected, even without a `check` function. Checks that arrive while the block is running
+  get no response.
 * The `check` function determines the outcome of the producer group's other transactions, such as
   those of an earlier process. If that function is missing or fails, the outcome stays unknown and
   the broker checks again.
-* A block that fails or is cancelled is rolled back, even if the enclosing scope is cancelled too.
+* If the block fails or is cancelled, the transaction is rolled back, even if the enclosing scope is
+  cancelled too.
 
 See docs/features/transactions.md for the broker's guarantees.
 """
@@ -64,13 +66,13 @@ ROLLBACK_TIMEOUT_S = 2.0
 """The timeout for a rollback. If it expires, the broker checks the transaction later."""
 
 ENDED_MAX = 10_000
-"""The number of transaction outcomes to remember. They take about 2 MB of memory.
+"""The number of transaction outcomes to remember. This many use about 2 MB of memory.
 
 The `check` function determines the outcome of older transactions.
 """
 
 CHECKS_MAX = 64
-"""The maximum number of concurrent checks. A broker repeats an ignored check after 30 s."""
+"""The maximum number of concurrent checks. Brokers repeat unanswered checks after 30 s."""
 
 RESPONSE_TIMEOUT_S = 3.0
 
@@ -222,7 +224,8 @@ class TransactionProducer:
             broker_name=queue.broker,
         )
         half = _HalfMessage(queue, encoded.unique_id, receipt.offset_message_id, end)
-        if receipt.status:  # The half message may be lost, so skip the block, as Java and Go do.
+        if receipt.status:
+            # The half message may be lost, so skip the block, as the Java and Go clients do.
             await self._roll_back(half)
             why = f"it was stored, but with less durability than required (status {receipt.status})"
             raise SendUncertain(encoded.topic, encoded.unique_id, why)
@@ -243,7 +246,8 @@ class TransactionProducer:
         """Check whether the committed message is in its topic.
 
         If a commit's response is lost and the leader changes, the next attempt is rejected because
-        the transaction has already ended. The new leader does not know how it ended.
+        the transaction has already ended. The new leader does not know whether the transaction was
+        committed or rolled back.
         """
         request = QueryMessage(
             topic=half.queue.topic,

@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class _UsageErrors:
-    """Raises an error that shows `_usage` if a context manager is used without being entered."""
+    """Raises an error with a usage hint if a context manager is used without being entered."""
 
     _usage = ""
 
@@ -54,7 +54,7 @@ class _AsyncContext(_UsageErrors, Generic[T]):
             " from dledger_py.client.sync"
         )
 
-    __exit__ = __enter__  # Python looks for both methods before it calls the first.
+    __exit__ = __enter__  # Python requires both methods before it calls either.
 
 
 class _SyncContext(_UsageErrors, Generic[T]):
@@ -79,7 +79,7 @@ class _SyncContext(_UsageErrors, Generic[T]):
             " connect from dledger_py.client"
         )
 
-    __aexit__ = __aenter__  # Python looks for both methods before it calls the first.
+    __aexit__ = __aenter__  # Python requires both methods before it calls either.
 
 
 def async_context(

@@ -16,13 +16,13 @@ STALL_WARNING_S = 10.0
 """How long a consumer may be blocked at its concurrency limit before a warning is logged."""
 
 LOOP_LAG_WARNING_S = 3.0
-"""The event loop delay that triggers a warning.
+"""The event loop lag that triggers a warning.
 
 Heartbeats and queue locks tolerate a delay of about 30 s.
 """
 
 UNMATCHED_MAX = 1000
-"""Warn when a filter has skipped this many messages without a single match."""
+"""The number of messages that a filter may skip without a match before a warning is logged."""
 
 
 def check_tag_filter(topic: str, expression: str) -> None:
@@ -54,8 +54,8 @@ class StallDetector:
     ) -> None:
         """Wait for *changed*, and warn if the consumer stays blocked for `STALL_WARNING_S`.
 
-        *handed* is the number of unacknowledged messages. *held_back* says whether ordered messages
-        are queued behind them.
+        *handed* is the number of unacknowledged messages. *held_back* indicates whether any ordered
+        messages are waiting for those acknowledgements.
         """
         if not self._warned and (unacknowledged >= self._concurrency or held_back):
             now = anyio.current_time()

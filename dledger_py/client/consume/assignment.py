@@ -1,4 +1,4 @@
-"""Assigns queues to this consumer, revokes them, and commits their offsets.
+"""Assigns and revokes this consumer's queues, and commits their offsets.
 
 Invariants:
 
@@ -7,12 +7,12 @@ Invariants:
   `REBALANCE_INTERVAL_S`. A consumer that cannot list the other consumers keeps its queues.
 * A consumer is considered to have left the group when none of the reachable brokers lists it.
 * A queue's committed offset never passes an unacknowledged message, so a crash or a rebalance may
-  repeat messages but never skips any.
+  cause duplicates but never loses messages.
 * When a queue is revoked, the consumer stops reading it and waits for the messages that are being
   handled (up to `DRAIN_TIMEOUT_S`, or indefinitely in ordered mode). The consumer then commits the
   final offset, after which the next consumer may read the queue (see `handover`).
-* Before that final commit, unfinished messages that precede an acknowledged message are sent back
-  to the broker. This prevents the acknowledged messages from being redelivered.
+* Before the final commit, the consumer sends back any unfinished messages that precede an
+  acknowledged one. The offset can then advance, so acknowledged messages are not redelivered.
 * Before leaving the group, a consumer releases all its queues in the same way.
 * In broadcast mode, every consumer reads every queue and keeps its positions in memory.
 
@@ -68,10 +68,10 @@ REBALANCE_INTERVAL_S = 20.0
 """The interval between periodic rebalances. The Java and Go clients use the same value."""
 
 REBALANCE_RETRY_S = 1.0
-"""The delay before retrying an incomplete rebalance. Java uses the same value."""
+"""The delay before retrying an incomplete rebalance. The Java client does the same."""
 
 COMMIT_INTERVAL_S = 5.0
-"""How often offsets are committed. All RocketMQ clients use this period."""
+"""How often offsets are committed. All RocketMQ clients use this interval."""
 
 MEMBERS_TIMEOUT_S = 3.0
 FILTER_CHECK_TIMEOUT_S = 3.0
@@ -98,7 +98,7 @@ class Services:
     """The default timeout for calls."""
     tracer: Tracer | None
     tasks: Starter
-    """Starts tasks that may outlive a consumer. They are cancelled when the client closes."""
+    """Starts tasks that may outlive a consumer. Closing the client cancels these tasks."""
 
 
 class QueueAssignment:
@@ -239,7 +239,7 @@ class QueueAssignment:
     async def _check_expressions(self) -> bool:
         """Have the brokers validate the SQL filters, and return False if one is rejected.
 
-        Java's client does the same, because brokers may silently drop a heartbeat with an invalid
+        The Java client does the same, because brokers may silently drop a heartbeat with an invalid
         filter. If no broker is available, the first pull reports the error instead.
         """
         client_id = self._services.membership.client_id
@@ -353,8 +353,8 @@ class QueueAssignment:
     async def _members(self, route: TopicRoute) -> tuple[str, ...]:
         """Return the client ids of the group's consumers.
 
-        A broker that has just restarted lists only the consumers that have reconnected, so any
-        missing consumers are looked up on the other brokers.
+        A broker that has just restarted lists only the consumers that have reconnected, so this
+        method queries the other brokers for any missing consumers.
         """
         first_address, listed = await self._first_consumer_list(route)
         members = set(listed)
@@ -380,7 +380,7 @@ class QueueAssignment:
         return decode_body(ConsumerIds, reply.body).consumer_id_list
 
     async def _first_consumer_list(self, route: TopicRoute) -> tuple[str, tuple[str, ...]]:
-        """Return the first broker in *route* that responds, and the consumer ids that it lists."""
+        """Return the address and consumer list of the first responsive broker in *route*."""
         failure: ClientError = NoRoute(route.topic, "the route contains no brokers")
         for address in route.addresses:
             try:

@@ -1,16 +1,16 @@
 """Queue handover: the next reader of a queue waits for the previous reader's final commit.
 
 Every consumer computes the queue assignment independently. A consumer could therefore start reading
-a queue that another consumer is still reading. It would then fetch an outdated offset and redeliver
-acknowledged messages. This client prevents that with a lock on the broker. A reader holds the lock
-until its final commit is confirmed, and the next reader waits for the lock.
+a queue that another consumer is still reading. The new reader would then fetch an outdated offset
+and redeliver acknowledged messages. This client prevents that with a lock on the broker. A reader
+holds the lock until its final commit is confirmed, and the next reader waits for the lock.
 
 Invariants:
 
-* The locks use a separate group name (`lock_group`), because brokers treat any group that locks
-  queues under its own name as an ordered consumer group.
-* Locks are advisory. The broker may not support them, and the previous reader may be hung or use
-  another client library. In these cases, reading starts after at most `HANDOVER_TIMEOUT_S`, and
+* The locks use a separate group name (`lock_group`), because locking queues under the consumer
+  group's real name would make brokers treat the group as ordered.
+* Locks are advisory. The broker may not support them, and the previous reader may have hung or may
+  use another client library. In these cases, reading starts after at most `HANDOVER_TIMEOUT_S`, and
   some messages may be delivered twice.
 * If a consumer disappears, another consumer releases the abandoned locks, so there is no delay.
 
@@ -39,15 +39,15 @@ HANDOVER_TIMEOUT_S = DRAIN_TIMEOUT_S + 5.0
 """How long the next reader waits for the previous one to finish its messages and commit."""
 
 RENEW_INTERVAL_S = 20.0
-"""How often locks are renewed. They expire on the broker after 60 s."""
+"""The lock renewal interval. Locks expire on the broker after 60 s."""
 
 FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 0.5
-"""The range of delays between attempts to lock a queue that another consumer is reading."""
+"""The bounds of the retry delay when another consumer holds a queue's lock."""
 
 
 def lock_group(group: str) -> str:
-    """Return the group name under which the consumers of *group* lock queues."""
+    """Return the group name that the consumers of *group* use for handover locks."""
     return LOCK_GROUP_PREFIX + group
 
 
@@ -122,8 +122,8 @@ class Handover:
     ) -> None:
         """Update the list of consumers that read *topic*.
 
-        If consumers have left, the remaining consumer with the lowest client id releases their
-        locks.
+        If consumers have left, their locks are released by the remaining consumer with the lowest
+        client id.
         """
         ranked = tuple(sorted(set(members)))
         before = self._members.get(topic, ())

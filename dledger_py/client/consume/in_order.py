@@ -1,4 +1,4 @@
-"""Releases each queue's messages one at a time. This module does no I/O.
+"""Delivers each queue's messages one at a time. This module does no I/O.
 
 Invariant: each queue has at most one message that is being handled or waiting for a retry. The
 others wait in the order in which they were read. Queues do not block each other.
@@ -26,7 +26,7 @@ class OrderedBuffer(Generic[QueueT, ItemT]):
         return any(len(waiting) > 1 for waiting in self._by_queue.values())
 
     def add(self, queue: QueueT, items: Iterable[ItemT]) -> ItemT | None:
-        """Append *items*. Return the message to deliver if *queue* was idle, or else None."""
+        """Append *items*. Return the message to deliver, or None if *queue* is busy."""
         waiting = self._by_queue.setdefault(queue, deque())
         idle = not waiting
         waiting.extend(items)

@@ -1,8 +1,8 @@
 """Computes the offset to commit for one queue. This module does no I/O.
 
 Invariant: the offset to commit is the lowest unfinished offset, or the next offset to read if all
-messages are complete. It never passes an unacknowledged message, so a crash may repeat messages but
-loses none.
+messages are complete. This offset never passes an unacknowledged message, so a crash may cause
+duplicates but never loses messages.
 """
 
 from collections import deque
@@ -35,7 +35,7 @@ class OffsetTracker:
 
     @property
     def commit_offset(self) -> int:
-        """The offset at which another reader would have to start."""
+        """The offset at which a new reader would resume."""
         return self._open[0] if self._open else self.next_offset
 
     @property

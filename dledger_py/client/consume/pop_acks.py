@@ -3,10 +3,10 @@
 Invariants:
 
 * At most one request is in flight to each broker group. Acknowledgements made in the meantime go
-  into the next batch (request code 200151). The client never waits for a batch to fill. A lone
+  into the next batch (request code 200151). The client never waits for a batch to fill. A single
   acknowledgement is sent as an ordinary request.
-* Each caller receives the result of its request. In a batch, the broker silently skips expired
-  handles, because the client could not act on such an error.
+* Each caller receives the result of the request that carried its acknowledgement. The broker
+  silently skips expired handles in a batch, because the client cannot recover from that error.
 * If a broker does not support batches (before RocketMQ 5.1), the client falls back to one request
   per message.
 """
@@ -77,7 +77,7 @@ class Acknowledger:
     _brokers: dict[str, _BrokerAcks] = field(factory=dict, init=False)
 
     async def acknowledge(self, queue: Queue, handle: Handle) -> None:
-        """Acknowledge the message with *handle* from *queue*, and wait for the broker to confirm.
+        """Acknowledge the message identified by *queue* and *handle*, and wait for confirmation.
 
         **Raises** ClientError if the broker does not confirm within `REPORT_TIMEOUT_S`.
         """

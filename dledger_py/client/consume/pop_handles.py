@@ -37,7 +37,7 @@ class PoppedMessage:
     since: float
     """The start of the current invisible time."""
     since_ms: int
-    """The same moment on the broker's clock, which an embedded cluster can advance."""
+    """The start time on the broker's clock. An embedded cluster can advance that clock."""
     until: float
     """The end of the current invisible time."""
     renewals: int = 0
@@ -47,7 +47,7 @@ class PoppedMessage:
 
     @property
     def stored_queue(self) -> StoredQueue:
-        """The queue within which this message is ordered."""
+        """The queue that determines this message's delivery order."""
         return self.message.queue, self.handle.origin
 
     async def change_time(
@@ -91,7 +91,7 @@ class PoppedMessage:
 
 
 def parse_handles(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, int]]:
-    """Return a (handle, earlier pop count) pair for each message in the response.
+    """Return each message's handle and the number of times it was previously popped.
 
     The count is meaningful only in ordered mode.
 

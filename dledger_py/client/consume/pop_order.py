@@ -1,11 +1,11 @@
-"""Releases each queue's popped messages one at a time. This module does no I/O.
+"""Delivers each queue's popped messages one at a time. This module does no I/O.
 
 Invariants:
 
-* The broker withholds the rest of a queue until every popped message is acknowledged or visible
-  again. The buffered messages of a queue therefore all come from one pop. A later pop replaces
-  them, because another consumer may have read the queue between the two pops.
-* Only the first message of each queue is delivered, and the others follow one at a time.
+* The broker withholds the rest of a queue until every popped message has been acknowledged or has
+  become visible again. The buffered messages of a queue therefore all come from one pop. A later
+  pop replaces them, because another consumer may have read the queue between the two pops.
+* The messages of each queue are delivered one at a time, in order.
 * If the first message is not handled, all messages of the queue are returned to the broker, which
   redelivers them in order.
 """
@@ -40,7 +40,7 @@ class PopOrder(Generic[ItemT]):
         return waiting[0]
 
     def done(self, queue: Hashable, item: ItemT) -> ItemT | None:
-        """Complete *item*, and return the next message to deliver if *item* was at the front."""
+        """Complete *item*. If it was first in its queue, return the next message to deliver."""
         waiting = self._by_queue.get(queue)
         if waiting is None or waiting[0] is not item:
             return None
@@ -51,7 +51,7 @@ class PopOrder(Generic[ItemT]):
         return waiting[0]
 
     def release(self, queue: Hashable, item: ItemT) -> list[ItemT]:
-        """Drop the unhandled *item* and the messages queued after it, and return the latter."""
+        """Drop the unhandled *item* and its successors, and return the successors."""
         waiting = self._by_queue.get(queue)
         if waiting is None or waiting[0] is not item:
             return []

@@ -9,7 +9,7 @@ Invariants:
 * Renewals indicate that too many messages were prefetched. Each renewed message halves the prefetch
   window, which can shrink to zero. The window grows by one for each message that is delivered
   promptly.
-* If an entire invisible time passes without the application receiving a message, the waiting
+* If the application receives no message for the full invisible time, the waiting
   messages are released to other consumers (see `overdue`). In ordered mode, if a handler exceeds
   the invisible time, the later messages of its queue are released too.
 * An expired message is never delivered, because another consumer may have received it.
@@ -31,7 +31,7 @@ from dledger_py.client.transport.tasks import Starter
 logger = logging.getLogger(__name__)
 
 FRESH_FRACTION = 0.05
-"""The fraction of the invisible time that may have passed when a message is delivered.
+"""The maximum fraction of the invisible time that may elapse before delivery.
 
 Fast handlers stay below this limit, so their messages need no renewals.
 """
@@ -68,7 +68,7 @@ class Prefetch:
     _awaited: PoppedMessage | None = field(default=None, init=False)
     """The most recent message that had to be renewed just before delivery."""
     _progress_at: float = field(default=0.0, init=False)
-    """The last time that a message was delivered or arrived in an empty buffer."""
+    """The last time that a message was either delivered or added to an empty buffer."""
     _delivered_at: float = field(default=0.0, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -84,7 +84,7 @@ class Prefetch:
 
     @property
     def is_limited(self) -> bool:
-        """Whether the prefetch window has shrunk, so that messages are popped on demand."""
+        """Whether the prefetch window has shrunk, in which case messages are popped on demand."""
         return self._window < self.waiting_max
 
     def demand(self, receivers: int) -> int:
@@ -117,7 +117,7 @@ class Prefetch:
                 del self._waiting[self._ready.popleft()]
                 self.release(popped)  # The messages after it also become visible.
                 continue
-            # Allow more time after a renewal, so that slow renewals do not repeat forever.
+            # Allow more time after a renewal, or slow renewals would repeat forever.
             fraction = RENEW_FRACTION if popped is self._awaited else FRESH_FRACTION
             if age_s > self.invisible_s * fraction and self._renew(
                 FRESH_FRACTION, advanced_to_ms, popped

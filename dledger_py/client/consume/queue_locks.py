@@ -4,8 +4,8 @@ Invariants:
 
 * A consumer owns a queue for `LEASE_S` from the moment it *requested* the lock. The broker holds
   the lock for twice as long, so two consumers never believe that they own the same queue.
-* A lock that has lapsed, however briefly, is not renewed. The consumer acquires it again and
-  resumes from the committed offset, because another consumer may have read the queue meanwhile.
+* An expired lock is never renewed, even if it has only just expired. The consumer acquires it again
+  and resumes from the committed offset, because another consumer may have read the queue meanwhile.
 
 Source: docs/features/ordering.md; request codes 41 and 42.
 """
@@ -26,10 +26,10 @@ from dledger_py.remoting.commands.statistics import MessageQueue
 logger = logging.getLogger(__name__)
 
 LEASE_S = 30.0
-"""How long the client trusts a lock, as in Java. Brokers keep a lock for 60 s."""
+"""How long a lock is considered valid, as in the Java client. Brokers keep a lock for 60 s."""
 
 RENEW_INTERVAL_S = 10.0
-"""How often locks are renewed. Java's period of 20 s would leave no time for a second attempt."""
+"""The lock renewal interval. The Java client's 20 s would leave no time for a retry."""
 
 REQUEST_TIMEOUT_S = 8.0
 """The timeout for a lock request.

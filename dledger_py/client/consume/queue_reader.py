@@ -4,9 +4,9 @@ Invariants:
 
 * Reading starts at the group's committed offset, or at `from_` if there is none. The offset is
   fetched once per assignment.
-* Unfinished messages are limited to `UNFINISHED_MAX` messages and `UNFINISHED_BYTES_MAX` bytes. The
-  reader runs at most `SPAN_MAX` offsets ahead of the oldest unfinished message, which limits the
-  number of duplicates after a crash.
+* The reader holds at most `UNFINISHED_MAX` unfinished messages, totalling at most
+  `UNFINISHED_BYTES_MAX` bytes. The reader runs at most `SPAN_MAX` offsets ahead of the oldest
+  unfinished message, which limits the number of duplicates after a crash.
 * Reading starts only after the previous reader has released the queue (see `handover`). A reader's
   commits are sequential, so an older offset never overwrites a newer one.
 * Tags are compared again as strings, because the broker compares hashes, which may collide.
@@ -72,13 +72,13 @@ from dledger_py.remoting.wire.schema import Request
 logger = logging.getLogger(__name__)
 
 UNFINISHED_MAX = 1000
-"""The maximum number of unfinished messages per queue. Java has the same limit."""
+"""The maximum number of unfinished messages per queue. The Java client has the same limit."""
 
 UNFINISHED_BYTES_MAX = 32 * 1024 * 1024
-"""The maximum total size of a queue's unfinished messages. Java allows 100 MiB."""
+"""The maximum total size of a queue's unfinished messages. The Java client allows 100 MiB."""
 
 SPAN_MAX = 2000
-"""The maximum distance from the oldest unfinished message to the read position, as in Java."""
+"""The maximum read-ahead from the oldest unfinished message, as in the Java client."""
 
 PULL_MESSAGES = 256
 """The number of messages to request per pull. Apache's brokers return at most 32, and this
@@ -86,7 +86,7 @@ project's broker returns as many as fit in 256 KiB.
 """
 
 PULL_WAIT_S = 15.0
-"""How long the broker may suspend a pull that finds no messages. Java uses the same value."""
+"""How long the broker may suspend a pull that finds no messages. The Java client does the same."""
 
 OFFSET_TIMEOUT_S = 5.0
 """The timeout for looking up or committing an offset."""
@@ -102,7 +102,7 @@ LAGGING_PAUSE_S = 0.2
 LOCKED_PAUSE_S = 1.0
 """The delay before trying again to lock a queue that another consumer owns.
 
-Java's client retries at the same interval.
+The Java client retries at the same interval.
 """
 
 # The consumer is not registered yet: its heartbeat is in flight, or the broker has restarted.
@@ -116,7 +116,7 @@ _UNREGISTERED_CODES = frozenset(
 
 
 class MessageSink(MessageSource, Protocol):
-    """The interface of the consumer that receives a reader's messages."""
+    """The interface through which a reader passes messages to its consumer."""
 
     def deliver(self, reader: "QueueReader", messages: Sequence[Message]) -> None: ...
     def forget(self, reader: "QueueReader") -> None: ...
@@ -289,7 +289,7 @@ class QueueReader:
         if isinstance(error, ResponseError) and error.code in _UNREGISTERED_CODES:
             self._on_unregistered()
         level = logging.WARNING if failures == 3 else logging.DEBUG
-        logger.log(level, "cannot read %s, and will retry: %s", self.queue, error)
+        logger.log(level, "could not read %s and will retry: %s", self.queue, error)
         await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
 
     async def _read(self) -> None:
@@ -360,7 +360,7 @@ class QueueReader:
             progress.record_read([], next_offset)
 
     async def _move(self, progress: OffsetTracker, reply: PullReply) -> None:
-        """Move to the offset that the broker returned, after an expiry or an offset reset."""
+        """Move to the broker's suggested offset after messages expire or offsets are reset."""
         if reply.max_offset < progress.next_offset:
             # The queue ends before the read position, so either messages were lost or this broker
             # is lagging. Query the leader to find out.
@@ -384,7 +384,7 @@ class QueueReader:
 
     @property
     def position(self) -> int | None:
-        """The offset at which another reader would have to start, or None if not known yet."""
+        """The offset at which a new reader would resume, or None if not known yet."""
         if self._progress is not None:
             return self._progress.commit_offset
         return self._resume_at if self._seek_to is None else self._seek_to
@@ -451,7 +451,7 @@ class QueueReader:
     async def commit_unless_superseded(self) -> None:
         """Commit the offset, unless another consumer has overwritten this reader's last commit.
 
-        This preserves the progress of a consumer that did not wait for the handover.
+        The check preserves the progress of a consumer that did not wait for the handover.
         """
         async with self._committing:
             before = self._committed

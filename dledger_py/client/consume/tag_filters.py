@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 SHOWN_MAX: Final = 200
-"""The number of characters of a filter that are examined and shown.
+"""The maximum number of filter characters to examine and display.
 
 A filter can have up to 32,767 characters.
 """

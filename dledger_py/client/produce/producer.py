@@ -5,7 +5,8 @@ Invariants:
 * Every attempt to send a message carries the same unique id, so a broker or a consumer can
   recognise duplicates.
 * One deadline covers the whole send, including the route lookup, connecting, and all attempts and
-  delays. Before the deadline, every transient failure is retried after refreshing the route.
+  delays. Until the deadline, the producer handles every transient failure by refreshing the route
+  and retrying.
 * A failed send raises `SendUncertain` if any attempt had an unknown outcome, and `SendRefused` if
   every attempt was rejected.
 
@@ -68,7 +69,7 @@ _FIELDS = (
 
 @define
 class EncodedSend:
-    """A send that is encoded once and reused for every attempt.
+    """A send request that is encoded once and reused for every attempt.
 
     The class is not frozen, because that would cost a microsecond per message.
     """
@@ -299,7 +300,7 @@ class Producer:
             with anyio.fail_after(budget_s):
                 return await self._pool.get(address)
         except TimeoutError as error:
-            raise Unreachable(address, f"no connection within {budget_s:g} s") from error
+            raise Unreachable(address, f"the connection timed out after {budget_s:g} s") from error
 
     def _choose(self, encoded: EncodedSend, route: TopicRoute, avoid: str | None) -> Queue:
         queues = route.write_queues

@@ -1,8 +1,8 @@
 """Request-reply messaging, for both the requester and the replier.
 
 A request is a message that identifies its sender. The consumer sends the reply to a broker, which
-pushes it over the sender's connection. The reply is not stored, so it is lost if the sender has
-stopped waiting.
+pushes it over the sender's connection. The reply is not stored, and is therefore lost if the sender
+has stopped waiting.
 
 Invariants:
 
@@ -11,7 +11,7 @@ Invariants:
 * Replies are matched by a single-use correlation id. A late reply is rejected, and the replier
   receives an error.
 * A reply first goes to the broker group that delivered the request. If the sender is not registered
-  with that group, the others are tried.
+  there, the replier tries the other broker groups.
 
 Source: request codes 324 and 326; docs/client.md.
 """

@@ -7,9 +7,9 @@
     2 bytes  counter
 
 Servers treat ids as opaque, but tools estimate the send time from them, so the layout matters. A
-forked child draws new random bytes, so that two processes never share a prefix. The random bytes
-also change when the clock goes backwards, because a broker would treat messages with repeated ids
-as duplicates.
+forked child generates new random bytes, so that two processes never share a prefix. The random
+bytes also change when the clock goes backwards, because a broker would treat messages with repeated
+ids as duplicates.
 """
 
 import os

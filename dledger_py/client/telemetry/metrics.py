@@ -1,7 +1,7 @@
 """A client's Prometheus metrics, named as in RocketMQ's 5.x clients.
 
-Invariants: prometheus_client is imported only for `connect(metrics=...)`. A client's series are
-removed when it closes, because its id is never reused.
+Invariants: prometheus_client is imported only for `connect(metrics=...)`. When a client closes, its
+time series are removed, because client ids are never reused.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 Metrics: TypeAlias = "bool | CollectorRegistry"
 
 TOPICS_MAX: Final = 1000
-"""The maximum number of topic labels per client. Further topics share the label `(other)`."""
+"""The maximum number of topic labels per client. Any additional topics share the label `(other)`.
+"""
 
 NETWORK_BUCKETS_MS: Final = (1, 5, 10, 20, 50, 200, 500)
 AWAIT_BUCKETS_MS: Final = (1, 5, 20, 100, 1000, 5000, 10_000)

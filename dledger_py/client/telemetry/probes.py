@@ -1,8 +1,8 @@
 """Exposes the state of in-process clients to an embedded cluster.
 
 The cluster uses this state to avoid advancing its clock while a client is still processing
-messages. Clients of other clusters are not watched. The cluster reads the state from another
-thread, so it copies each collection before iterating over it.
+messages. Clients of other clusters are not watched. The state is read from another thread, so each
+collection is copied before iteration.
 
 See also: `dledger_py.embedded.reactions`.
 """
@@ -81,7 +81,7 @@ class Watch:
     senders: set[_Sender] = field(factory=set)
     probes: set[Probe] = field(factory=set)
     subscriptions: dict[str, Mapping[str, Subscription]] = field(factory=dict)
-    """The subscriptions of each consumer group. They remain after its consumers have left."""
+    """The subscriptions of each consumer group, retained even after all consumers have left."""
     checks: Counter[int] = field(factory=Counter)
     """The sequence number of each transaction's last completed check.
 

@@ -27,8 +27,8 @@ def with_context(properties: Mapping[str, str] | None) -> Mapping[str, str] | No
 class ProcessSpan:
     """The span in which a consumer handles a message.
 
-    The span is linked to the producer's span. If no other span is active, the producer's span is
-    also its parent.
+    The span is linked to the producer's span. If no other span is active, the producer's span also
+    becomes the parent span.
     """
 
     _open: ExitStack | None = None

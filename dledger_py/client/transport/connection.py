@@ -5,18 +5,18 @@
 
 Invariants:
 
-* Any number of tasks may make concurrent calls. Responses arrive in any order, and are matched by
-  the request id (the "opaque").
+* Any number of tasks may make concurrent calls. Responses may arrive in any order, and are matched
+  to requests by the request id (the "opaque").
 * Requests written in one event loop iteration are sent together. Sending each request separately
   would cost several times as much as all the other work in this module.
 * One task checks all deadlines every `SWEEP_INTERVAL_S`, because a cancel scope per call would cost
   as much as the call itself. A call may therefore time out up to `SWEEP_INTERVAL_S` late.
 * A cancelled call leaves the connection usable, and its response is dropped on arrival.
-* The connection is aborted when a call to a silent server times out, provided that the call waited
-  at least `SILENCE_TIMEOUT_S`. A server is silent if it has sent nothing since the call was made,
-  or nothing in the last `LIVENESS_WINDOW_S`. Aborting ends long polls to a dead server, and
-  prevents undelivered requests from arriving late. With a stable address, it also lets the next
-  attempt reach another member.
+* The connection is aborted if a call times out after at least `SILENCE_TIMEOUT_S` and the server is
+  silent. A server is silent if it has sent nothing since the call was made, or nothing in the last
+  `LIVENESS_WINDOW_S`. Aborting ends long polls to a dead server, and prevents undelivered requests
+  from arriving late. With a stable address, aborting also lets the next attempt reach another
+  member.
 * When the connection breaks, every pending call fails with `ConnectionLost`, and its outcome is
   unknown. `Unreachable` and `ClientClosed` mean that the request was not sent.
 * If the server violates the protocol, the connection closes immediately with `GarbageReceived`.
@@ -82,15 +82,15 @@ from dledger_py.remoting.wire.frame import (
 logger = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 3.0
-"""The default connect timeout, as in Java."""
+"""The default connect timeout, which matches the Java client's."""
 
 CALL_TIMEOUT_S = 3.0
-"""The default request timeout, as in Java and Go."""
+"""The default request timeout, which matches that of the Java and Go clients."""
 
 SILENCE_TIMEOUT_S = 2.0
-"""A call that times out aborts the connection only if it has waited at least this long.
+"""The minimum time that a call must have waited for its timeout to abort the connection.
 
-Java's client is stricter, and closes the socket whenever a synchronous call times out.
+The Java client is stricter and closes the socket whenever a synchronous call times out.
 """
 
 LIVENESS_WINDOW_S = 1.0
@@ -104,13 +104,13 @@ SWEEP_INTERVAL_S = 0.05
 """How often deadlines are checked. This costs 20 wake-ups per second while calls are pending."""
 
 READ_BYTES = 256 * 1024
-"""The maximum size of one read, which matches a large pull response."""
+"""The maximum size of one read. It is about the size of a large pull response."""
 
 OUT_BYTES_MAX = 8 * 1024 * 1024
-"""Callers block when this many bytes are unsent. There is room for two maximum-size messages."""
+"""The number of unsent bytes at which callers block. It fits two maximum-size messages."""
 
 PENDING_MAX = 65_535
-"""The number of pending calls at which further callers block, as in Java."""
+"""The number of pending calls at which further callers block, as in the Java client."""
 
 FLUSH_TIMEOUT_S = 1.0
 """How long a normal close waits for the remaining bytes to be sent."""
@@ -245,10 +245,10 @@ class Connection:
         return AccessDenied(self.address, response.remark, access_key)
 
     async def call_frame(self, frame: Frame, *, timeout_s: float = CALL_TIMEOUT_S) -> Frame:
-        """Forward *frame* with a new opaque, and return the response unchanged, whatever its code.
+        """Forward *frame* with a new request id, and return the response regardless of its code.
 
         The frame keeps any signature it has, and is not signed again. The response carries the new
-        opaque instead of the original one.
+        request id instead of the original one.
         """
         opaque = self.next_opaque()
         data = encode_frame(msgspec.structs.replace(frame, opaque=opaque))
@@ -302,7 +302,7 @@ class Connection:
         body: bytes = b"",
         remark: str | None = None,
     ) -> None:
-        """Respond to the server's request *to*, unless it was one-way."""
+        """Respond to a request from the server (*to*), unless that request was one-way."""
         if not to.flag & ONE_WAY and not self.closed:
             self._write_nowait(encode_response(to, code, fields, body, remark))
 
@@ -351,7 +351,8 @@ class Connection:
                 await self._capacity_freed.wait()
             return
         raise CallTimedOut(
-            f"the connection to {self.address} was too congested to send for {timeout_s:g} s"
+            f"the request could not be sent within {timeout_s:g} s because the connection to "
+            f"{self.address} is congested"
         )
 
     # --- the tasks -------------------------------------------------------------------------------
@@ -529,7 +530,7 @@ async def open_stream(
             return stream if tls is None else await start_tls(stream, tls, name, address)
     except TimeoutError as error:
         what = "connection" if tls is None else "TLS connection"
-        raise Unreachable(address, f"no {what} within {timeout_s:g} s") from error
+        raise Unreachable(address, f"the {what} timed out after {timeout_s:g} s") from error
     except OSError as error:
         reasons = error.__cause__ or error
         if isinstance(reasons, BaseExceptionGroup):
@@ -557,8 +558,8 @@ _HOST = re.compile(r"[^/\s]+(/[0-9a-f]*[.:][0-9a-f.:]+)?")
 def parse_address(address: str) -> tuple[str, int]:
     """Split "host:port" into the host and the port. An IPv6 host may be in brackets.
 
-    A host of the form "name/ip" connects to the IP address, and checks the certificate against the
-    name.
+    If the host has the form "name/ip", the client connects to the IP address and checks the
+    certificate against the name.
 
     **Raises** InvalidAddress if *address* is malformed.
     """

@@ -3,15 +3,15 @@
 Invariants:
 
 * Every broker in this client's routes receives a heartbeat every `HEARTBEAT_INTERVAL_S`. A
-  heartbeat is also sent as soon as the client joins a group or opens a connection. As in Java,
-  followers receive heartbeats too, so that consumers are already registered with the next leader.
-  Brokers forget a client when its connection closes.
+  heartbeat is also sent as soon as the client joins a group or opens a connection. Like the Java
+  client, this client also sends heartbeats to followers, so that consumers are already registered
+  with the next leader. Brokers unregister a client when its connection closes.
 * If another client uses the same id, both clients receive every message, and the broker reports the
   conflict in its response. Both clients log the error. A consumer that joined within the last
   `NEW_CONSUMER_WINDOW_S` also fails, so that only the older consumer continues.
-* A transactional producer sends heartbeats to every broker in the cluster. A new leader can send
-  transaction checks only to registered producers. In addition, a process that restarts after a
-  crash must be reachable before it has sent any messages.
+* A transactional producer sends heartbeats to every broker in the cluster. This is necessary
+  because a new leader can send transaction checks only to registered producers. In addition, a
+  process that restarts after a crash must be reachable before it has sent any messages.
 """
 
 import logging
@@ -43,7 +43,7 @@ from dledger_py.remoting.commands.heartbeats import (
 logger = logging.getLogger(__name__)
 
 HEARTBEAT_INTERVAL_S = 30.0
-"""The heartbeat interval. Brokers forget a client after 120 s of silence."""
+"""The heartbeat interval. Brokers unregister a client after 120 s without a heartbeat."""
 
 NEW_CONSUMER_WINDOW_S = 3 * HEARTBEAT_INTERVAL_S
 """How long a consumer counts as new. Brokers detect a duplicate client id only after both clients
@@ -99,7 +99,7 @@ class Heartbeats:
             self._wake.set()
 
     async def register_with(self, addresses: Iterable[str]) -> None:
-        """Send a heartbeat to each address, unless one was already sent on its connection.
+        """Send a heartbeat to each address whose current connection has not yet carried one.
 
         Failures are only logged.
         """
@@ -147,7 +147,7 @@ class Heartbeats:
     async def _unregister(self, address: str, group: str) -> None:
         connection = self._pool.opened(address)
         if connection is None:
-            return  # The broker forgot this client when the connection closed.
+            return  # The broker unregistered this client when the connection closed.
         try:
             request = UnregisterClient(client_id=self.client_id, consumer_group=group)
             await connection.call(request, timeout_s=HEARTBEAT_TIMEOUT_S)
@@ -187,7 +187,7 @@ class Heartbeats:
         return encode_heartbeat(data)
 
     async def _heartbeat_each_group(self, connection: Connection) -> None:
-        """Register each group separately, because one denied group fails a whole heartbeat."""
+        """Register groups separately, as a broker rejects a heartbeat if any group is denied."""
         for joined in list(self._joined.values()):
             try:
                 body = self._body([joined])

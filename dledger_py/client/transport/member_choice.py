@@ -1,13 +1,13 @@
 """Chooses which member of a broker group receives the next request.
 
-Requests normally go to the leader that the route names. After a failure, they go to the next
-member. This works because followers forward writes and serve reads, and one of them will be the
-next leader. A failed member is avoided until the route names another leader or `AVOID_DURATION_S`
-has passed. The time limit ensures that requests eventually return to the leader.
+Requests normally go to the leader listed in the route. After a failure, they go to the next
+member. This works because followers forward writes and serve reads, and one of the followers will
+be the next leader. A failed member is avoided until the route names another leader or
+`AVOID_DURATION_S` has passed. The time limit ensures that requests eventually return to the leader.
 
-The member is still avoided if the new route has no leader, because such a route often lists the
-deposed leader first. It is also still avoided if the new route names a leader that has just failed,
-because the route may predate that failure.
+A route without a leader does not end the avoidance, because such a route often lists the
+deposed leader first. Neither does a route whose leader has just failed, because the route may
+predate that failure.
 """
 
 import anyio
@@ -29,7 +29,7 @@ Members register with the name servers as soon as they see a new leader.
 
 @define
 class _FailedMembers:
-    """A broker group's failed members, oldest failure first, and its leader when they failed."""
+    """A broker group's failed members, in order of failure, and the leader at that time."""
 
     leader: str | None
     until: dict[str, float] = field(factory=dict)

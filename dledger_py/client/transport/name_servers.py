@@ -2,10 +2,10 @@
 
 Invariants:
 
-* The client uses the first address that turns out to be a name server. An open port is not enough,
-  because brokers, web servers and TLS ports also accept connections.
+* The client uses the first address that turns out to be a name server. A successful connection is
+  not enough, because brokers, web servers and TLS ports also accept connections.
 * If every address fails immediately (closed port, unknown host, closed connection), the name server
-  may still be starting, so the client logs a warning and retries for `STARTUP_WAIT_S`. A server
+  may still be starting. The client then logs a warning and retries for `STARTUP_WAIT_S`. A server
   that does not respond may be busy, so it is retried until the deadline.
 * A server that speaks another protocol, denies access or fails the TLS handshake is not retried.
 """

@@ -1,6 +1,7 @@
 """Recognises other protocols from a server's first bytes. This module does no I/O.
 
-A user who gives the wrong port then sees "it speaks HTTP" instead of an invalid frame length.
+This lets the client report "it speaks HTTP" instead of an invalid frame length when a user
+specifies the wrong port.
 """
 
 _PREFIXES = (

@@ -1,9 +1,9 @@
 """A pool with one connection per address, shared by all parts of a client.
 
 The first caller that needs a connection opens it, and concurrent callers wait for the same attempt.
-A closed connection is dropped immediately, so the next call opens a new one. A connection that the
-server is about to close gets no new calls, but stays open for pending ones. The pool does not back
-off, because callers decide when to retry (see `retry`).
+A closed connection is dropped immediately, so the next call opens a new one. If the server is about
+to close a connection, the pool stops using it for new calls but keeps it open for pending ones. The
+pool does not back off, because callers decide when to retry (see `retry`).
 """
 
 import ssl

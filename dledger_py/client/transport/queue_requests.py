@@ -1,7 +1,7 @@
 """Sends requests about a queue to a member of the queue's broker group.
 
-This covers reads, offset queries and commits; `producer` handles sends. All these requests are safe
-to repeat, so an attempt without a response is retried.
+This module handles reads, offset queries and commits, all of which are safe to repeat. An attempt
+that receives no response is therefore retried. Sends are handled by `producer`.
 """
 
 import random
@@ -114,5 +114,7 @@ class QueueRequester:
                 failures += 1
                 await anyio.sleep(retry.SEND_BACK_OFF.pause_s(failures, random.random()))
         if failure is None:
-            failure = CallTimedOut(f"no response to a request for {queue} within {timeout_s:g} s")
+            failure = CallTimedOut(
+                f"a request for {queue} received no response within {timeout_s:g} s"
+            )
         raise failure

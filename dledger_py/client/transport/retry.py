@@ -3,8 +3,8 @@
 Invariants:
 
 * A response code says whether the request was executed. `GIVE_UP` and `TRY_AGAIN` mean that it was
-  not, and `DONE` that it was. `UNCERTAIN` means that the outcome is unknown. Retrying is then safe
-  only because every attempt of a send carries the same unique id.
+  not executed, and `DONE` means that it was. `UNCERTAIN` means that the outcome is unknown.
+  Retrying is then safe only because every attempt of a send carries the same unique id.
 * One deadline covers all attempts of a call, and the number of attempts is unlimited. A call
   therefore survives an election if its timeout is long enough.
 * Delays start at 20 ms and double up to 200 ms. An election takes a few hundred milliseconds, so
@@ -12,7 +12,8 @@ Invariants:
   and 1, so that waiting producers do not all retry at the same moment.
 
 The codes are RocketMQ's. Like the Java 5 client, this module retries after codes 1, 2, 14, 16, 17,
-204, 205 and 1500. However, it retries 16 (NO_PERMISSION) only on another *broker group*.
+204, 205 and 1500. However, after code 16 (NO_PERMISSION), it retries only on another *broker
+group*.
 """
 
 from bisect import bisect_left
@@ -28,15 +29,15 @@ LONGEST_PAUSE_S = 0.2
 ATTEMPT_TIMEOUT_S = 2.0
 """The timeout for one attempt.
 
-It is long enough for a broker group to replace a hung leader. Java and Go allow 3 s, which is also
-their timeout for the whole call.
+It is long enough for a broker group to replace a hung leader. The Java and Go clients allow 3 s,
+which is also their timeout for the whole call.
 """
 
 CALL_TIMEOUT_S = 10.0
 """The default timeout for a call, which is long enough for several elections."""
 
 UNKNOWN_TOPIC_TIMEOUT_S = 3.0
-"""How long to keep retrying when a topic is unknown. A newly started name server knows no topics
+"""How long to keep retrying when a topic is unknown. A newly started name server has no routes
 until the brokers register, but a misspelt topic should not use up the whole timeout.
 """
 
@@ -119,7 +120,7 @@ REDELIVERY_BACK_OFF = BackOff(first_s=1.0, longest_s=60.0)
 """The backoff before redelivering a message whose handler failed."""
 
 CONSUME_BACK_OFF = BackOff(first_s=0.1, longest_s=3.0)
-"""The backoff for a consumer's background loops. Java and Go always wait 3 s."""
+"""The backoff for a consumer's background loops. The Java and Go clients always wait 3 s."""
 
 QUICK_RECONNECTS = 50
 """The number of reconnection attempts before a consumer's delay starts to grow.

@@ -1,8 +1,8 @@
 """Parses the topic routes that `routes` fetches from name servers. This module does no I/O.
 
-A route lists broker *groups*. Unlike Java's producers, this client also writes to a group without a
-leader (broker id 0), because members forward writes and elections finish before the next route
-refresh.
+A route lists broker *groups*. Unlike the Java producer, this client writes to a group even if the
+route lists no leader (broker id 0). Members forward writes, and an election finishes before the
+next route refresh.
 """
 
 from collections.abc import Mapping
@@ -22,7 +22,8 @@ DEFAULT_TOPIC = "TBW102"
 """The template topic. Its route lists the brokers that create topics on first use."""
 
 DEFAULT_TOPIC_QUEUES = 4
-"""The maximum queue count of an automatically created topic, as in Java, Go and Node."""
+"""The maximum queue count of an automatically created topic, as in other clients (Java, Go, Node).
+"""
 
 
 @frozen

@@ -2,8 +2,8 @@
 
 Invariants:
 
-* A route stays in use until a newer one is found, as in Java and Go. A name server that is down or
-  has just started does not invalidate it.
+* A route stays in use until a newer one is found, as in the Java and Go clients. The route remains
+  valid even if a name server is down or has just started.
 * Every cached route is refreshed every `REFRESH_INTERVAL_S`, and immediately after a request
   that used it has failed. Concurrent callers share one lookup.
 * The client moves to the next name server only when the current one stops responding.
@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 ResponseT = TypeVar("ResponseT")
 
 REFRESH_INTERVAL_S = 30.0
-"""How often cached routes are refreshed. All RocketMQ clients use this period."""
+"""How often cached routes are refreshed. All RocketMQ clients use this interval."""
 
 DEFAULT_PORT = 9876
 """The default port of name servers."""

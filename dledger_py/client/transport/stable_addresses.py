@@ -1,9 +1,9 @@
-"""Keeps connections to stable addresses alive, for clients that receive requests from brokers.
+"""Maintains connections to stable addresses so that brokers can send requests to the client.
 
 Without a stable address, a client is connected to every member, so the next leader can reach it
 with a reply or a transaction check. With a stable address (one load-balanced address for the whole
-broker group), the client has only one connection. This module reopens that connection when it
-closes, and aborts it when the connected member stops responding.
+broker group), the client has only one connection. This module reopens the connection if it closes.
+It also aborts the connection if the connected member stops responding.
 
 If a route lists only one address for a broker group, the route does not say whether that address is
 stable. The client queries a name server once to find out. No query is needed for groups with
@@ -97,4 +97,4 @@ async def _probe_when_idle(connection: Connection) -> None:
     if connection.closed or connection.silent_s() >= PROBE_INTERVAL_S:
         await connection.call(
             GetFeatureLevel(), timeout_s=SILENCE_TIMEOUT_S
-        )  # A timeout aborts it.
+        )  # A timeout aborts the connection.

@@ -1,10 +1,10 @@
 """Background tasks that run for the duration of a block of application code.
 
-They differ from a plain task group in two ways. First, an exception from the block is not wrapped
-in an ExceptionGroup, so the application's ValueError stays a ValueError. Second, an outer
+This module differs from a plain task group in two ways. First, an exception from the block is not
+wrapped in an ExceptionGroup, so the application's ValueError stays a ValueError. Second, an outer
 cancellation reaches only the block. The tasks are cancelled only after the block has exited,
-because its cleanup (committing offsets, leaving a group) still needs the connections. An unexpected
-error in a task is still raised in an ExceptionGroup.
+because the block's cleanup (committing offsets, leaving a group) still needs the connections. An
+unexpected error in a task is still raised in an ExceptionGroup.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
