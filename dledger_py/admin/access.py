@@ -1,9 +1,9 @@
 """The methods of `Admin` that manage users and their policies.
 
 Each broker group stores a separate copy of this data, so every change is sent to all broker groups
-of the cluster. Changes are idempotent, so it is safe to retry them after a `PartialUpdateError`
-error or to reapply them after adding a broker group. A new broker group has no users, so changes to
-it must be signed with the cluster key (see `Admin.with_cluster_key`).
+of the cluster. Changes are idempotent. You can safely retry them after a `PartialUpdateError`, or
+reapply them after adding a broker group. A new broker group has no users, so requests to that group
+must be signed with the cluster key (see `Admin.with_cluster_key`).
 """
 
 from collections import defaultdict
@@ -48,7 +48,7 @@ class User:
 
 @frozen(kw_only=True, order=True)
 class PolicyEntry:
-    """A rule that allows or denies certain actions by a user on a resource."""
+    """A rule that grants or denies a user permission to perform actions on a resource."""
 
     user: str
     """The name of the user to whom the entry applies."""
@@ -78,8 +78,8 @@ class AccessAdmin(Requester):
     async def users(self, *, cluster: str | None = None) -> dict[User, tuple[str, ...]]:
         """Return all users.
 
-        Each user maps to the names of the broker groups in which the user is missing or has
-        different attributes.
+        The result maps each user to the broker groups where that user is missing or has different
+        attributes.
         """
         return await _compare_groups(await all_groups(self, cluster), _users_of)
 
@@ -88,7 +88,7 @@ class AccessAdmin(Requester):
     ) -> dict[PolicyEntry, tuple[str, ...]]:
         """Return the policy entries of one user, or of all users.
 
-        Each entry maps to the names of the broker groups from which it is missing.
+        The result maps each entry to the broker groups where that entry is missing.
         """
         entries = await _compare_groups(await all_groups(self, cluster), _entries_of)
         return {
@@ -109,7 +109,7 @@ class AccessAdmin(Requester):
         If the user already exists, its secret key, type and status are replaced, and its policies
         are kept.
 
-        **Raises** PartlyChanged if only some broker groups confirmed the change.
+        **Raises** PartialUpdateError if only some broker groups confirmed the change.
         """
         body = _user_body(name, secret_key, super_user, enabled)
 
@@ -288,7 +288,7 @@ def policy_type(default: bool) -> str:
 def _as_tuple(words: Sequence[str]) -> tuple[str, ...]:
     """Return the words as a tuple, treating a single string as one word.
 
-    Splitting a string into characters could produce the resource `*`.
+    Otherwise the string would be split into characters, and one of them could be the wildcard `*`.
     """
     return (words,) if isinstance(words, str) else tuple(words)
 

@@ -1,4 +1,4 @@
-"""Resolves server host names, for requests that must reach a specific machine."""
+"""Resolves host names so that a request can be sent to a specific machine."""
 
 import socket
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ After a timeout, the name is used unchanged, and the connection attempt reports 
 
 
 async def expand_names(addresses: Sequence[str]) -> tuple[str, ...]:
-    """Replace each host name that resolves to several servers with one address per server.
+    """Expand host names that resolve to several servers into one address per server.
 
     The new addresses have the form `name/ip:port`. If a name has both IPv4 and IPv6 addresses, only
     the family with more addresses is used.

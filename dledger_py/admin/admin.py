@@ -12,8 +12,8 @@ Invariants:
 - A request goes to the broker group's stable address if it has one. Otherwise it goes to the
   leader. If there is no leader, any member is used. Only the methods in the `members` module need
   to reach individual members.
-- Errors are the client's error classes. After `Unreachable` or `ResponseError`, the outcome of the
-  request is known. After `Indefinite`, it is not.
+- Methods raise the same exceptions as the client. `Unreachable` and `ResponseError` mean that the
+  outcome of the request is known, and `Indefinite` means that it is unknown.
 
 The class works under Trio and asyncio, and uses the same request codes as RocketMQ's mqadmin.
 
@@ -83,8 +83,8 @@ class Admin(MemberAdmin):
     *access_key*, *secret_key*, *credentials_file* and *tls* have the same meaning as in
     `dledger_py.client.connect`, and default to the same environment variables.
 
-    An `Admin` works under Trio and asyncio. It keeps no connections open, so it does not need to be
-    closed. Its methods raise the errors in `dledger_py.client.errors`.
+    An `Admin` works under Trio and asyncio. It does not keep connections open, so there is no need
+    to close it. Its methods raise the errors in `dledger_py.client.errors`.
     """
 
     # -- routes ------------------------------------------------------------------------------------
@@ -268,9 +268,10 @@ class Admin(MemberAdmin):
     async def consumer_groups(self) -> tuple[str, ...]:
         """Return the names of the consumer groups that have a retry topic.
 
-        A group's retry topic is created when its first consumer connects. The name `%RETRY%a_b` is
-        ambiguous. It can be the retry topic of group `a_b`, or the pop retry topic of group `a` for
-        topic `b`. In such cases, the method asks the brokers which consumer groups exist.
+        A group's retry topic is created when its first consumer connects. A name such as
+        `%RETRY%a_b` is ambiguous: it can be the retry topic of group `a_b`, or the pop retry topic
+        of group `a` for topic `b`. In such cases, the method asks the brokers which consumer groups
+        exist.
         """
         topics = set(await self.topic_list())
         group_names: set[str] = set()

@@ -1,10 +1,10 @@
-"""Sends requests to every broker group in a cluster, to manage state that they do not share.
+"""Sends requests to all broker groups in a cluster, for state that each stores separately.
 
 Invariants:
 - If one broker group fails, the others still apply the change. The error lists the groups that
   succeeded and those that failed.
-- Broker groups that are down are included if a name server still lists them, so that a change does
-  not silently skip them.
+- A broker group that is down is still contacted if a name server lists it, so no group is silently
+  skipped.
 - Requests are safe to repeat. A request that fails because of an election is retried on the next
   member.
 """
@@ -36,7 +36,7 @@ This gives the group time to elect a leader.
 
 
 class PartialUpdateError(Indefinite):
-    """Indefinite: some broker groups applied a change, and others did not confirm it.
+    """Raised when some broker groups applied a change but others did not confirm it.
 
     Retry the call to complete the change.
     """
@@ -120,7 +120,7 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEnd
 async def _merged_registrations(requester: Requester) -> ClusterInfo:
     """Return the merged registrations of all name servers.
 
-    A name server that has just started may know only some of the broker groups.
+    A name server that has just started may list only some of the broker groups.
     """
     failures: list[ClientError] = []
 
@@ -144,8 +144,8 @@ async def change_all(
 ) -> dict[str, ResultT]:
     """Apply *change* to every broker group, and return the results by group name.
 
-    **Raises** PartlyChanged if only some groups failed. If all failed, one of their errors is
-    raised.
+    **Raises** PartialUpdateError if only some groups failed. If all groups failed, one of their
+    errors is raised.
     """
     results: dict[str, ResultT] = {}
     failures: dict[str, ClientError] = {}

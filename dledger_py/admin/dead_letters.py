@@ -1,10 +1,11 @@
 """Reads and resends the dead letters of a consumer group.
 
 Dead letters are stored in an ordinary topic, `%DLQ%group`. Resending a dead letter sends a copy and
-does not remove the original. The copy is sent either to the group's retry topic, so that only this
-group receives it, or to a topic that the operator chooses. The copy is delivered immediately, and
-its retry count starts at zero. If the group uses pop consumption, the broker redirects a copy from
-the retry topic to the group's pop retry topic (see `broker/produce/resent_dead_letters.py`).
+does not remove the original. By default, the copy goes to the group's retry topic, so that only
+this group receives it. The operator can choose another topic instead. The copy is delivered
+immediately, and its retry count starts at zero. If the group uses pop consumption, the broker
+redirects a copy from the retry topic to the group's pop retry topic (see
+`broker/produce/resent_dead_letters.py`).
 """
 
 from collections.abc import AsyncIterator
@@ -42,7 +43,7 @@ _EXCLUDED_PROPERTIES: Final = frozenset(
 )
 """The properties that are not copied.
 
-Some are set again on the copy, and the others describe how the message became a dead letter.
+Some of them get new values in the copy. The others describe how the original became a dead letter.
 """
 
 
@@ -80,8 +81,8 @@ async def resend_dead_letter(
         properties.pop(props.FIRST_POP_TIME, None)
     if len(props.encode(dead_letter.properties).encode()) > props.PROPERTIES_SIZE_MAX // 2:
         # This property marks the message as resent, so that the broker does not reject it for
-        # having large properties. The property may have been dropped from the dead letter to save
-        # space.
+        # having large properties. It is set here because the broker may have dropped it from the
+        # dead letter to save space.
         properties.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
     return await client.send(
         to or RETRY_PREFIX + group,

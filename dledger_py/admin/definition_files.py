@@ -1,7 +1,7 @@
 """Parses a file of topic and consumer group definitions, and rejects anything ambiguous.
 
 This module does no I/O. The protocol's parser (`json_bodies`) ignores unknown keys and treats
-unrecognised strings as `false`, as a server must. In a hand-edited file, the same leniency would
+unrecognised strings as `false`, as a server has to. In a hand-edited file, the same leniency would
 hide mistakes.
 
 Source: `TopicConfig.java`, `SubscriptionGroupConfig.java` and `ExportMetadataCommand.java` in
@@ -27,7 +27,7 @@ Settings = Mapping[str, Any]
 FILE_BYTES_MAX: Final = 128 << 20
 """The maximum file size.
 
-An export with the maximum number of topics and consumer groups per broker group is about 60 MB.
+An export is about 60 MB if a broker group has the maximum number of topics and consumer groups.
 """
 
 PROBLEMS_MAX: Final = 20
@@ -43,7 +43,7 @@ _UNSUPPORTED_KEYS: Final = (
     *("forbiddenTable", "topicQueueMappingDetailMap", "topicQueueMappingInfoMap"),
     *("subscriptionDataSet", "topicMessageType", "mappingDetail"),
 )
-"""The keys in RocketMQ's exports that describe features this broker does not support."""
+"""The keys that RocketMQ exports for features that this broker does not support."""
 
 _RETRY_POLICY: Final = {
     "type": "",
@@ -53,7 +53,7 @@ _RETRY_POLICY: Final = {
 
 
 class DefinitionsError(ValueError):
-    """Refused: the file is invalid or ambiguous, so no part of it is used."""
+    """Raised when the file is invalid or ambiguous. No part of the file is used."""
 
 
 @frozen(kw_only=True)
@@ -156,8 +156,8 @@ class _Reader:
             settings = self._value(entry, kind.example, table.lines[name], subject) or {}
             if (declared_name := settings.setdefault(kind.name_key, name)) != name:
                 problem = (
-                    f"{subject} has the {kind.name_key} {declared_name[:SHOWN_MAX]!r}; make the"
-                    f" two names equal, or remove {kind.name_key}"
+                    f"{subject} has a different {kind.name_key}, {declared_name[:SHOWN_MAX]!r}; "
+                    f"use the same name in both places, or remove {kind.name_key}"
                 )
                 self._problems.append((entry.lines[kind.name_key], problem))
             entries[name] = settings

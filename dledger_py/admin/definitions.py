@@ -59,12 +59,12 @@ BUILT_IN_GROUPS: Final = frozenset(
 SYSTEM_TOPICS: Final = frozenset(
     {"TBW102", "RMQ_SYS_TRACE_TOPIC", "CHECKPOINT_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"}
 )
-"""System topics that may be missing from a broker's list because they do not exist yet."""
+"""System topics that a broker may not list because they have not been created yet."""
 
 INTERNAL_TOPIC_PREFIXES: Final = ("%RETRY%", "%DLQ%", "rmq_sys_")
 
 BATCH_SIZE: Final = 100
-"""The number of topics or consumer groups per request. A broker creates each batch at once."""
+"""The number of topics or consumer groups per request. A broker processes a batch as a unit."""
 
 
 @frozen(kw_only=True)
@@ -90,7 +90,7 @@ class Plan:
     changes: Mapping[str, Sequence[Change]]
     """The changes for each broker group, keyed by the address of one of its members."""
     left_out: tuple[str, ...]
-    """The topics and consumer groups in the file that the brokers manage themselves."""
+    """The topics and consumer groups that are skipped because the brokers manage them."""
 
 
 @frozen(kw_only=True)
@@ -143,8 +143,9 @@ async def plan(
 ) -> Plan:
     """Compare the definitions with each broker group, and return the necessary changes.
 
-    A setting that the definitions omit keeps its current value. For a new topic or consumer group,
-    the value is copied from another broker group if possible. Otherwise RocketMQ's default is used.
+    Settings that are omitted from the definitions keep their current values. For a new topic or
+    consumer group, the value is copied from another broker group if possible. Otherwise RocketMQ's
+    default is used.
 
     **Raises** DefinitionsError if a setting has an invalid value.
     """

@@ -292,8 +292,8 @@ async def reset(
 ) -> tuple[NewOffset, ...]:
     """Reset a consumer group's offsets, and return the new offsets.
 
-    The target is a point in time, the end of each queue, or an offset in one queue. Connected
-    consumers move to the new offsets with their next pull.
+    The offsets can be reset to a timestamp, to the end of each queue, or to a given offset in one
+    queue. Connected consumers move to the new offsets with their next pull.
 
     **Raises** NoRoute if *broker_name* does not host the topic, or ResponseError if a broker
     rejects the reset.
@@ -338,7 +338,7 @@ async def clone(admin: Admin, source: str, destination: str, topic: str, *, offl
 
 
 async def names(admin: Admin) -> tuple[str, ...]:
-    """Return the names of all consumer groups that have either stored settings or a retry topic."""
+    """Return the names of all consumer groups that have a retry topic or stored settings."""
     brokers = groups_of(await admin.cluster_routes(), None)
 
     async def ask(broker: BrokerData) -> GroupTable:

@@ -2,8 +2,8 @@
 
 This module does no I/O.
 
-See also: `dledger_py.monitoring.health` contains the rules for a single broker group, which /readyz
-also uses.
+See also: `dledger_py.monitoring.health` contains the rules for a single broker group. The /readyz
+endpoint uses the same rules.
 """
 
 from collections.abc import Mapping, Sequence
@@ -42,8 +42,8 @@ class GroupHealth:
     voters_ready: int
     """The number of voters that are ready.
 
-    This counts the leader and the followers that have caught up. If there is no leader, it counts
-    the voters that respond.
+    This counts the leader and the followers that have caught up. If there is no leader, every voter
+    that responds is counted.
     """
     findings: tuple[Finding, ...] = ()
     """The problems that were found in this broker group."""
@@ -57,7 +57,7 @@ class GroupHealth:
 
     @property
     def is_seen_from_outside(self) -> bool:
-        """Whether only the stable address was reachable, so the state of the voters is unknown."""
+        """Whether only the stable address was reachable. If so, the voters' state is unknown."""
         return bool(self.reached_node) and not self.voters_ready
 
 

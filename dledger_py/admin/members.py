@@ -1,8 +1,8 @@
 """The methods of `Admin` that show and change the members of broker groups.
 
 These methods connect to the addresses of individual members. If a broker group responds only at its
-stable address, they raise an `Unreachable` error that explains the problem. Only `health` does not
-raise, and reports the problem as a finding instead.
+stable address, the methods raise an `Unreachable` error that explains the problem. However,
+`health` reports the problem as a finding instead.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -102,10 +102,9 @@ class MemberAdmin(AccessAdmin):
         """Check the leader, the voters and the route of every broker group.
 
         *groups* names broker groups that must exist. This is useful because a restarted name server
-        does not know about groups that have no running member. A server that does not respond is
-        reported in the result and does not cause an exception. If *try_stable_addresses* is false,
-        the method does not connect to stable addresses and only checks that all servers agree on
-        them.
+        does not know about groups that have no running member. An unresponsive server is reported
+        in the result instead of causing an exception. If *try_stable_addresses* is false, the
+        method does not connect to stable addresses and only checks that all servers agree on them.
 
         **Raises** AccessDenied if the credentials are rejected, or TlsFailed if no name server can
         be reached because of a TLS error.
@@ -127,8 +126,9 @@ class MemberAdmin(AccessAdmin):
     ) -> tuple[StableAddressState, ...]:
         """Check the stable address of each broker group in *members*, and return the results.
 
-        A broker group is skipped if its members respond but have no leader. In that case, a load
-        balancer has no member to route to, and waiting for a timeout would only delay the report.
+        A broker group is skipped if its members respond but none of them is the leader. In that
+        case, a load balancer has no member to route to, and waiting for a timeout would only delay
+        the report.
 
         **Raises** AccessDenied if the credentials are rejected.
         """
@@ -189,9 +189,9 @@ class MemberAdmin(AccessAdmin):
     ) -> str:
         """Add the member *node* to a broker group, and return the group's name.
 
-        *address* is the address at which the member listens for its peers. The member receives the
-        log as a learner. Unless *stays_learner* is true, it becomes a voter once it has caught up.
-        *broker_name* is required if there are several broker groups.
+        *address* is the address on which the member accepts peer connections. The member receives
+        the log as a learner. Unless *stays_learner* is true, it becomes a voter once it has caught
+        up. *broker_name* is required if there are several broker groups.
 
         **Raises** UnknownName if the group is unknown or has no leader, or ResponseError if the
         member was not added.
@@ -347,8 +347,8 @@ class MemberAdmin(AccessAdmin):
     ) -> StableAddressState:
         """Check a stable address.
 
-        This makes as many connections as there are members, because the load balancer may use
-        round-robin.
+        The load balancer may use round-robin, so this method opens as many connections as there are
+        members.
         """
         state = StableAddressState(broker_name=members[0].broker_name, address=address)
         for _ in members:

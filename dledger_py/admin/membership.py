@@ -1,7 +1,7 @@
 """Determines the members of each broker group, including those that are not registered.
 
-A name server removes a member when the member's connection closes. However, the group's log lists
-all members and their addresses, and any running member can report that list.
+A name server unregisters a member when the member's connection closes. However, the group's log
+lists all members and their addresses, and any running member can report that list.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

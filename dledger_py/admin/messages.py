@@ -2,8 +2,8 @@
 
 These functions query every broker group that hosts the topic. A message is identified either by its
 offset message id, which encodes its position in one broker group's log, or by the unique id that
-its producer assigned. The two look alike, so an id is treated as an offset message id only if it
-contains a stable address or the address of a registered member.
+its producer assigned. The two kinds of id look alike, so an id is treated as an offset message id
+only if it contains a stable address or the address of a registered member.
 """
 
 from collections.abc import Iterable, Mapping
@@ -94,7 +94,7 @@ class KeyedMessages:
 
     messages: tuple[Message, ...]
     more: bool = False
-    """Whether older matching messages exist beyond the requested limit."""
+    """Whether older matches were omitted because of the requested limit."""
     is_incomplete: bool = False
     """Whether a broker stopped before it had searched its entire log."""
 
@@ -170,7 +170,7 @@ async def _search_group(
 def _next_page(
     request: QueryMessage, page: Mapping[int, Message], *, is_new: bool
 ) -> tuple[QueryMessage | None, bool]:
-    """Return the request for the next page of older messages, and whether it skips any.
+    """Return the request for the next page, and whether that request skips any messages.
 
     The request is None if there can be no older messages. *is_new* is true if *page* contains
     messages that earlier pages did not.
@@ -182,7 +182,7 @@ def _next_page(
     if is_new:
         return evolve(request, before_offset=oldest), False
     # RocketMQ's brokers ignore `before_offset` and paginate by time only. If all messages on a page
-    # have the same store time, this skips any further messages from that millisecond.
+    # have the same store time, the next page skips any other messages from that millisecond.
     stored_ms = round(page[oldest].stored_at.timestamp() * 1000)
     is_stuck = stored_ms >= request.end_timestamp
     skipped = is_stuck and len(page) >= request.max_num

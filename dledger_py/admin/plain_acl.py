@@ -47,7 +47,7 @@ _WHITELIST_NOTE: Final = (
 
 
 class InvalidAclFile(ValueError):
-    """Refused: the file is invalid or ambiguous, so no part of it is used."""
+    """Raised when the file is invalid or ambiguous. No part of the file is used."""
 
 
 @frozen(kw_only=True)
@@ -105,7 +105,7 @@ def from_text(text: str) -> PlainAcl:
 async def apply(
     admin: AccessAdmin, accounts: Sequence[PlainAccount], cluster: str | None = None
 ) -> None:
-    """Create or update a user for each account, and remove policy entries not in the file.
+    """Create or update a user for each account, and remove any unlisted policy entries.
 
     A disabled user stays disabled. It is safe to retry the call after a failure.
     """
@@ -213,7 +213,9 @@ class _Reader:
                 name, permission = _text(node).split("=")
                 if "*" in name:
                     self._note(
-                        node, "skipped, because a name that contains * matches nothing in ACL 1.0"
+                        node,
+                        "this entry is skipped, because a name that contains * matches "
+                        "nothing in ACL 1.0",
                     )
                     continue
                 resource = re.sub("^Topic:%RETRY%", "Group:", f"{kind}:{name.strip()}")

@@ -1,7 +1,7 @@
 """Reads messages by their queue offset.
 
 Unlike a pull, browsing requires only the Get permission on the topic and does not count as a
-delivery. It also reveals the size of a message before the message is fetched.
+delivery. Browsing also reports a message's size without fetching the message.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import MalformedRecord, parse_offset_message_id
 
 LISTED_BYTES_MAX: Final = 256 * 1024
-"""The maximum size of a message whose contents are included in a list.
+"""The size limit for including a message's contents in a list.
 
 Larger messages appear in the list without their contents.
 """
@@ -79,7 +79,7 @@ async def newest(
 
 
 async def message_at(admin: Admin, queue: Queue, offset: int) -> Message:
-    """Return the message at *offset*, whatever its size.
+    """Return the message at *offset*, regardless of its size.
 
     **Raises** UnknownName if there is no message at that offset.
     """

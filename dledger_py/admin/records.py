@@ -18,11 +18,11 @@ MEMBERS_HINT: Final = (
 
 
 class UnknownName(Refused):
-    """Refused: the named cluster, broker or group does not exist, so no request was sent."""
+    """Raised when the named cluster, broker or group does not exist. No request was sent."""
 
 
 class MembersOutOfReach(Unreachable):
-    """The call needs a group's members, but only the group's stable address is reachable."""
+    """Raised when a call must contact members directly but can reach only the stable address."""
 
     def __init__(self, address: str, message: str) -> None:
         super().__init__(address, message, hint=MEMBERS_HINT)
@@ -85,7 +85,7 @@ class MemberState:
 
     @property
     def version(self) -> str:
-        """The name of the RocketMQ protocol version that the member reports."""
+        """The RocketMQ protocol version that the member reports, as a version name."""
         return self.runtime.get("brokerVersionDesc", "")
 
     @property

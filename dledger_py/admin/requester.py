@@ -30,7 +30,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
 PARALLEL_REQUESTS_MAX = 16
-"""The maximum number of parallel requests, so that one command cannot overload a large cluster."""
+"""The maximum number of parallel requests. It keeps a command from overloading a large cluster."""
 
 TIMEOUT_S = 5.0
 """The default request timeout, which is the same as mqadmin's."""
@@ -269,7 +269,8 @@ class Requester:
             try:
                 return await self.ask(address, request)
             except ResponseError as error:
-                # SERVICE_NOT_AVAILABLE means that this name server has not received the users yet.
+                # SERVICE_NOT_AVAILABLE means that this name server has not loaded user accounts
+                # yet.
                 if error.code != ResponseCode.SERVICE_NOT_AVAILABLE:
                     raise
                 failure = failure or error

@@ -64,7 +64,7 @@ async def _leaders(
 
 
 async def resume_transaction(admin: Admin, message_id: str) -> str:
-    """Make the broker resume sending checks to the producer of an expired transaction.
+    """Make the broker resume checking an expired transaction with its producer.
 
     *message_id* is the offset message id of the half message's copy in TRANS_CHECK_MAX_TIME_TOPIC.
     Return the broker's address.

@@ -2,7 +2,7 @@
 
 This module does no I/O. An operator adds, changes or removes the setting on one member at a time,
 and waits for `dledger health` to succeed after each restart. A disagreement between members is
-therefore reported only as a note, provided that all advertised addresses work.
+therefore reported only as a note, provided that all advertised addresses are reachable.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -108,7 +108,7 @@ def _advertised_addresses(
 ) -> dict[str, str]:
     """Return the stable address that each name server advertises for the group.
 
-    The value is empty if a name server advertises none. Name servers that do not know the group are
+    The value is empty if a name server advertises none. Name servers that do not list the group are
     omitted.
     """
     return {

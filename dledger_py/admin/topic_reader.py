@@ -13,7 +13,7 @@ _LATEST_MS = 253_370_764_800_000  # The year 9999, which is the last year that `
 async def stored_between(
     client: Client, topic: str, begin_ms: int, end_ms: int, *, tags: str = "*"
 ) -> AsyncIterator[Message]:
-    """Yield a topic's messages with store times from *begin_ms* to *end_ms*, queue by queue.
+    """Yield a topic's messages stored between *begin_ms* and *end_ms*, queue by queue.
 
     Messages that are stored during the iteration are not included.
 

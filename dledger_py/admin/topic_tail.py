@@ -1,4 +1,4 @@
-"""Follows a topic without a consumer group or offsets, so that consumers are not affected."""
+"""Tails a topic without affecting consumers. No consumer group or committed offset is used."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

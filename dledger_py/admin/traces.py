@@ -107,7 +107,7 @@ class TransactionEnded:
     state: str
     """COMMIT_MESSAGE, ROLLBACK_MESSAGE or UNKNOW."""
     after_check: bool
-    """Whether the transaction ended in response to a check-back from the broker."""
+    """Whether the transaction ended in response to a transaction check from the broker."""
 
 
 @frozen(kw_only=True)
@@ -152,7 +152,7 @@ class Trace:
     transactions: tuple[TransactionEnded, ...] = ()
     recalled: tuple[Recalled, ...] = ()
     unreadable: int = 0
-    """The number of unreadable records, which may belong to any message."""
+    """The number of unreadable records. They do not necessarily belong to this message."""
     more: bool = False
     """Whether older trace records were omitted."""
 
