@@ -52,7 +52,7 @@ class AccessTarget:
 
 
 def with_target(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that select a cluster, and pass the command an `AccessTarget`.
+    """Add the cluster selection options, and pass an `AccessTarget` to the command.
 
     The target is the command's first argument. A ValueError that the command raises is reported as
     a usage error.

@@ -29,7 +29,7 @@ def admin() -> None:
 
 
 def common_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options -n and --json, which every admin command has."""
+    """Add the -n and --json options, which are common to all admin commands."""
     command = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(
         command
     )
@@ -54,7 +54,7 @@ def run_admin(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> 
 
 
 class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
-    """The address at which a broker listens for clients.
+    """The address on which a broker accepts client connections.
 
     Most commands use this type for `-b`. In the remaining commands, `-b` is the name of a broker
     group.

@@ -138,7 +138,7 @@ def restore(
     """Restore one member of a new broker group from a backup.
 
     This creates the member's data directory DIR. Run the command once for each member, with the
-    same backup and the same --members, and then start the members.
+    same backup and the same --members value, and then start the members.
     """
     from dledger_py.ledger.group_recovery import restore_member
     from dledger_py.storage import RealFiles
@@ -202,7 +202,8 @@ def rescue(directories: tuple[str, ...], accepted: bool, as_json: bool) -> None:
 
     if accepted and len(directories) != 1:
         fail(
-            "--accept-data-loss takes exactly one DIR: give the one with the most up-to-date log",
+            "--accept-data-loss requires exactly one DIR; specify the one with the most "
+            "up-to-date log",
             USAGE,
         )
     extents = []

@@ -22,8 +22,8 @@ def broker_config(
 ) -> None:
     """Show the settings of brokers.
 
-    The command queries one broker, or all leaders in a cluster. It uses RocketMQ's names for the
-    settings.
+    The command queries one broker, or all leaders in a cluster. Settings are shown under their
+    RocketMQ names.
     """
     from dledger_py.admin import settings
 
@@ -58,7 +58,7 @@ def update_broker_config(
     """Change a setting on running brokers.
 
     The change applies to all members of a broker group. If the setting cannot be changed at run
-    time or a member cannot be notified, the command prints the reason and exits with code 1.
+    time, or if a member cannot be notified, the command prints the reason and exits with code 1.
     """
     check_single_target(broker, cluster)
     if "\n" in key + value or "=" in key:

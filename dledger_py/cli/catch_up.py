@@ -25,10 +25,10 @@ async def wait_caught_up(
 
     *member* is a (broker group, node) pair. If it is None, wait for all members.
 
-    A member has caught up when it has applied the entries that its leader had committed at the
-    previous poll. The previous poll is used because, under load, the newest entry is always in
-    flight. If `voting` is true, the members must also be voters. Return False if `timeout_s`
-    expires first.
+    A member has caught up when its applied index reaches the leader's commit index from the
+    previous poll. The current commit index is not used because, under load, the newest entry is
+    always in flight. If `voting` is true, the members must also be voters. Return False if
+    `timeout_s` expires first.
     """
     committed: dict[str, int] = {}
     missing_max = 0

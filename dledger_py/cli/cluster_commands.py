@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 START_WAIT_S = 60.0
 """How long `start` waits for a response from the cluster's parent process.
 
-This is longer than the parent process's own timeout for starting a server.
+This exceeds the timeout that the parent process uses when it starts a server.
 """
 
 _data = click.option(
@@ -76,7 +76,7 @@ def cluster() -> None:
     type=int,
     default=10911,
     show_default=True,
-    help="Port of the first broker. The brokers' ports are 10 apart.",
+    help="Port of the first broker. Each further broker adds 10 to the port number.",
 )
 @click.option(
     "--host",
@@ -103,7 +103,7 @@ def cluster() -> None:
     "--stable-address/--no-stable-address",
     default=True,
     show_default=True,
-    help="Give clients a single address for each broker group. The address always reaches the "
+    help="Give clients a single address for each broker group. The address always points to the "
     "current leader.",
 )
 @click.option(
@@ -251,7 +251,7 @@ def _show_status(attached: "AttachedCluster", groups: Sequence["GroupStatus"]) -
 def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float) -> None:
     """Kill the leader of a broker group with SIGKILL.
 
-    The command then reports the new leader of every group that the killed node was leading.
+    The command then reports the new leader of each group that lost its leader.
     """
     from dledger_py.cluster.attached import AttachedCluster
 
@@ -264,8 +264,8 @@ def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float
     leader = _wait_leaders(attached, wait_s, (group,), other_than=None).get(group)
     if leader is None:
         fail(
-            f"found no leader to kill within {wait_s:g} s; for details, run: {program()} cluster "
-            "status"
+            f"there was no leader to kill after waiting {wait_s:g} s; for details, run: "
+            f"{program()} cluster status"
         )
     led_groups = tuple(
         state.name for state in _query_groups(attached) if state.leader == leader

@@ -27,7 +27,7 @@ from dledger_py.runtime.signals import Signals, open_signals
 LEADER_POLL_INTERVAL_S = 0.5
 """How often to poll for leader changes once all servers are running.
 
-The result is only used for display, so the interval can be long.
+The result is used only for display, so polling can be infrequent.
 """
 
 FIRST_LEADER_TIMEOUT_S = 30.0
@@ -47,9 +47,9 @@ This usually takes a second or two. After the timeout, leader changes are report
 
 @frozen(kw_only=True)
 class _Report:
-    """The startup report of a cluster that is ready.
+    """The report that is shown when a cluster has started.
 
-    It is printed for the user, or sent to the process that started this one.
+    The report is printed, or sent to the process that launched this command.
     """
 
     cluster: LocalCluster
@@ -66,13 +66,13 @@ class _Report:
     def headline(self) -> str:
         count = len(self.cluster.members)
         brokers = "1 broker" if count == 1 else f"{count} brokers"
-        ready = f"and a name server are ready after {self.took_s:.1f} s"
+        ready = f"and a name server started in {self.took_s:.1f} s"
         if len(self.leaders) == 1:
             return f"{brokers} {ready}; {self.leader} is the leader."
         leaders = ", ".join(
             f"{node} is the leader of {group}" for group, node in self.leaders.items()
         )
-        return f"{brokers} with {len(self.leaders)} broker groups {ready};\n{leaders}."
+        return f"{brokers} ({len(self.leaders)} broker groups) {ready};\n{leaders}."
 
     def header(self) -> tuple[str, ...]:
         if len(self.leaders) == 1:
@@ -119,7 +119,7 @@ class _Report:
         )
 
     def commands(self) -> list[str]:
-        """Return commands for the user to try next, omitting options that have default values."""
+        """Return suggested next commands, omitting options that are set to their defaults."""
         data = short_path(self.cluster.directory)
         data_option = "" if data == DATA else f" --data {data}"
         address = self.cluster.namesrv_address
@@ -220,8 +220,8 @@ async def _run_cluster(cluster: LocalCluster, ready_fd: int | None) -> None:
             os.write(ready_fd, report.plain().encode())
             os.close(ready_fd)
         async with trio.open_nursery() as nursery:
-            # The console does not use the servers' certificate, because every local user could then
-            # use it to access the cluster.
+            # Do not give the console the servers' certificate. Any local user could access the
+            # cluster through the console.
             security = SecurityFiles.of(cluster.settings)
             tls = security.tls and (security.ca or True)
             nursery.start_soon(

@@ -37,7 +37,7 @@ _SECURITY_OPTIONS: Final = {
 
 
 class SecurityOptions(TypedDict):
-    """Keyword arguments for `connect` and `Admin`. A value of None defers to the environment."""
+    """Keyword arguments for `connect` and `Admin`. None means that the environment is used."""
 
     credentials_file: str | None
     tls: str | None

@@ -76,8 +76,8 @@ def consume(
     dledger consume Orders --from '2026-01-31 13:00' --tag paid --json
     dledger consume Orders -g billing              advances the group's offsets
 
-    Without -g, the command only reads. It creates no consumer group and does not affect other
-    consumers.
+    Without -g, the command is read-only. It does not create a consumer group and does not affect
+    other consumers.
     """
     import trio
 

@@ -24,7 +24,7 @@ READ_QUEUES: Final = "readQueueNums"
 WRITE_QUEUES: Final = "writeQueueNums"
 
 NAMES_MAX: Final = 5
-"""The maximum number of names in a note, so that the note fits on one or two lines."""
+"""The maximum number of names to list in a message, so that it fits on one or two lines."""
 
 _cluster = click.option(
     "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
@@ -40,7 +40,7 @@ _cluster = click.option(
 def export_definitions(name_servers: str, cluster: str | None, file: Path | None) -> None:
     """Export topics and consumer groups to FILE.
 
-    The export contains their settings, but no messages or offsets. If FILE is omitted or is -, the
+    The export contains settings only, not messages or offsets. If FILE is omitted or is -, the
     export is written to standard output. `dledger import` reads both this format and the output of
     `mqadmin exportMetadata`.
     """
@@ -74,7 +74,7 @@ def export_definitions(name_servers: str, cluster: str | None, file: Path | None
 def import_definitions(name_servers: str, cluster: str | None, dry_run: bool, file: Path) -> None:
     """Create or update topics and consumer groups from FILE.
 
-    Topics, consumer groups and settings that FILE does not mention are unchanged. If any part of
+    Topics, consumer groups and settings that are not in FILE are left unchanged. If any part of
     FILE is rejected, nothing is changed. If FILE is -, standard input is read.
     """
     from dledger_py.admin import definition_files, definitions
@@ -149,7 +149,10 @@ def _show(plan: "Plan", heading: str) -> None:
             "value; the default is 16"
         )
     if plan.left_out:
-        hint(f"skipped because the brokers manage them: {_format_names(plan.left_out)}")
+        hint(
+            "these definitions were skipped because the brokers manage them: "
+            f"{_format_names(plan.left_out)}"
+        )
 
 
 def _format_value(value: object) -> str:

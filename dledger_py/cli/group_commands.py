@@ -340,7 +340,7 @@ def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: s
 def consumer_status(
     name_servers: str, as_json: bool, group: str, client_id: str | None, stacks: bool
 ) -> None:
-    """Show the state that a group's consumers report.
+    """Show the state reported by a group's consumers.
 
     The exit code is 1 if no consumer is online.
     """
@@ -454,7 +454,7 @@ def reset_offset(
 ) -> None:
     """Reset the offsets of a consumer group.
 
-    The group continues from a point in time, or from a given offset in one queue.
+    The group resumes consuming from a given time, or from a given offset in one queue.
     """
     if (at_ms is None) == (offset is None):
         raise click.UsageError("specify either a time with -s or an offset with -o")
@@ -551,7 +551,7 @@ def _progress(progress: "GroupProgress") -> dict[str, Any]:
 
 
 def _warn_about_differences(group: str, connections: "ConsumerConnections") -> None:
-    """Warn if consumers in a group have different subscriptions, because that loses messages."""
+    """Warn if a group's consumers have different subscriptions, which causes message loss."""
     for topic, expressions in sorted((connections.subscription_differences or {}).items()):
         details = "; ".join(
             f"{', '.join(ids)}: {repr(expression) if expression else 'not subscribed'}"

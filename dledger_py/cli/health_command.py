@@ -30,7 +30,7 @@ POLL_INTERVAL_S = 0.5
     "wait_s",
     type=Duration(),
     default=0.0,
-    help="Repeat the check until it succeeds, for up to this duration, such as 30s or 5m.",
+    help="Keep checking until the cluster is healthy or this timeout (such as 30s or 5m) expires.",
 )
 @click.option(
     "-b",

@@ -38,7 +38,7 @@ _directory = click.argument("directory", metavar="DIR", type=click.Path())
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def log() -> None:
-    """Inspect, back up and restore the logs of members."""
+    """Inspect, back up and restore member logs."""
 
 
 @log.command()

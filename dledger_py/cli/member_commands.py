@@ -62,8 +62,8 @@ _wait = click.option(
     "--wait",
     "wait_s",
     type=Duration(min_s=1, max_days=7),
-    help="Wait up to this duration, such as 10m, for members to catch up, and show their "
-    "progress. The exit code is 4 if they do not catch up in time.",
+    help="How long to wait for members to catch up, such as 10m. Progress is shown while "
+    "waiting. The exit code is 4 if the members do not catch up in time.",
 )
 
 
@@ -233,11 +233,11 @@ def replace_member(
     """Re-add a member after data loss (not in mqadmin).
 
     The member is removed from its broker group and added again. You can run this command while the
-    member's process is running. A member whose data directory was emptied has lost the record of
-    its votes, so the group ignores that member until you replace it.
+    member's process is running. If a member's data directory has been emptied, the record of its
+    votes is lost. The group therefore ignores the member until you replace it.
 
-    Replacing a member that still has its data requires --force, because the member then cannot vote
-    until it has received the log again.
+    Replacing a member that still has its data requires --force, because the member will be unable
+    to vote until it has received the log again.
     """
     group = run_admin(
         name_servers,
@@ -261,7 +261,7 @@ def _wait_for_catch_up(
             name_servers, lambda admin: wait_caught_up(admin, progress, wait_s, **selection)
         ):
             fail(
-                f"catching up did not finish within {wait_s:g} s; run raftStatus to see each "
+                f"the members did not catch up within {wait_s:g} s; run raftStatus to see each "
                 "member's progress",
                 UNCERTAIN,
             )

@@ -142,7 +142,7 @@ def _query_by_id(
     "-i", "--msgId", "message_id", required=True, help="The offset message id or the unique id."
 )
 def query_by_id(name_servers: str, as_json: bool, topic: str, message_id: str) -> None:
-    """Show a message and which groups consumed it.
+    """Show a message and the groups that consumed it.
 
     The id is either the offset message id, which the broker assigns, or the unique id, which the
     producer assigns. The exit code is 1 if the message is not found.
@@ -157,7 +157,7 @@ def query_by_id(name_servers: str, as_json: bool, topic: str, message_id: str) -
     "-i", "--msgId", "message_id", required=True, help="The unique id that the producer assigned."
 )
 def query_by_unique_key(name_servers: str, as_json: bool, topic: str, message_id: str) -> None:
-    """Like queryMsgById, but accept only the unique id."""
+    """Like queryMsgById, but accepts only a unique id."""
     _query_by_id(name_servers, as_json, topic, message_id, unique=True)
 
 
@@ -309,8 +309,9 @@ def query_trace(
 ) -> None:
     """Show the trace of a message.
 
-    The trace shows which clients sent and consumed the message, and with what result. Only clients
-    that have message tracing enabled report traces. The exit code is 1 if no trace is found.
+    The trace shows which clients sent and consumed the message, and the result of each attempt.
+    Clients report traces only if message tracing is enabled. The exit code is 1 if no trace is
+    found.
 
     This command is also available as queryMsgTraceById, as in mqadmin.
     """

@@ -78,7 +78,7 @@ def allow(target: AccessTarget, **options: Any) -> None:
 @_sources
 @_default
 def deny(target: AccessTarget, **options: Any) -> None:
-    """Deny USER the given actions on resources.
+    """Deny USER permission to perform actions on resources.
 
     This replaces the user's existing entries for these resources. The most specific entry takes
     precedence, so you can use this command to make an exception to a broader entry.
@@ -173,8 +173,8 @@ def _check_replaceable(target: AccessTarget, names: set[str], *, replace: bool) 
         )
     if target.admin.user in existing:
         fail(
-            f"nothing was changed because user {target.admin.user} would overwrite itself; use "
-            "--key-file"
+            "nothing was changed because the import would overwrite the current user, "
+            f"{target.admin.user}; use --key-file"
         )
 
 
@@ -219,7 +219,7 @@ def _current_entries(
 def _words(options: Sequence[str]) -> list[str]:
     """Split comma-separated option values into words.
 
-    Empty words are kept so that they are rejected later. Otherwise an empty source list would make
+    Empty words are kept so that validation rejects them. Otherwise an empty source list would make
     an entry apply to every address.
     """
     return [word.strip() for option in options for word in option.split(",")]

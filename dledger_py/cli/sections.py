@@ -1,4 +1,4 @@
-"""Command groups whose `--help` lists the commands under headings, not alphabetically."""
+"""Command groups whose `--help` output lists commands by section instead of alphabetically."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -84,8 +84,9 @@ def send(
     With --lines, UTF-16 is converted to UTF-8, and byte-order marks and line endings are removed.
     Otherwise, the bytes are sent unchanged.
 
-    The command exits when the message is acknowledged. The exit code is 1 if the message was not
-    stored, 3 if no server could be reached, and 4 if the message may or may not have been stored.
+    The command exits once the broker has acknowledged the message. The exit code is 1 if the
+    message was not stored, 3 if no server could be reached, and 4 if the message may or may not
+    have been stored.
     """
     if lines and body is not None:
         raise click.UsageError("BODY cannot be used with --lines, which reads standard input")

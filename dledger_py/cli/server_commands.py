@@ -1,6 +1,7 @@
 """The `dledger namesrv`, `broker` and `proxy` commands, which run a server in this process.
 
-The command-line package does not import the servers. Instead, it runs them as `python -m` would.
+The command-line package does not import the servers. Instead, it runs each server the way `python
+-m` does.
 """
 
 import runpy
@@ -65,7 +66,7 @@ def broker(**options: Any) -> None:
 def proxy(**options: Any) -> None:
     """Run a proxy for gRPC clients until Ctrl-C is pressed.
 
-    Every broker has a built-in proxy. This command runs one as a separate process.
+    Every broker has a built-in proxy. This command runs a standalone proxy instead.
 
     Settings come from the defaults, the --config file, environment variables such as
     DLEDGER_LISTEN, and --set. Later sources override earlier ones.

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from dledger_py.admin import User
 
 SECRET_BYTES: Final = 20
-"""The size of a generated secret, which equals the size of a SHA-1 digest."""
+"""The size of a generated secret. It is the same as the size of a SHA-1 digest."""
 
 STDIN_BYTES_MAX: Final = 4096
 """The maximum size of a secret on standard input. This is enough for any valid secret in any
@@ -155,7 +155,7 @@ def update_user(
     elif save is not None:
         raise click.UsageError("--save requires --new-secret or --secret-stdin")
     elif all(value is None for value in changes.values()):
-        raise click.UsageError("nothing to change; specify a new secret, type or status")
+        raise click.UsageError("no change was requested; specify a new secret, type or status")
     else:
         groups = target.run(target.admin.update_user, name, **changes)
     hint(f"{name} was updated (in {', '.join(groups)})")
