@@ -18,9 +18,15 @@ def group(members):
 @pytest.mark.parametrize(
     "text, complaint",
     [
-        (topic('"topicName": "Invoices"'), "line 3: topic 'Refunds' has the topicName 'Invoices'"),
-        (topic('"topicName": "refunds"'), "has the topicName 'refunds'"),
-        (group('"groupName": "shipping"'), "line 3: group 'billing' has the groupName 'shipping'"),
+        (
+            topic('"topicName": "Invoices"'),
+            "line 3: topic 'Refunds' has a different topicName, 'Invoices'",
+        ),
+        (topic('"topicName": "refunds"'), "has a different topicName, 'refunds'"),
+        (
+            group('"groupName": "shipping"'),
+            "line 3: group 'billing' has a different groupName, 'shipping'",
+        ),
         (topic('"readQueueNum": 2'), "line 3: .* 'readQueueNum'; did you mean 'readQueueNums'"),
         (topic('"read_queue_nums": 2'), "did you mean 'readQueueNums'"),
         (topic('"PERM": null'), "did you mean 'perm'"),

@@ -137,7 +137,7 @@ def test_a_rejected_restore_reports_the_reason(dledger: Any, member: Path, tmp_p
             f"{member} is in use by a running member; stop the member first",
         ),
         (("rescue", str(used)), 3, f"{used}: the directory contains no log"),
-        (("rescue", "a", "b", "--accept-data-loss"), 2, "takes exactly one DIR"),
+        (("rescue", "a", "b", "--accept-data-loss"), 2, "requires exactly one DIR"),
     ]
     for arguments, code, reason in cases:
         ended = dledger("log", *arguments)

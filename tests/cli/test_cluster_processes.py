@@ -48,7 +48,7 @@ def test_a_detached_cluster_shows_its_status_restarts_a_killed_broker_and_stops(
 
     up = in_shell("cluster", "up", *data, "--ports", "free", "--detach")
     assert up.code == 0, up.err
-    assert "3 brokers and a name server are ready" in up.out
+    assert "3 brokers and a name server started in" in up.out
     alive = processes(tmp_path)
     try:
         code, before = status(dledger, data)
@@ -142,7 +142,7 @@ def test_a_foreground_cluster_shuts_down_cleanly(tmp_path: Path, number: signal.
         os.kill(keeper.pid, number)
         rest, errors = keeper.stdout.read(), keeper.stderr.read()
 
-    assert "1 broker and a name server are ready" in shown
+    assert "1 broker and a name server started in" in shown
     assert 'connect("127.0.0.1:' in rest
     assert rest.endswith("stopping …\n")
     assert (keeper.returncode, errors) == (0, "")

@@ -99,7 +99,7 @@ CALLS = {
     "invisible_s must be a number, not datetime.timedelta": lambda mq: mq.pop_consumer(
         "g", "T", invisible_s=timedelta(seconds=5)
     ),
-    "a pop consumer cannot start at a time": lambda mq: mq.pop_consumer(
+    "a pop consumer cannot start from a timestamp": lambda mq: mq.pop_consumer(
         "g", "T", from_=datetime.now(UTC)
     ),
     "must be a datetime, not 1700000000": lambda mq: mq.search_offset("T", 0, 1700000000),
