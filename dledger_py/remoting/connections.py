@@ -48,8 +48,8 @@ STOPPED: Final = "server stopped"
 
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)
 """The SO_LINGER value that resets a connection when the server stops or is killed. Java clients
-before 5.x fail their outstanding requests immediately after a reset, but wait for a timeout after
-an orderly close.
+before 5.x fail their outstanding requests immediately after a reset. After an orderly close, they
+wait for the requests to time out.
 """
 _ORDERLY_CLOSE: Final = struct.pack("ii", 0, 0)
 
@@ -138,7 +138,7 @@ class ConnectionTable(ABC):
     # --- accepting -----------------------------------------------------------------------------
 
     def accept_from(self, listener: Socket) -> bool:
-        """Accept the pending connections of another listener.
+        """Accept the pending connections on an additional listening socket.
 
         Return False if the process is out of file descriptors.
         """

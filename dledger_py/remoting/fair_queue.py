@@ -24,7 +24,7 @@ import heapq
 from typing import Final, Generic, Protocol, TypeVar
 
 AVERAGING_WINDOW_NS: Final = 20_000_000
-"""The amount of recent work over which the typical service time is averaged."""
+"""The window for averaging the typical service time, measured in time spent serving connections."""
 
 INITIAL_SERVICE_TIME_NS: Final = 10_000_000.0
 """The initial estimate of the typical service time. It is deliberately high, because a connection

@@ -3,12 +3,11 @@
 A connection has no task of its own. The server reads from it, dispatches its requests and flushes
 its responses. Handlers use it through the `router.Connection` protocol.
 
-For back-pressure, a connection is *full* while it has too many outstanding requests or too many
-bytes that the client has not read. The byte limits are the per-connection limits, capped at the
-connection's share of the free memory (see `memory_budget`). The server stops reading from a full
-connection until its usage falls below half of every limit. Frames that were already received wait
-in the connection's backlog. The limits therefore hold even if one read contains many small requests
-that have large responses.
+To apply back-pressure, the server stops reading from a *full* connection until its usage falls
+below half of every limit. A connection is full if it has too many outstanding requests or too much
+unread response data. Each byte limit is capped at the connection's share of the free memory (see
+`memory_budget`). Frames that were already received wait in the connection's backlog. The limits
+therefore hold even if one read contains many small requests that have large responses.
 """
 
 from collections import deque
@@ -69,8 +68,8 @@ class ServerLimits:
     # only if the server requires authentication. It is high because Java clients keep idle
     # connections to all the name servers that they are not using.
     unauthenticated_max: int = 4096
-    # This equals the idle timeout, so enabling access control does not shorten the life of an idle
-    # connection.
+    # The authentication timeout equals the idle timeout, so enabling access control does not close
+    # idle connections any sooner.
     unauthenticated_timeout_s: float = 120.0
     # The total memory that unauthenticated connections may use. The default is enough for 32
     # clients whose first request is a 4 MiB send. The limit is also capped at half of the memory

@@ -16,7 +16,7 @@ BACKLOG: Final = 1024  # the same as in RocketMQ's Netty server
 
 
 class AddressUnavailable(Exception):
-    """The server cannot listen on its address (refused: nothing was started)."""
+    """Raised when the server cannot listen on its address. Nothing has been started."""
 
 
 async def open_listener(machine: Host, host: str, port: int) -> Socket:

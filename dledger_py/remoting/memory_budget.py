@@ -25,10 +25,12 @@ REQUEST_BYTES: Final = 2 << 10
 """The memory overhead of a request in progress (such as a long poll), excluding its frame."""
 
 COUNTED_MIN_BYTES: Final = 8 << 10
-"""A connection is charged to the budget only if it uses at least this much. Most use far less."""
+"""A connection is charged to the budget only if it uses at least this many bytes. Most connections
+use far less.
+"""
 
 IDLE_MIN_S: Final = 0.001
-"""This is added to every idle time, so that recently active connections are ranked by size."""
+"""An amount added to every idle time, so that recently active connections are ranked by size."""
 
 MACHINE_MEMORY_DIVISOR: Final = 4
 """The default budget is a quarter of the memory available to the process, within the bounds below.
@@ -95,10 +97,10 @@ class MemoryBudget:
         self._update_share()
 
     def choose_victims(self, candidates: Iterable[tuple[ConnectionT, float]]) -> list[ConnectionT]:
-        """Choose the connections to close in order to free an eighth of the budget.
+        """Choose which connections to close to free an eighth of the budget.
 
-        `candidates` pairs each connection with the number of seconds since it last read or wrote.
-        Connections are ranked by their memory use multiplied by that time.
+        `candidates` pairs each connection with its idle time in seconds. Connections are ranked by
+        memory use multiplied by idle time.
         """
         ranked = sorted(
             (
@@ -124,7 +126,9 @@ class MemoryBudget:
 
 
 class Overloaded(Refused):
-    """Requests in progress have exhausted the memory budget (refused, with SYSTEM_BUSY)."""
+    """Raised when requests in progress have exhausted the memory budget. The client receives
+    SYSTEM_BUSY.
+    """
 
     code = ResponseCode.SYSTEM_BUSY
 

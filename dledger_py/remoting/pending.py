@@ -2,8 +2,8 @@
 
 When a limit is reached, the server does not reject the new connection. Instead, it evicts an old
 connection from the address that has the most pending connections. A flood of connections therefore
-displaces only connections from its own address. A legitimate client at that address can still
-connect, provided that it finishes before it becomes the oldest pending connection.
+displaces only connections from the flooding address. A legitimate client at that address can still
+connect if it completes its setup before its connection becomes the oldest.
 """
 
 from collections import Counter

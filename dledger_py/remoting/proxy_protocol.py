@@ -71,8 +71,8 @@ class HeaderReader:
         self._socket = sock
         self.consumed_bytes = b""
         """The bytes of an incomplete header that have been consumed so far. If the reader returns
-        `NO_HEADER`, these bytes (at most three) are the start of the client's data, which happened
-        to resemble a header.
+        `NO_HEADER`, these bytes (at most three) only resembled a header, and are the start of the
+        client's data.
         """
 
     def read_nowait(self) -> ProxyHeader | None:

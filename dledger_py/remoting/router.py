@@ -195,7 +195,9 @@ class DeferredResponse(Generic[ReplyT]):
         return self._connection.closed
 
     def respond(self, response: Response[ReplyT]) -> None:
-        """Send the response. It is discarded if the request is one-way or the connection closed."""
+        """Send the response. It is discarded if the request is one-way or the connection has
+        closed.
+        """
         assert not self.completed, "the request already has a response"
         self.completed = True
         if self._flag & ONE_WAY:
@@ -230,7 +232,7 @@ def render_head(response: Response[Any], opaque: int, serialization: int) -> byt
 
 
 def refusal(error: BaseException) -> Response[Any]:
-    """Convert an exception to a response. Any exception other than `Refused` gives SYSTEM_ERROR."""
+    """Convert an exception to a response. Exceptions other than `Refused` map to SYSTEM_ERROR."""
     if isinstance(error, Refused):
         rendered = render_fields(dict(error.fields)) if error.fields else b""
         return Response(code=error.code, remark=error.remark, rendered=rendered)
@@ -267,7 +269,8 @@ class BulkHandler(Protocol):
     def try_handle_bulk(
         self, connection: ResponseWriter, received: memoryview, requests_max: int
     ) -> tuple[int, int]:
-        """Handle the frames in *received*, stopping at the first that needs a regular handler.
+        """Handle the frames in *received*, stopping at the first frame that needs a regular
+        handler.
 
         Return the number of frames and the number of bytes consumed. The responses are sent after
         this call returns.
@@ -405,7 +408,9 @@ def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]]
             if request is None:
                 continue
             if request in methods:
-                raise TypeError(f"{request.__name__} is handled twice, once by {handler!r}")
+                raise TypeError(
+                    f"{request.__name__} is handled twice, the second time by {handler!r}"
+                )
             methods[request] = getattr(handler, name)
     missing = [request.__name__ for request in required if request not in methods]
     if missing:

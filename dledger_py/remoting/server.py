@@ -391,7 +391,8 @@ class Server(ConnectionTable):
     def _serve_in_parts(
         self, connection: InboundConnection, received: memoryview, is_over: Callable[[], bool]
     ) -> None:
-        """Pass frames to the bulk handler, and individually dispatch any that it declines.
+        """Pass frames to the bulk handler. If it declines a frame, dispatch that frame
+        individually.
 
         If a call to the bulk handler consumes no frames, dispatch all the remaining frames
         normally.
@@ -413,9 +414,9 @@ class Server(ConnectionTable):
             received = received[framed:]
 
     def _serve_bulk(self, connection: InboundConnection, received: memoryview) -> int:
-        """Offer data to the bulk handler within the connection's limits.
+        """Offer data to the bulk handler, subject to the connection's limits.
 
-        Return the number of bytes that it consumed.
+        Return the number of bytes that the handler consumed.
         """
         bulk, allowed = self._routes.bulk, self.allowed
         if bulk is None or self._overloaded or connection.backlog or connection.is_full():

@@ -135,7 +135,7 @@ class GetAcl(Request[None]):
 
 @frozen(kw_only=True)
 class ListAcls(Request[None]):
-    """List the policies whose subject contains `subject_filter` and whose resource contains
+    """List policies. The subject must contain `subject_filter`, and the resource must contain
     `resource_filter`. The response body is an array of `AclInfo`. Code 3010.
     """
 

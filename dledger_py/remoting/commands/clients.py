@@ -44,8 +44,8 @@ class CheckClientConfig(Request[None]):
     """Check that the broker can serve a subscription. The request body is a
     `CheckClientRequestBody`. Code 46.
 
-    A Java consumer that uses a filter other than tags sends this request at startup. If the check
-    fails, the consumer does not start.
+    A Java consumer sends this request at startup unless it filters by tag. If the check fails, the
+    consumer does not start.
     """
 
     code = RequestCode.CHECK_CLIENT_CONFIG

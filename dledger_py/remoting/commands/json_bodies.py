@@ -47,7 +47,7 @@ _decode_json: Final = Decoder().decode
 
 DIALECT_BYTES_MAX: Final = 1 << 20
 """The size limit for a body in fastjson's dialect. A body of this size takes 0.4 s to parse. Admin
-tools, which wait for one response at a time, use a higher limit.
+tools use a higher limit, because they wait for only one response at a time.
 """
 
 NESTING_MAX: Final = 32
@@ -57,7 +57,9 @@ levels). The limit keeps the encoder from exhausting the stack.
 
 
 class MalformedBody(Malformed):
-    """The body is not JSON, or a member is missing or invalid (refused: nothing was done)."""
+    """Raised when the body is not JSON, or a member is missing or invalid. The request has had no
+    effect.
+    """
 
 
 def encode_body(body: object) -> bytes:
@@ -100,7 +102,7 @@ def parse(body: bytes, dialect_bytes_max: int = DIALECT_BYTES_MAX) -> Any:
                 raise
             return _decode_json(strict(body))
     except (DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise MalformedBody(f"body is not JSON: {error}") from error
+        raise MalformedBody(f"the body is not JSON: {error}") from error
 
 
 # --- writing -------------------------------------------------------------------------------------
@@ -329,8 +331,8 @@ _SCALAR_READERS: Final[dict[Any, _Reader]] = {
 
 # --- fastjson's map keys -------------------------------------------------------------------------
 
-# An unterminated string matches as one token up to the end of the input. Otherwise, the rest of the
-# input would be scanned again for every quote in it.
+# An unterminated string is matched as one token that extends to the end of the input. Otherwise,
+# the rest of the input would be scanned again for every quote in it.
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"?|[{}\[\]:,]|[^\s{}\[\]:,"]+', re.DOTALL)
 
 
@@ -350,7 +352,7 @@ def strict(body: bytes) -> bytes:
             # If this object is a key, record where it starts so it can be quoted when it ends.
             if expects_key and within_key:
                 raise MalformedBody(
-                    "body is not JSON: an object used as a map key contains another such key"
+                    "the body is not JSON: an object used as a map key contains another such key"
                 )
             within_key = within_key or expects_key
             open_braces.append(("key" if expects_key else token, len(out)))

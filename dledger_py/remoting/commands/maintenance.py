@@ -29,8 +29,8 @@ class DeleteExpiredCommitLog(Request[None]):
 
 @frozen(kw_only=True)
 class GetReplicationStatus(Request[None]):
-    """Get the replication progress of a broker's log. The response body is a `ReplicationStatus`.
-    Code 907.
+    """Get a broker's log replication progress. The response body is a `ReplicationStatus`. Code
+    907.
     """
 
     code = RequestCode.GET_BROKER_HA_STATUS

@@ -35,8 +35,8 @@ class UpdateConsumerOffset(Request[None]):
 
 @frozen(kw_only=True)
 class SearchOffset(Request[OffsetReply]):
-    """Find the offset of the first message stored at or after a given time, or of the last message
-    stored before it. Code 29.
+    """Find a queue offset by time. The result is either the first message stored at or after that
+    time, or the last message stored before it. Code 29.
     """
 
     code = RequestCode.SEARCH_OFFSET_BY_TIMESTAMP
@@ -48,7 +48,7 @@ class SearchOffset(Request[OffsetReply]):
 
 @frozen(kw_only=True)
 class GetMaxOffset(Request[OffsetReply]):
-    """Get the offset that the next message in a queue will have. Code 30."""
+    """Get the offset that will be assigned to the next message in a queue. Code 30."""
 
     code = RequestCode.GET_MAX_OFFSET
     topic: str

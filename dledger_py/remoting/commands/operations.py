@@ -122,8 +122,8 @@ class GetSystemTopics(Request[None]):
 
 @frozen(kw_only=True)
 class TransferLeadership(Request[None]):
-    """Transfer leadership to another member of the broker group. The response is sent once that
-    member is the leader. Code 51005.
+    """Transfer leadership to another member of the broker group. The response is sent once the
+    target member has become the leader. Code 51005.
     """
 
     code = RequestCode.LEADERSHIP_TRANSFER
@@ -155,8 +155,7 @@ class FeatureLevelReply(Reply):
 
 @frozen(kw_only=True)
 class GetFeatureLevel(Request[FeatureLevelReply]):
-    """Get the current feature level and the highest level that the receiving member supports. Code
-    59002.
+    """Get the current feature level and the highest level that this broker supports. Code 59002.
 
     This is an extension to RocketMQ's protocol. The leader queries the other members before raising
     the broker group's feature level.

@@ -30,13 +30,14 @@ IN_ORDER: Final = 999
 
 RENEWABLE: Final = 998
 """The `revive_qid` of a handle that stays valid when the message's invisible time changes. The
-proxy uses this value, because clients keep the original handle while the proxy renews a message.
+proxy uses this value, because clients keep the original handle while the proxy extends the
+invisible time.
 """
 
 RETRY_V2_QID: Final = 997
 """The `revive_qid` that marks a handle's origin as `RETRY_V2`, regardless of the origin field. Java
-clients before 5.2 do not support that origin, and drop it when they rebuild a handle after changing
-the invisible time.
+clients before 5.2 do not support `RETRY_V2`. They lose the origin when they rebuild a handle after
+changing the invisible time.
 """
 
 FROM_FIRST, FROM_LAST = 0, 1
@@ -66,12 +67,12 @@ class Origin(Enum):
 
 
 class MalformedHandle(Malformed):
-    """The string is not a valid handle (refused: the request had no effect)."""
+    """Raised when a string is not a valid handle. The request has had no effect."""
 
 
 @frozen(kw_only=True)
 class Handle:
-    """Identifies a popped message when it is acknowledged."""
+    """Identifies a popped message in an acknowledgement."""
 
     first_offset: int
     """The offset of the first message that the pop returned from this queue."""
@@ -93,7 +94,7 @@ class Handle:
         )
 
     def real_topic(self, group: str, topic: str) -> str:
-        """Return the topic that actually stores a message that *group* popped from *topic*.
+        """Return the topic that stores this message, given that *group* popped it from *topic*.
 
         Requests that acknowledge the message or change its invisible time must name the returned
         topic.
@@ -241,8 +242,8 @@ class PopReply(Reply):
 
 @frozen(kw_only=True)
 class PopMessage(Request[PopReply]):
-    """Receive messages and make them temporarily invisible to other consumers, waiting up to
-    `poll_time` if none are available. Code 200050.
+    """Receive messages and make them temporarily invisible to other consumers. If no messages are
+    available, the broker waits for up to `poll_time`. Code 200050.
 
     The messages come from the given queue, or from any queue if the queue id is -1. They include
     the consumer group's retries.
@@ -281,10 +282,10 @@ class AckMessage(Request[None]):
 
 @frozen(kw_only=True)
 class BatchAck:
-    """An acknowledgement of messages that one pop returned from one queue.
+    """An acknowledgement of messages that were popped together from the same queue.
 
-    `topic` is the topic that the consumer popped, even for retries. Like the Java broker, this
-    class also accepts a long name for each field.
+    `topic` is the topic that the consumer requested, even for retried messages. Like the Java
+    broker, this class also accepts a long name for each field.
     """
 
     group: str = wire("c", also="consumerGroup")
@@ -394,7 +395,7 @@ class NotificationReply(Reply):
 
 @frozen(kw_only=True)
 class Notification(Request[NotificationReply]):
-    """Wait up to `poll_time` until messages are available to pop. Code 200054."""
+    """Wait until messages are available to pop, or until `poll_time` has elapsed. Code 200054."""
 
     code = RequestCode.NOTIFICATION
     consumer_group: str
@@ -415,8 +416,8 @@ class PollingInfoReply(Reply):
 
 @frozen(kw_only=True)
 class PollingInfo(Request[PollingInfoReply]):
-    """Count this broker's waiting pop requests for a given consumer group, topic and queue id. Code
-    200055.
+    """Count the pop requests that are waiting on this broker for a given consumer group, topic and
+    queue id. Code 200055.
     """
 
     code = RequestCode.POLLING_INFO

@@ -116,8 +116,9 @@ class TimeSpans:
 
 @frozen(kw_only=True)
 class QueryCorrectionOffsets(Request[None]):
-    """For each queue in which `compare_group` has an offset, get the lowest offset across all
-    consumer groups. The response body is a `CorrectionOffsets`. Code 308.
+    """Get the lowest offset of any consumer group in each queue. Only queues in which
+    `compare_group` has an offset are included. The response body is a `CorrectionOffsets`. Code
+    308.
 
     `filter_groups` is a comma-separated list of groups to ignore.
     """

@@ -33,7 +33,7 @@ class PullReply(Reply):
 
 @define(kw_only=True)
 class PullMessage(Request[PullReply]):
-    """Read up to `max_msg_nums` messages from a queue, optionally waiting until one is available.
+    """Read up to `max_msg_nums` messages from a queue, optionally waiting for a message to arrive.
     Code 11, or 361 for a lite pull.
     """
 

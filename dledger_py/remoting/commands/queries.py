@@ -22,8 +22,8 @@ class QueryReply(Reply):
 
 @frozen(kw_only=True)
 class QueryMessage(Request[QueryReply]):
-    """Find the messages that have a given key and were stored in a given time range, newest first.
-    Code 12.
+    """Find messages by key within a given range of store times. The newest messages are returned
+    first. Code 12.
     """
 
     code = RequestCode.QUERY_MESSAGE
@@ -36,7 +36,7 @@ class QueryMessage(Request[QueryReply]):
     index_type: str | None = None
     """The index to search. Newer clients (5.5.0) send this field."""
     before_offset: int | None = None
-    """Return only messages below this log position. To get the next page, pass the position of the
+    """Return only messages before this log position. To get the next page, pass the position of the
     oldest message on the previous page. RocketMQ's brokers ignore this field, and its tools do not
     send it.
     """

@@ -18,8 +18,8 @@ from dledger_py.remoting.wire.schema import Int32, Request, add_variant
 
 @define(kw_only=True)
 class SendReplyMessage(SendMessage):
-    """Relay a reply message to the client that sent the request message. The request body is the
-    body of the reply. Code 324.
+    """Relay a reply message to the client that sent the original request. The body is the payload
+    of the reply. Code 324.
     """
 
     code = RequestCode.SEND_REPLY_MESSAGE
@@ -30,8 +30,8 @@ add_variant(SendReplyMessage, RequestCode.SEND_REPLY_MESSAGE_V2, **SHORT_FIELD_N
 
 @frozen(kw_only=True)
 class PushReply(Request[None]):
-    """Deliver a reply message from the broker to the client that is waiting for it. The request
-    body is the body of the reply. Code 326.
+    """Deliver a reply message from the broker to the client that is waiting for it. The body is the
+    payload of the reply. Code 326.
 
     The host fields have the form host:port. A successful response means that the client has
     accepted the reply.
@@ -56,8 +56,8 @@ class PushReply(Request[None]):
 
 @frozen(kw_only=True)
 class GetConsumerRunningInfo(Request[None]):
-    """Get the runtime state of a consumer. The consumer writes the response, so its format depends
-    on the client library. Code 307.
+    """Get the runtime state of a consumer. The consumer generates the response, so the format
+    depends on the client library. Code 307.
     """
 
     code = RequestCode.GET_CONSUMER_RUNNING_INFO
@@ -88,8 +88,8 @@ class ConsumeResult:
 class ConsumeDirectly(Request[None]):
     """Make a consumer process one message immediately and report the result. Code 309.
 
-    The tool identifies the message by its offset message id. The broker forwards the request with
-    the stored message as its body.
+    The admin tool identifies the message by its offset message id. The broker puts the stored
+    message in the request body and forwards the request.
     """
 
     code = RequestCode.CONSUME_MESSAGE_DIRECTLY

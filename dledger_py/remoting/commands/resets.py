@@ -88,11 +88,11 @@ def encode_reset_offsets(language: str, offsets: Mapping[MessageQueue, int]) -> 
 
 @frozen(kw_only=True)
 class CloneOffsets(Request[None]):
-    """Copy the offsets of one consumer group to another, either for one topic or for all topics
-    that the source group has consumed. Code 314.
+    """Copy offsets from one consumer group to another. The request applies to one topic, or to all
+    topics that the source group has consumed. Code 314.
 
-    Unless `offline` is set, the broker copies offsets only for topics that the source group's
-    connected consumers subscribe to.
+    Unless `offline` is set, the broker skips topics that have no connected subscriber in the source
+    group.
     """
 
     code = RequestCode.CLONE_GROUP_OFFSET

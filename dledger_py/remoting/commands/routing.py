@@ -43,8 +43,8 @@ class GetTopicsOfCluster(Request[None]):
 
 @frozen(kw_only=True)
 class GetSystemTopicNames(Request[None]):
-    """List the cluster names and broker names, which are also topics. The response body is a
-    `routes.TopicList`. Code 304.
+    """List the cluster names and broker names, each of which is also a topic name. The response
+    body is a `routes.TopicList`. Code 304.
     """
 
     code = RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_NS
@@ -244,7 +244,7 @@ class WipePermReply(Reply):
 
 @frozen(kw_only=True)
 class WipeWritePerm(Request[WipePermReply]):
-    """Stop routing sends to a broker group. Code 205."""
+    """Remove a broker group's write permission, so that producers stop sending to it. Code 205."""
 
     code = RequestCode.WIPE_WRITE_PERM_OF_BROKER
     broker_name: str
@@ -257,7 +257,7 @@ class AddPermReply(Reply):
 
 @frozen(kw_only=True)
 class AddWritePerm(Request[AddPermReply]):
-    """Resume routing sends to a broker group. Code 327."""
+    """Restore a broker group's write permission, so that it receives messages again. Code 327."""
 
     code = RequestCode.ADD_WRITE_PERM_OF_BROKER
     broker_name: str
@@ -274,8 +274,8 @@ class DeleteTopicRoute(Request[None]):
 
 @frozen(kw_only=True)
 class RegisterTopicRoute(Request[None]):
-    """Add queues to a topic's route. The request body is a `routes.TopicRoute`, of which only
-    `queue_datas` is used. Code 217.
+    """Add queues to a topic's route. The request body is a `routes.TopicRoute`, but only its
+    `queue_datas` field is used. Code 217.
     """
 
     code = RequestCode.REGISTER_TOPIC_IN_NAMESRV

@@ -1,4 +1,4 @@
-"""The request with which a consumer returns a message that it failed to process."""
+"""The request that a consumer sends to return a message that it failed to process."""
 
 from attrs import frozen
 

@@ -61,7 +61,7 @@ class SharedClients:
 @frozen(kw_only=True)
 class GetSharedClients(Request[None]):
     """Get the client registrations that have changed since position `after`, or all of them if
-    `after` is 0. If nothing has changed, the member waits briefly before it responds. Code 59006.
+    `after` is 0. If nothing has changed, the broker waits briefly before responding. Code 59006.
     """
 
     code = RequestCode.GET_SHARED_CLIENTS
@@ -70,7 +70,7 @@ class GetSharedClients(Request[None]):
 
 @frozen(kw_only=True)
 class SharedClientReply(Reply):
-    """The code and remark of the client's response. The client's body is passed on unchanged."""
+    """The code and remark of the client's response. The response body is forwarded unchanged."""
 
     client_code: Int32 = 0
     client_remark: str | None = None
@@ -78,8 +78,8 @@ class SharedClientReply(Reply):
 
 @frozen(kw_only=True)
 class CallSharedClient(Request[SharedClientReply]):
-    """Forward a request, including its body, to a client that is connected to the receiving member.
-    Code 59007.
+    """Forward a request, including its body, to a client that is connected to this broker. Code
+    59007.
     """
 
     code = RequestCode.CALL_SHARED_CLIENT

@@ -55,8 +55,8 @@ class CheckTransactionState(Request[None]):
 
 @frozen(kw_only=True)
 class ResumeCheck(Request[None]):
-    """Resume transaction checks for an expired half message. `msg_id` is the offset message id of
-    the copy that was stored when the half message expired. Code 323.
+    """Resume transaction checks for an expired half message. When a half message expires, the
+    broker stores a copy of it. `msg_id` is the offset message id of that copy. Code 323.
     """
 
     code = RequestCode.RESUME_CHECK_HALF_MESSAGE

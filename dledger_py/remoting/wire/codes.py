@@ -189,8 +189,8 @@ class ResponseCode(IntEnum):
 
 
 PERMANENT_FIELD = "__lasting"
-"""A header field that marks an error as permanent, meaning that a new leader would return it too. A
-member that forwarded the request does not retry after such an error.
+"""A header field that marks an error as permanent, meaning that a new leader would return the same
+error. A member that forwarded the request does not retry after such an error.
 """
 
 CLOSING = "__closing"

@@ -117,7 +117,8 @@ class Framer:
         return frames
 
     def _parse(self, data: bytes, frames: list[Frame]) -> int:
-        """Append the complete frames in `data` to `frames`, and return the bytes consumed.
+        """Append the complete frames in `data` to `frames`, and return the number of bytes
+        consumed.
 
         Slicing bytes is cheaper than slicing a memoryview, even counting the initial copy.
         """

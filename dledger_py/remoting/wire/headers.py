@@ -18,7 +18,8 @@ _Int32 = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 
 
 class FrameError(Exception):
-    """The data is not a valid frame, and the connection is unusable (refused: nothing was done).
+    """Raised when the data is not a valid frame. The frame has had no effect, and the connection is
+    unusable.
 
     `frames` contains the complete frames that preceded the invalid data.
     """

@@ -231,7 +231,7 @@ def record_size(buffer: bytes | bytearray | memoryview, at: int = 0) -> int:
     """
     if len(buffer) - at < RECORD_OVERHEAD:
         raise MalformedRecord(
-            f"the {len(buffer) - at} bytes at position {at} are too few for a record"
+            f"only {len(buffer) - at} bytes remain at position {at}, which is too few for a record"
         )
     size, magic = _SIZE_AND_MAGIC.unpack_from(buffer, at)
     if magic not in (MAGIC_V1, MAGIC_V2):
@@ -247,7 +247,7 @@ def record_size(buffer: bytes | bytearray | memoryview, at: int = 0) -> int:
 
 
 def is_intact(buffer: memoryview, at: int, size: int) -> bool:
-    """Check whether a record of the given size starts at `at` and its body matches its CRC.
+    """Check whether the data at position `at` is a record of the given size with a valid body CRC.
 
     Return False if the data is not a record.
     """

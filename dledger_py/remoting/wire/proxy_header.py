@@ -41,7 +41,7 @@ _V2_TRANSPORT_MAX: Final = 2
 
 
 class ProxyHeaderError(ValueError):
-    """The connection's header is malformed or not allowed (refused: the connection is closed)."""
+    """Raised when the connection's header is malformed or not allowed. The connection is closed."""
 
 
 class Endpoints(NamedTuple):
@@ -84,7 +84,7 @@ def parse_header(data: bytes) -> ProxyHeader | None:
     if V1_SIGNATURE.startswith(data) or V2_SIGNATURE.startswith(data):
         return None
     if starts_header(data):
-        raise _malformed("its signature is wrong")
+        raise _malformed("the signature is invalid")
     return NO_HEADER
 
 
@@ -93,7 +93,7 @@ def _parse_v1(data: bytes) -> ProxyHeader | None:
     if not ending:
         if len(data) < V1_BYTES_MAX:
             return None
-        raise _malformed(f"its line does not end within {V1_BYTES_MAX} bytes")
+        raise _malformed(f"the line does not end within {V1_BYTES_MAX} bytes")
     size_bytes = len(line) + len(ending)
     if line.split(b" ")[1] == b"UNKNOWN":
         return ProxyHeader(size_bytes, None)
@@ -118,9 +118,9 @@ def _parse_v2(data: bytes) -> ProxyHeader | None:
     command, protocol, length = _V2_START.unpack_from(data)
     size_bytes = _V2_START.size + length
     if command not in (_V2_LOCAL, _V2_PROXY):
-        raise _malformed(f"version and command are {command:#04x}, but must be 0x20 or 0x21")
+        raise _malformed(f"the version/command byte is {command:#04x}, but must be 0x20 or 0x21")
     if size_bytes > HEADER_BYTES_MAX:
-        raise _malformed(f"it is longer than {HEADER_BYTES_MAX} bytes")
+        raise _malformed(f"the header is longer than {HEADER_BYTES_MAX} bytes")
     if len(data) < size_bytes:
         return None
     if command == _V2_LOCAL:

@@ -54,7 +54,7 @@ Encode = Callable[[Any], dict[str, str]]
 
 
 class Malformed(Exception):
-    """The request cannot be parsed (refused: it had no effect)."""
+    """Raised when a request cannot be parsed. The request has had no effect."""
 
 
 class MalformedHeader(Malformed):
@@ -240,7 +240,7 @@ _BITS: Final[dict[Any, int]] = {int: 64, Int32: 32, Int64: 64}
 
 
 def value_type(hint: Any) -> tuple[Any, bool]:
-    """Strip `| None` from a type, and return the result and whether the type was optional."""
+    """Strip `| None` from a type. Return the remaining type and whether it was optional."""
     if get_origin(hint) in (Union, UnionType):
         members = [member for member in get_args(hint) if member is not type(None)]
         assert len(members) == 1, hint
