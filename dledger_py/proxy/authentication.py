@@ -76,7 +76,7 @@ class Authenticator:
             if account.secret and account.user.enabled
         ]
         if not secrets:
-            _matches(b"", signed_at, signature)  # Take as long as a wrong signature would take.
+            _matches(b"", signed_at, signature)  # Take as long as checking a wrong signature.
             raise AccessDenied("unknown access key, or the user is disabled")
         secret = next(
             (candidate for candidate in secrets if _matches(candidate, signed_at, signature)), None
@@ -106,7 +106,9 @@ class Authenticator:
         """
         await self._brokers.read_clocks()
         if not self._is_recent(signed_ms):
-            reason = f"x-mq-date-time is over {SKEW_S_MAX // 3600} hours from the cluster's time"
+            reason = (
+                f"x-mq-date-time differs from the cluster's time by over {SKEW_S_MAX // 3600} hours"
+            )
             ahead_ms = signed_ms - self._brokers.clocks.now_ms()
             difference = (
                 f"{abs(ahead_ms) // 3_600_000} hours {'ahead' if ahead_ms > 0 else 'behind'}"

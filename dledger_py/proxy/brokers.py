@@ -1,7 +1,7 @@
 """Sends requests to the leader of a broker group on behalf of a client.
 
 If a request fails, it is retried on the next member. That member forwards the request as soon as
-there is a leader, so a failover does not have to wait for the name servers.
+there is a leader, so the proxy does not have to wait for the name servers after a failover.
 
 Invariants:
 - A client's request is either signed with that client's credentials or left unsigned. It is never
@@ -44,7 +44,7 @@ DEADLINE_MARGIN_S: Final = 0.15  # Stop retrying this early, to report the error
 POP_TIMEOUT_S: Final = 15.0  # This is long because a timed-out pop uses up delivery attempts.
 REFRESH_INTERVAL_S: Final = 0.5  # Between refreshes, followers forward to a new leader.
 PROBE_TIMEOUT_S: Final = 0.5  # how long a former leader has to respond to a liveness probe
-CLOCK_READ_INTERVAL_S: Final = 10.0  # A failed time check also triggers a reading.
+CLOCK_READ_INTERVAL_S: Final = 10.0  # A failed time check also rereads the clocks.
 _BACK_OFF: Final = BackOff(first_s=0.005, longest_s=0.1)
 
 
@@ -135,7 +135,7 @@ class Brokers:
         return False
 
     def as_server(self) -> RequestSender:
-        """Return a sender with the server's credentials, whose deadline allows for one retry."""
+        """Return a sender that uses the server's credentials and has enough time for one retry."""
         return _ServerSender(
             self._short_requests.credentials, trio.current_time() + ATTEMPT_TIMEOUT_S + 0.5
         )
@@ -246,7 +246,7 @@ async def _abort_if_unresponsive(connection: Connection) -> None:
     try:
         await connection.call(GetBrokerConfig(), timeout_s=PROBE_TIMEOUT_S)
     except CallTimedOut:
-        connection.abort(partial(ConnectionLost, f"{connection.address} does not respond"))
+        connection.abort(partial(ConnectionLost, f"{connection.address} is not responding"))
     except ClientError:
         pass
 

@@ -45,7 +45,7 @@ class Cache(Generic[KeyT, ValueT]):
         return entry[1] if entry else None
 
     async def get(self, key: KeyT) -> ValueT:
-        """Return a recent value. This does not block for a key that is used regularly."""
+        """Return a recent value. For a key that is used regularly, this method does not block."""
         entry = self._entries.get(key)
         if entry is None or (age_s := trio.current_time() - entry[0]) > STALE_AFTER_S:
             return await self.current(key)
@@ -54,7 +54,7 @@ class Cache(Generic[KeyT, ValueT]):
         return entry[1]
 
     async def current(self, key: KeyT) -> ValueT:
-        """Fetch the current value, or return the cached one if the servers do not respond soon."""
+        """Fetch the current value, falling back to the cached value if the servers are slow."""
         while True:
             load = self._start(key)
             with trio.move_on_at(

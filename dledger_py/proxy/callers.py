@@ -1,8 +1,8 @@
-"""Identifies the client behind a call, and checks its permissions.
+"""Identifies the client that made a call, and checks its permissions.
 
-Invariant: every permission check uses the latest accounts, and considers only those that match the
-caller's secret. An open stream therefore loses its permissions when the user is disabled or the
-secret changes.
+Invariant: every permission check uses the latest accounts, and ignores any account whose secret
+differs from the caller's. An open stream therefore loses its permissions when the user is disabled
+or the secret changes.
 """
 
 from collections.abc import Mapping
@@ -52,8 +52,8 @@ class Caller:
     def topic(self, resource: pb.Resource, actions: Actions) -> str:
         """Validate a topic and return its name.
 
-        **Raises** ProxyError if the name is invalid, or the caller is not allowed to perform any of
-        the actions.
+        **Raises** ProxyError if the name is invalid, or if none of the actions is permitted for the
+        caller.
         """
         name = resource.name
         check_topic(name)

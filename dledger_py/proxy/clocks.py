@@ -1,8 +1,8 @@
 """Tracks the brokers' clocks in the proxy.
 
 Receipt handles and delivery times refer to a broker group's clock. The proxy stores the offset
-between that clock and the local monotonic clock, so it is unaffected if its own wall clock is wrong
-or jumps.
+between that clock and the local monotonic clock. Errors and jumps in the proxy's own wall clock
+therefore have no effect.
 
 See also: docs/decisions/proxy-clock.md.
 """
@@ -39,7 +39,7 @@ class BrokerClocks:
         return _monotonic_ms() + median_low(offsets_ms.values()) if offsets_ms else wall_ms()
 
     def record(self, broker: str, now_ms: int | None) -> None:
-        """Record the time from a response that has just arrived. Older brokers do not report it."""
+        """Record the time from a newly arrived response. Older brokers do not report a time."""
         if now_ms is None:
             self._offsets_ms.pop(broker, None)
             return

@@ -116,7 +116,7 @@ class Metadata:
         """Return the consumer group's settings when a consumer starts.
 
         If the consumer group does not exist and all the topics are FIFO topics, create the group
-        with ordered consumption enabled. This must happen before the consumer receives its
+        with ordered consumption enabled. The group must exist before the consumer receives its
         settings, because a push consumer decides only once whether to process messages
         sequentially.
         """
@@ -195,7 +195,7 @@ class Metadata:
         return dict(sorted(queues.items()))
 
     async def _initial_queues(self, topic: str) -> tuple[str, QueueData]:
-        """Return the queues that the first send to a new topic will create.
+        """Return the queues that will be created when a new topic receives its first message.
 
         All the queues are in one broker group, so a message group still maps to the same queue once
         the topic has been created.

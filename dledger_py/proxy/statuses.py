@@ -28,7 +28,7 @@ _CODES: Final[dict[int, pb.Code]] = {
 
 
 class ProxyError(Exception):
-    """Refused: the response to the call carries this status."""
+    """Raised to reject a call. The response carries this RocketMQ status."""
 
     def __init__(self, code: pb.Code, message: str, broker_code: int | None = None) -> None:
         super().__init__(message)
@@ -41,14 +41,16 @@ class ProxyError(Exception):
 
 
 class Transient(ProxyError):
-    """Indefinite: a server did not respond or had no leader. A retry may succeed."""
+    """Raised when a server did not respond or had no leader. The outcome is unknown, and a retry
+    may succeed.
+    """
 
     def __init__(self, message: str) -> None:
         super().__init__(pb.PROXY_TIMEOUT, message)
 
 
 class LiteUnsupported(ProxyError):
-    """Refused: the call or the client requires lite topics, which are not supported."""
+    """Raised when a call or a client requires lite topics, which are not supported."""
 
     def __init__(self) -> None:
         super().__init__(

@@ -83,7 +83,7 @@ class UserTables:
         if not self._loaded.is_set():
             with trio.move_on_after(LOAD_TIMEOUT_S):
                 return await self._loaded.wait()
-            raise Transient("the proxy is still loading the users and their policies")
+            raise Transient("the proxy is still loading user accounts and policies")
 
     async def run(self) -> None:
         """Keep the copies up to date until cancelled."""
@@ -123,7 +123,7 @@ class UserTables:
         self._failing.discard(broker)
         header = reply.header
         if cached and header.version < cached.header.version and not header.leads:
-            return  # A lagging follower would bring back deleted users.
+            return  # A lagging follower's table could restore deleted users.
         if cached and header.digest == cached.header.digest:
             accounts = cached.accounts
         else:

@@ -1,7 +1,8 @@
 """Relays brokers' requests to gRPC clients: transaction checks, stack traces and verifications.
 
 Invariants: a request is relayed only if the client currently has the necessary permission in the
-broker group that sent the request. Only the stream that received a request can respond to it.
+broker group that sent the request. A response is accepted only on the stream that carried the
+request.
 
 Source: RocketMQ's GrpcClientChannel.java, ClientActivity.java.
 """

@@ -43,7 +43,7 @@ class Telemetry:
     response = rpc.TelemetryCommand
 
     async def serve(self, caller: Caller, call: GrpcCall) -> None:
-        """Answer the client's settings messages, and collect its replies to proxy commands."""
+        """Respond to the client's settings messages, and collect its replies to proxy commands."""
         session = Session(caller, call)
         try:
             while await self._handle_next(session):

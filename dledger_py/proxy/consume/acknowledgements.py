@@ -73,8 +73,8 @@ class AckMessageHandler:
             invisible_ms = checked_invisible_ms(request.invisible_duration, least_ms=0)
             receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
             await receipt.check_time(self.brokers)
-            # Use the renewable form of the handle. If an attempt succeeds but its response is lost,
-            # the original handle is invalid by the time of the retry.
+            # Use the renewable form of the handle. If an attempt succeeded but its response was
+            # lost, the original handle would no longer be valid for the retry.
             receipt = await receipt.renewable().change(
                 self.brokers, caller, invisible_ms, suspend=request.suspend
             )

@@ -35,7 +35,7 @@ from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.pop import Notification
 
 SUSPEND_TIMEOUT_S: Final = 3.0  # This also determines how soon a dead member is detected.
-POLL_INTERVAL_S_MIN: Final = 0.05  # Notifications ignore filters, so pops may keep finding nothing.
+POLL_INTERVAL_S_MIN: Final = 0.05  # Notifications ignore filters, so pops may be empty.
 FALLBACK_POLL_INTERVAL_S: Final = 0.25  # used if the broker rejects notification requests
 ROUTE_REFRESH_S: Final = 2.0  # how often added or removed broker groups are detected
 RESPONSE_MARGIN_S: Final = 0.5  # the time that is reserved before the deadline for the response
@@ -53,11 +53,11 @@ class _WaitListKey(NamedTuple):
 
 @define(eq=False)
 class _WaitList:
-    """The receives that are waiting for the same messages."""
+    """The receive calls that are waiting for the same messages."""
 
     brokers: Collection[str] = ()
     receives: dict[Receive, None] = field(factory=dict)
-    """The waiting receives, in order of arrival."""
+    """The waiting receive calls, in order of arrival."""
     watched_brokers: set[str] = field(factory=set)
     """The broker groups for which a `ReceivePolls._watch` task is running."""
 
@@ -77,18 +77,18 @@ class _WaitList:
 
 @define(eq=False)
 class ReceivePolls:
-    """Runs the long polls of all receives. It implements `sessions.Watcher`."""
+    """Runs the long polls for all receive calls. This class implements `sessions.Watcher`."""
 
     proxy: ProxyContext
     pops: PopSender
     _wait_lists: dict[_WaitListKey, _WaitList] = field(factory=dict, init=False)
     _waits: dict[tuple[str, str], set[trio.CancelScope]] = field(factory=dict, init=False)
-    """The cancel scopes of the waiting receives, keyed by client."""
+    """The cancel scopes of the waiting receive calls, keyed by client."""
 
     async def take(self, poll: Poll) -> ReceivedBatch | None:
         """Return the first batch that any broker group provides, or None on timeout.
 
-        **Raises** ProxyError if the broker groups reject the receive, or if none of them responds.
+        **Raises** ProxyError if the broker groups reject the call, or if none of them responds.
         """
         receive, scope = Receive(poll), trio.CancelScope()
         waits = self._waits.setdefault(poll.caller.key, set())
@@ -115,7 +115,7 @@ class ReceivePolls:
         """Do nothing, because waiting does not depend on the Telemetry stream."""
 
     def terminated(self, caller: Caller) -> None:
-        """Cancel the receives of a terminating client, which would discard any messages."""
+        """Cancel a terminating client's receive calls, because it would discard the messages."""
         for scope in self._waits.get(caller.key, ()):
             scope.cancel()
 
@@ -173,7 +173,7 @@ class ReceivePolls:
                 self.proxy.nursery.start_soon(self._watch, wait_list, broker)
 
     async def _watch(self, wait_list: _WaitList, broker: str) -> None:
-        """Schedule a pop for one waiting receive after each notification from the broker group."""
+        """Schedule a pop for one waiting call whenever the broker group sends a notification."""
         while broker in wait_list.brokers and (receive := wait_list.next_for(broker)):
             started_at = trio.current_time()
             await self._wait_notified(receive.poll, broker)
@@ -226,8 +226,8 @@ def polling_deadline(
                 " please check network condition",
             )
     else:
-        # Old clients set the deadline to the wait plus their request timeout. As in Apache's proxy,
-        # half of that timeout is reserved for the response.
+        # Old clients set the deadline to the polling time plus their request timeout. As in
+        # Apache's proxy, half of the request timeout is reserved for the response.
         remaining_s = caller.deadline - now
         wait_s = min(wait_s, remaining_s - min(_request_timeout_s(session), remaining_s) / 2)
     return max(now, min(now + wait_s, caller.deadline - RESPONSE_MARGIN_S))

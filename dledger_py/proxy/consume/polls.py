@@ -26,7 +26,7 @@ ATTEMPT_ID_CHARS_MAX: Final = 256  # the brokers' limit
 
 @frozen(kw_only=True)
 class Poll:
-    """The parameters of one receive."""
+    """The parameters of one receive call."""
 
     caller: Caller
     consumer_group: str
@@ -34,10 +34,9 @@ class Poll:
     topic_exists: bool
     subscription: SubscriptionData
     brokers: Collection[str]
-    """The broker groups that may serve the receive, taken from the route at the start of the call.
-    """
+    """The broker groups that may serve the call, according to the route when the call started."""
     is_assigned: bool
-    """Whether the receive comes from a push consumer and is limited to one broker group."""
+    """Whether the call comes from a push consumer and is limited to one broker group."""
     queue_id: int
     """The assigned queue, which applies only to an ordered consumer group."""
     batch_size: int
@@ -53,7 +52,7 @@ class Poll:
         return self.queue_id if config.consume_message_orderly else ANY_QUEUE
 
     def request_for(self, config: GroupConfig) -> PopMessage:
-        """Build the pop request from the consumer group's settings in the target broker group.
+        """Build the pop request, using the target broker group's settings for the consumer group.
 
         **Raises** ProxyError if the attempt id is too long.
         """
@@ -90,16 +89,16 @@ class ReceivedBatch:
 
 @define(eq=False)
 class Receive:
-    """A receive in progress. Its collections are keyed by the names of broker groups."""
+    """A receive call in progress. Its collections are keyed by broker group name."""
 
     poll: Poll
     batch: ReceivedBatch | None = None
     is_closed: bool = False
-    """Whether the receive has a batch, has ended or was cancelled. A closed receive accepts no
+    """Whether the call has obtained a batch, ended or been cancelled. A closed call accepts no
     further messages.
     """
     is_busy: bool = False
-    """Whether the receive is waiting for a pop response before it sends the next pop."""
+    """Whether the call is waiting for a pop response before it sends the next pop."""
     due: deque[str] = field(factory=deque)
     """The broker groups whose pops have been scheduled but not started."""
     unfinished: dict[str, trio.Event] = field(factory=dict)
@@ -126,7 +125,9 @@ class Receive:
         self._changed.unpark()
 
     def accept(self, broker: str, batch: ReceivedBatch) -> bool:
-        """Record a broker group's response, which may be empty. Return False if it is too late."""
+        """Record a broker group's response, which may be empty. Return False if the response
+        arrived too late.
+        """
         if self.is_closed:
             return False
         self._has_response = True
@@ -153,7 +154,7 @@ class Receive:
             await self._changed.park()
 
     def ends_at(self) -> float:
-        """Return the time at which the receive will give up, unless its state changes first."""
+        """Return the time at which the call will time out, unless its state changes first."""
         poll = self.poll
         if self._is_refused():
             return trio.current_time()
@@ -168,11 +169,10 @@ class Receive:
         return min(ends_at, poll.until + CALL_TIMEOUT_S)
 
     def check_errors(self) -> None:
-        """Check whether a receive that found no messages must report an error.
+        """Check whether a call that found no messages must report an error.
 
         An unavailable or unreadable broker group is reported only if no other group has responded.
-        Other errors are always reported, because messages would otherwise go unconsumed without
-        anyone noticing.
+        Other errors are always reported, because messages would otherwise silently go unconsumed.
 
         **Raises** ProxyError if there is an error to report.
         """
@@ -182,7 +182,7 @@ class Receive:
             raise errors[0]
         if not self._has_response:
             names = ", ".join(self.poll.brokers)
-            raise ProxyError(pb.PROXY_TIMEOUT, f"no broker group has responded in time ({names})")
+            raise ProxyError(pb.PROXY_TIMEOUT, f"no broker group responded in time ({names})")
 
     def _is_refused(self) -> bool:
         """Check whether every broker group has rejected the receive."""

@@ -1,10 +1,9 @@
-"""Sends the pop requests for receives, without letting a slow broker group delay the others.
+"""Sends pop requests for receive calls, without letting a slow broker group delay the others.
 
 Invariants:
-- A receive pops from one broker group at a time, unless that group is slow to respond.
-- No pop is sent for a closed receive, but a pop that has been sent is always awaited. If the
-  receive closes in the meantime, the popped messages are released without using up a delivery
-  attempt.
+- A call pops from one broker group at a time, unless that group is slow to respond.
+- No pop is sent for a closed call, but a pop that has been sent is always awaited. If the call
+  closes in the meantime, the popped messages are released without using up a delivery attempt.
 """
 
 import random
@@ -40,9 +39,9 @@ class _Health:
     """The recent responsiveness of one broker group."""
 
     hedge_delay_s: float = HEDGE_DELAY_S_MIN
-    """How long a receive waits for a pop before it tries the next broker group. The delay adapts to
-    the duration of recent pops. Otherwise, the other broker groups would always respond first, and
-    messages in a group with a slow disk would never be consumed.
+    """How long a call waits for a pop before trying the next broker group. The delay adapts to the
+    duration of recent pops. With a fixed delay, messages in a group with a slow disk would never be
+    consumed, because the other groups would always respond first.
     """
     is_suspect: bool = False
     """Whether a request has failed or taken too long since the broker group last responded."""
@@ -52,19 +51,19 @@ class _Health:
 
 @define(eq=False)
 class PopSender:
-    """Sends the pop requests for all receives in a proxy."""
+    """Sends the pop requests for all receive calls in a proxy."""
 
     proxy: ProxyContext
     renewals: Renewals
     _health: defaultdict[str, _Health] = field(factory=lambda: defaultdict(_Health), init=False)
 
     async def start(self, receive: Receive) -> None:
-        """Schedule a pop from each broker group for a new receive.
+        """Schedule a pop from each broker group for a new receive call.
 
         The order is random, so that all backlogs shrink evenly. A broker group that seems
-        unavailable gets only one pop at a time, as a probe to detect its recovery. If there is only
-        one broker group, this method makes the first attempt itself, which saves a task in the
-        common case.
+        unavailable gets only one pop at a time, as a probe to detect its recovery. In the common
+        case of a single broker group, this method makes the first attempt itself to avoid starting
+        a task.
         """
         brokers = list(receive.poll.brokers)
         if len(brokers) == 1 and await self._pop(receive, brokers[0]):
@@ -75,11 +74,11 @@ class PopSender:
                 receive.schedule(broker)
 
     def suspect(self, broker: str) -> None:
-        """Mark a broker group as suspect. Receives do not wait for it until a pop succeeds."""
+        """Mark a broker group as suspect, so that calls do not wait for it until a pop succeeds."""
         self._health[broker].is_suspect = True
 
     async def send_next(self, receive: Receive) -> None:
-        """Start the next scheduled pop, and wait until it completes, fails or is overdue."""
+        """Start the next scheduled pop, and wait until it completes, fails or becomes overdue."""
         broker = receive.due.popleft()
         health = self._health[broker]
         health.pops += 1
@@ -116,7 +115,7 @@ class PopSender:
         receive.finish(broker)
 
     async def _pop(self, receive: Receive, broker: str) -> bool:
-        """Attempt one pop and record its outcome. Return False if it should be retried."""
+        """Attempt one pop and record its outcome. Return False if the pop should be retried."""
         poll, health = receive.poll, self._health[broker]
         try:
             config = await self.proxy.metadata.group(poll.consumer_group, broker)

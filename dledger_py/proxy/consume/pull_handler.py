@@ -46,7 +46,7 @@ from dledger_py.remoting.wire.message import decode_records
 from dledger_py.remoting.wire.properties import TAGS
 
 _NOT_FOUND: Final = pb.Status(code=pb.MESSAGE_NOT_FOUND, message="no new message")
-_OFFSET_MOVED: Final = pb.Status(code=pb.ILLEGAL_OFFSET, message="the offset is not in the queue")
+_OFFSET_MOVED: Final = pb.Status(code=pb.ILLEGAL_OFFSET, message="the offset is out of range")
 
 
 @define(eq=False)
@@ -116,7 +116,7 @@ class PullMessageHandler:
         """Look up the offset at the start or end of a queue, or at a timestamp.
 
         This gRPC call requires only the Sub permission, but the corresponding broker request
-        requires Get. That request is therefore signed with the server's credentials.
+        requires Get. The broker request is therefore signed with the server's credentials.
         """
         broker, topic, queue_id = await self._resolve_queue(caller, request.message_queue)
         if not caller.may(on_topic(topic, SUB), broker):

@@ -49,7 +49,7 @@ INVALID_RECEIPT_HANDLE (40013), because clients retry forever on any other statu
 
 
 class Expired(ProxyError):
-    """Refused: the handle does not refer to a message that is in flight."""
+    """Raised when a handle does not refer to an in-flight message. Nothing has changed."""
 
     def __init__(self) -> None:
         super().__init__(pb.INVALID_RECEIPT_HANDLE, "receipt handle is expired")

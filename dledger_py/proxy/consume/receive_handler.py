@@ -1,8 +1,8 @@
 """Handles ReceiveMessage, which streams a status, the messages and the delivery time.
 
-Invariants: the proxy itself acknowledges only messages that the consumer group's filter excludes,
-and messages that it has moved to the dead-letter topic. Messages that cannot be sent to the client
-are released for redelivery.
+Invariants: the proxy itself acknowledges a message only if the consumer group's filter excludes it,
+or after moving it to the dead-letter topic. Messages that cannot be sent to the client are released
+for redelivery.
 
 Source: RocketMQ's ReceiveMessageActivity.java, ReceiveMessageResponseStreamWriter.java.
 """
@@ -106,9 +106,9 @@ class ReceiveMessageHandler:
         subscription = to_subscription(name, request.filter_expression)
         topic = await self.proxy.metadata.topic(name)
         queues = readable_queues(topic)
-        # A push consumer has one receive per assignment. A simple consumer has one receive at a
-        # time, and cycles through the queues. Ignore its choice of queue, so that it does not wait
-        # on an empty queue while other queues have messages.
+        # A push consumer makes one receive call per assignment. A simple consumer makes one call at
+        # a time, and cycles through the queues. Ignore the simple consumer's choice of queue, so
+        # that it does not wait on an empty queue while other queues have messages.
         assigned = queues.get(queue.broker.name) if request.auto_renew else None
         has_queue = assigned is not None and 0 <= queue.id < assigned.read_queue_nums
         return Poll(

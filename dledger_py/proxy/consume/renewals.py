@@ -1,12 +1,15 @@
 """Keeps messages invisible while push consumers process them, and releases abandoned messages.
 
-The proxy keeps a *lease* for each such message, and *renews* it by extending the invisible time.
+The proxy keeps a *lease* for each message that is being processed, and *renews* the lease by
+extending the message's invisible time.
 
 Invariants:
-- Losing the leases does not lose messages, because a message that is not renewed is redelivered.
-- The client's handle stays valid across renewals, so the client can use it through any proxy.
-  Renewals use the broker's latest handle instead. If the client acknowledges or changes the message
-  through another proxy, the next renewal here fails and the lease ends.
+- If the leases are lost, no messages are lost, because a message is redelivered when its lease is
+  not renewed.
+- The client's handle stays valid across renewals, so the client can use it through any proxy. The
+  renewals themselves use the broker's latest handle. If the client acknowledges the message or
+  changes its invisible time through another proxy, this proxy's next renewal fails and the lease
+  ends.
 
 Source: RocketMQ's DefaultReceiptHandleManager.java.
 """
@@ -66,7 +69,7 @@ class Renewals:
         return self.count >= LEASES_MAX
 
     def begin(self, caller: Caller, receipts: Iterable[ReceiptHandle]) -> None:
-        """Start renewing messages that were popped with an invisible time of `INVISIBLE_MS`."""
+        """Start renewing the leases on messages that were popped with `INVISIBLE_MS`."""
         leases = self._consumers.setdefault(caller.key, _Consumer(caller)).leases
         self.on_heartbeat(caller)
         now, count_before = trio.current_time(), len(leases)
@@ -75,7 +78,7 @@ class Renewals:
         self.count += len(leases) - count_before
 
     def end(self, caller: Caller, receipt: ReceiptHandle) -> ReceiptHandle:
-        """Stop renewing a message, and return its latest handle, which is faster to look up."""
+        """End a message's lease and return its latest handle, which is faster to look up."""
         consumer = self._consumers.get(caller.key)
         lease = consumer.leases.pop(receipt, None) if consumer else None
         if lease is None:
@@ -113,7 +116,7 @@ class Renewals:
             consumer.caller, consumer.last_heartbeat_at = caller.detached(), trio.current_time()
 
     def disconnected(self, caller: Caller) -> None:
-        """Stop renewing a client's messages, but keep them invisible until their time expires.
+        """Stop renewing a client's leases. The messages stay invisible until the leases expire.
 
         The proxy cannot tell whether the client is still processing the messages or never received
         them.

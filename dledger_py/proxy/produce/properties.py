@@ -101,7 +101,7 @@ def _user_properties(message: pb.Message, system: pb.SystemProperties) -> dict[s
 
 
 def _check_supported(system: pb.SystemProperties, user_properties: dict[str, str]) -> None:
-    """Reject a message that requests behaviour which the broker would silently ignore."""
+    """Reject a message that uses a feature that the broker would silently ignore."""
     message_type = system.message_type
     if message_type == pb.LITE or system.lite_topic or "__LITE_TOPIC" in user_properties:
         raise LiteUnsupported

@@ -3,8 +3,8 @@
 Invariants:
 - All messages in a request are validated before the first one is sent. Each message then succeeds
   or fails individually.
-- The messages of one message group are stored in order, and a failure prevents the group's later
-  messages in the request from being stored.
+- Messages in the same message group are stored in order. If one of them fails, the rest of that
+  group's messages in the request are not stored.
 - A message group maps to the same queue as in RocketMQ's proxy.
 
 Source: RocketMQ's SendMessageActivity.java, ProducerProcessor.java.
