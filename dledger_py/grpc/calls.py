@@ -75,7 +75,7 @@ class GrpcStatus(IntEnum):
 
 
 class GrpcError(Exception):
-    """The call was refused, and ends with this status and message."""
+    """Raised to reject a call. The call ends with this status and message."""
 
     def __init__(self, status: GrpcStatus, message: str) -> None:
         super().__init__(message)

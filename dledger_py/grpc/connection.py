@@ -40,8 +40,8 @@ CONTROL_FRAMES_PER_RESPONSE: Final = 4
 """A client may react to one response frame with two WINDOW_UPDATEs, a PING and a reset."""
 
 RAPID_RESET_S: Final = 1.0
-"""A reset counts towards the control frame allowance only if it arrives within this time of the
-call's start. Older calls are exempt, because clients cancel many calls when brokers are slow.
+"""A reset counts towards the control frame allowance only if it arrives within this many seconds of
+the call's start. Older calls are exempt, because clients cancel many calls when brokers are slow.
 """
 
 
@@ -206,10 +206,10 @@ class Http2Connection:
     # --- large messages --------------------------------------------------------------------------
 
     def admit_large(self, stream: Stream, size_bytes: int) -> bool:
-        """Check whether the client may send a large message, and queue the stream if it may not.
+        """Check whether the client may send a large message now. If not, queue the stream.
 
         A queued stream is woken when it is admitted. Without this limit, a burst of calls would
-        fill the memory with incomplete messages.
+        fill memory with incomplete messages.
         """
         if stream not in self._large_messages:
             self._waiting_large_messages[stream] = size_bytes
@@ -262,7 +262,7 @@ class Http2Connection:
         self.write(frames.GOAWAY, 0, 0, payload)
 
     def send_message(self, stream: Stream) -> None:
-        """Send the stream's `unsent` data, and wake the stream once all of it has been written."""
+        """Send the stream's `unsent` data, and wake the stream once all the data is written."""
         self.call_bytes += len(stream.unsent)
         self._senders[stream] = None
         self._write_data()
@@ -270,7 +270,7 @@ class Http2Connection:
             self.server.flush_soon(self)  # This also charges the memory to the budget.
 
     def take_output(self) -> bytearray:
-        """Return the buffered output. The caller must subtract what it sends from `out_bytes`."""
+        """Return the buffered output. The caller must subtract the bytes sent from `out_bytes`."""
         self._write_data()
         out, self._out = self._out, bytearray()
         return out
@@ -289,8 +289,8 @@ class Http2Connection:
             if size < len(stream.unsent):
                 stream.unsent = memoryview(stream.unsent)[size:]
                 self._senders[stream] = None
-                # The credit is proportional to the frame size, so a client with a tiny window
-                # exhausts its allowance.
+                # The allowance is replenished in proportion to the frame size, so a client with a
+                # tiny window eventually exhausts it.
                 self._allowance += CONTROL_FRAMES_PER_RESPONSE * min(1, size / 1024)
             else:
                 stream.unsent = b""

@@ -35,6 +35,6 @@ class GrpcLimits:
     # If a client with open calls sends nothing for this long, the server pings it. The client then
     # has the same amount of time to respond.
     keepalive_s: float = 60.0
-    # How long open calls may continue at shutdown. Streams and long polls always run until this
-    # timeout.
+    # How long open calls may continue at shutdown. Streams and long polls always use up this entire
+    # period.
     drain_s: float = 1.0

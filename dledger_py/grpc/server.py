@@ -1,12 +1,12 @@
 """The gRPC server, which accepts connections, performs their I/O and enforces the limits.
 
-One task reads all sockets and another writes them, so each connection needs only one send call per
-event-loop iteration. A connection has a separate task only during its handshake.
+One task reads from all sockets and another writes to them, so each connection needs only one send
+call per event-loop iteration. A connection has a separate task only during its handshake.
 
 Invariants:
 - Invalid input from a client closes only that client's connection. At a server-wide connection
   limit, the server closes connections from the address with the most connections. At the memory
-  limit, it closes those that use the most memory.
+  limit, it closes the connections that use the most memory.
 - The reading task yields after `READ_SLICE_S`, because a broker's heartbeats may share the event
   loop.
 """

@@ -41,7 +41,8 @@ class TlsAcceptor:
     def __init__(self, configured: ClientTls | None, self_signed_file: Path) -> None:
         """Create an acceptor. The caller is responsible for reloading `configured`.
 
-        No other port may use `configured`, because ALPN is enabled on its contexts.
+        `configured` must not be shared with another port, because the acceptor enables ALPN on its
+        TLS contexts.
         """
         self._mode = configured.settings.mode if configured else "disabled"
         self._configured = None if self._mode == "disabled" else configured
