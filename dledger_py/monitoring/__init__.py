@@ -1,1 +1,1 @@
-"""The HTTP metrics, probes and health checks that all kinds of server share."""
+"""The HTTP metrics, probes and health checks that are common to all servers."""

@@ -38,7 +38,7 @@ class Source(Protocol):
         """Return the reasons why the server is not ready. The result is empty if it is ready."""
 
     async def collect(self, samples: Samples) -> None:
-        """Add the server's metrics, with a checkpoint after about every millisecond of work."""
+        """Add the server's metrics, yielding to other tasks about once per millisecond."""
 
 
 @define(eq=False)
@@ -56,8 +56,8 @@ class Endpoint:
 
     sources: Sequence[Source] = ()
     groups: Mapping[str, Callable[[], bool]] = field(factory=dict)
-    """Maps the name of each local broker group to a function that checks whether the local member
-    is the leader.
+    """Maps each local broker group's name to a function that checks whether the local member is the
+    leader.
     """
     _scrape: _Scrape | None = field(default=None, init=False)
 
@@ -176,7 +176,7 @@ def _collect_connection_budget(out: Samples) -> None:
     )
     out.gauge(
         "dledger_client_connections_limit",
-        "The most client connections that the open-file limit allows.",
+        "The maximum number of client connections that the open-file limit allows.",
         budget.limit,
     )
     for port in ("remoting", "grpc", "console"):

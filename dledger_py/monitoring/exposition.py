@@ -1,7 +1,7 @@
 """Renders samples in the Prometheus text format, yielding to other tasks between small batches.
 
-Rendering runs on the event loop. A worker thread would compete for the GIL, and would delay the
-event loop by 5 ms after each of the loop's system calls.
+Rendering runs on the event loop. A worker thread would compete for the GIL, adding a delay of 5 ms
+to every system call that the event loop makes.
 """
 
 from collections.abc import Iterator

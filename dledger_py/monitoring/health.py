@@ -61,7 +61,7 @@ class MemberReport:
     """
     leads: bool
     is_active: bool
-    """Whether the member is responding and is following the leader, if there is one."""
+    """Whether the member is responding and, if there is a leader, following it."""
     failure: str | None = None
     lag: int = 0
     """The number of committed entries that the member does not have yet."""
@@ -197,7 +197,7 @@ def describe_skew(skew_ms: int) -> str:
 
 
 def describe_span(span_ms: int) -> str:
-    """Format a duration in the largest unit that gives a value of at least two."""
+    """Format a duration, using the largest unit in which the value is at least 2."""
     for unit, unit_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
         if span_ms >= 2 * unit_ms:
             return f"{span_ms / unit_ms:.0f} {unit}"

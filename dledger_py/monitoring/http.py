@@ -35,7 +35,7 @@ Response = tuple[int, Sequence[bytes]]
 
 @define(eq=False)
 class HttpServer:
-    """Serves each request with the response that `respond` returns for its path."""
+    """An HTTP server that calls `respond` with each request's path and sends the result."""
 
     respond: Callable[[str], Awaitable[Response]]
     _connections: list[trio.CancelScope] = field(factory=list, init=False)

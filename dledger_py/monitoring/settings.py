@@ -32,7 +32,7 @@ class MetricsSettings:
             raise ValueError(f"listen = {self.listen!r}: expected host:port")
 
     def given_addresses(self) -> list[ListenAddress]:
-        """Return a list with the `listen` address, or [] if it is unset or metrics are off."""
+        """Return the `listen` address in a list, or [] if it is unset or metrics are disabled."""
         if not (self.enabled and self.listen):
             return []
         host, _, port = self.listen.rpartition(":")
