@@ -47,8 +47,8 @@ need a smaller mailbox, and actors with many senders need a larger one.
 class ActorDown(Exception):
     """The actor exited before it could reply.
 
-    If `definite` is true, the actor never received the call (refused). Otherwise, the call may have
-    taken effect (indefinite).
+    If `definite` is true, the actor never received the call, so the call had no effect. Otherwise,
+    the call may have taken effect.
     """
 
     def __init__(self, actor: str, *, definite: bool) -> None:
@@ -128,7 +128,8 @@ class Ref(Generic[M_contra]):
     async def tell(self, message: M_contra) -> None:
         """Put `message` into the mailbox.
 
-        **Blocks** while the mailbox is full. **Raises** a definite `ActorDown` if it is closed.
+        **Blocks** while the mailbox is full. **Raises** `ActorDown(definite=True)` if the mailbox
+        is closed.
         """
         await trio.lowlevel.checkpoint()
         await self._mailbox.put(message)
@@ -136,7 +137,7 @@ class Ref(Generic[M_contra]):
     def tell_nowait(self, message: M_contra) -> None:
         """Put `message` into the mailbox without waiting.
 
-        **Raises** `trio.WouldBlock` if the mailbox is full, and a definite `ActorDown` if it is
+        **Raises** `trio.WouldBlock` if the mailbox is full, and `ActorDown(definite=True)` if it is
         closed.
         """
         self._mailbox.put_nowait(message)
@@ -244,7 +245,7 @@ class Mailbox(Generic[M]):
 
     def open(self, on_ready: Callable[[], None]) -> Inbox[M]:
         """Start an incarnation, which receives any messages that are already queued."""
-        assert self._reader is None, f"two incarnations of {self.name!r}"
+        assert self._reader is None, f"an incarnation of {self.name!r} is already running"
         self.closed = False
         self._reader = Inbox(Ref(self), self, on_ready)
         return self._reader
@@ -297,7 +298,7 @@ class Mailbox(Generic[M]):
         **Raises** `StopAsyncIteration` if the mailbox is closed and empty.
         """
         await trio.lowlevel.checkpoint()
-        assert reader is self._reader, f"an earlier incarnation of {self.name!r} reads its inbox"
+        assert reader is self._reader, f"an earlier incarnation of {self.name!r} is still reading"
         while not self._queue:
             if self.closed:
                 raise StopAsyncIteration

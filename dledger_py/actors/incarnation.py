@@ -38,11 +38,11 @@ not used by Python or by shells.
 
 
 class FailStop(Exception):
-    """Fatal: this process cannot continue without breaking a guarantee.
+    """A fatal error, raised when this process cannot continue without breaking a guarantee.
 
-    Supervisors never restart a child that raises this error, and always propagate it to the
-    process. The message is shown to an operator on one line, so it should name the file or command
-    and say what was wrong with it.
+    Supervisors never restart a child that raises this error, and always propagate it to the top of
+    the process. The message is shown to an operator on one line, so it should name the file or
+    command and describe the problem.
     """
 
     exit_code = EXIT_FAIL_STOP
@@ -200,7 +200,7 @@ class Slot:
             await self._exited.wait()
 
     def cancel(self) -> None:
-        """Cancel the incarnation. It is guaranteed to have exited once its nursery has closed."""
+        """Cancel the incarnation. The incarnation may keep running until its nursery has closed."""
         if self.state in ALIVE:
             self.state = State.STOPPING
             self.child._mailbox.close()

@@ -37,8 +37,8 @@ from dledger_py.actors.incarnation import ALIVE, Child, Restart, Slot, State, Tr
 log = structlog.get_logger()
 
 RESTARTS_MAX = 3
-"""The number of restarts allowed per period. It tolerates a transient fault, but not one that
-recurs immediately.
+"""The number of restarts allowed per period. This limit tolerates a transient fault, but not a
+fault that recurs immediately.
 """
 
 PERIOD_S = 60.0
@@ -48,9 +48,9 @@ class Strategy(enum.Enum):
     """The strategy that determines which children are restarted when one exits."""
 
     ONE_FOR_ONE = "one for one"
-    """Restart only that child."""
+    """Restart only the child that exited."""
     REST_FOR_ONE = "rest for one"
-    """Restart that child and the children that were started after it, which depend on it."""
+    """Restart the child that exited and all later children, because they depend on it."""
     ONE_FOR_ALL = "one for all"
     """Restart all children."""
 
@@ -138,7 +138,7 @@ class _Children:
         return True
 
     def may_restart(self, slot: Slot) -> bool:
-        """Count one restart. If it exceeds the limit, stop supervising and return False."""
+        """Record one restart. If the limit is exceeded, stop supervising and return False."""
         now = trio.current_time()
         while self._restart_times and self._restart_times[0] <= now - self.period_s:
             self._restart_times.popleft()
@@ -309,9 +309,9 @@ class Supervisor:
 class StartChild(Call[None]):
     """A request to add a child to a `DynamicSupervisor`. It completes once the child is ready.
 
-    The call fails with `ValueError` if the name is already in use. It fails with an indefinite
-    `ActorDown` if the child exits before it is ready, in which case the child's restart policy
-    applies.
+    The call fails with `ValueError` if the name is already in use. It fails with
+    `ActorDown(definite=False)` if the child exits before it is ready, in which case the child's
+    restart policy applies.
     """
 
     child: Child[Any]

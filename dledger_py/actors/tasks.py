@@ -12,7 +12,7 @@ from dledger_py.actors.actors import Inbox
 class SupervisedTask:
     """A task that runs `work` and cancels it when a stop is requested.
 
-    The task is ready as soon as it runs. If `work` returns early, the task waits for the stop
+    The task is ready as soon as it starts. If `work` returns early, the task waits for the stop
     request.
     """
 
