@@ -67,7 +67,7 @@ def _unsigned_fields(frame: Frame) -> Iterator[frozenset[str]]:
 
 
 class Directory(Protocol):
-    """The source from which a server looks up users."""
+    """The interface through which a server looks up users."""
 
     def find(self, name: str) -> Sequence[Account]:
         """Return one account for each broker group that has this user."""

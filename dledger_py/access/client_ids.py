@@ -1,7 +1,7 @@
 """Tracks which users have announced a producer's client id.
 
-Replies are addressed to a client id, which each client chooses for itself. A user that announces
-the id of another user's producer must not receive that producer's replies.
+Replies are addressed to a client id, which each client chooses for itself. A user who claims the id
+of another user's producer must not receive that producer's replies.
 """
 
 from functools import partial

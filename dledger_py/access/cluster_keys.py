@@ -19,8 +19,8 @@ from attrs import field, frozen
 from dledger_py.remoting.secret_files import create_secret_file, read_secret_file
 
 SERVER_USER: Final = "dledger:server"
-"""The access key that servers use. It has all permissions. It cannot clash with a user name,
-because user names cannot contain a colon.
+"""The access key that servers use. It grants all permissions. It contains a colon, so it cannot
+clash with a user name.
 """
 
 KEY_CHARS_MIN: Final = 32
@@ -50,7 +50,7 @@ class ClusterKeys:
 
     @classmethod
     def create(cls, path: Path) -> "ClusterKeys":
-        """Create a file with a new key. **Raises** OSError if it exists or cannot be written."""
+        """Create a key file. **Raises** OSError if the file exists or cannot be written."""
         create_secret_file(path, secrets.token_urlsafe(32) + "\n")
         return cls.read(path)
 
@@ -61,7 +61,7 @@ class ClusterKeys:
 
     @property
     def forwarding_secrets(self) -> list[bytes]:
-        """The keys that sign the origin of a forwarded request. Members sign with the first one."""
+        """The keys for signing a forwarded request's origin. Members sign with the first key."""
         return self._derived(b"forwarding")
 
     def encrypt(self, user: str, secret: str) -> str:
@@ -69,7 +69,7 @@ class ClusterKeys:
 
         The result is the Base64 encoding of a nonce followed by the AES-256-GCM ciphertext.
         """
-        # Importing this on first use saves 8 MB of memory in clusters without access control.
+        # Importing lazily saves 8 MB of memory in clusters without access control.
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         nonce = secrets.token_bytes(_NONCE_BYTES)

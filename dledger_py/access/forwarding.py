@@ -21,7 +21,7 @@ FIELDS: Final = frozenset({FORWARDED_BY, BORN_HOST, MEMBER_SIGNATURE})
 def forwarded_fields(
     fields: dict[str, str], *, member: str, client: str, keys: ClusterKeys | None
 ) -> dict[str, str]:
-    """Return the fields with which a member forwards a request.
+    """Return the fields that a member adds when it forwards a request.
 
     If the request came through a proxy, the original client's address is preserved.
     """
@@ -37,7 +37,7 @@ def forwarded_fields(
 def proxied_fields(
     fields: dict[str, str], *, client: str, keys: ClusterKeys | None
 ) -> dict[str, str]:
-    """Return the fields with which a proxy sends a client's request.
+    """Return the fields that a proxy adds to a client's request.
 
     The request is not marked as forwarded, so a follower may still forward it to the leader.
     """

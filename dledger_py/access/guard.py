@@ -39,7 +39,7 @@ _SIGNERS: Final = "signers"
 
 
 class AccessDenied(Refused):
-    """The client failed authentication or does not have a permission.
+    """The client failed authentication or lacks a required permission.
 
     `reason` is logged but is not sent to the client.
     """
@@ -179,10 +179,10 @@ class Guard:
         return self.connection_may(connection, on_topic(topic, PUB))
 
     def producer_user(self, context: RequestContext) -> str:
-        """Return the user to which a producer's request is attributed.
+        """Return the user that a producer's request is attributed to.
 
-        The result is empty if replies are not restricted, and for proxies, which receive no
-        replies.
+        The result is empty if replies are not restricted. It is also empty for proxies, which
+        receive no replies.
         """
         user = context.frame.fields.get(ACCESS_KEY, "")
         return user if self.enforces and user != SERVER_USER else ""
@@ -232,7 +232,7 @@ class Guard:
         except AccessDenied as denied:
             if name not in ("", SERVER_USER) and not self._is_current():
                 raise Refused(
-                    "this server is still loading the users and their policies",
+                    "this server is still loading user accounts and policies",
                     code=ResponseCode.SERVICE_NOT_AVAILABLE,
                 ) from None
             self._refusals.log(
@@ -244,7 +244,7 @@ class Guard:
         assert self.keys is not None
         source = forwarding.verified_client_address(frame.fields, self.keys)
         if source is None:
-            raise AccessDenied("forwarded by a sender that does not have the cluster key")
+            raise AccessDenied("the request was forwarded by a sender without the cluster key")
         connection.mark_authenticated()
         return source
 
@@ -277,7 +277,7 @@ class Guard:
             # Servers are exempt, because random cluster keys cannot be guessed and a client must
             # not be able to lock the servers out.
             if name != SERVER_USER and self._refusals.is_locked(name, source):
-                raise AccessDenied("too many wrong signatures in this minute")
+                raise AccessDenied("too many invalid signatures were received this minute")
             signers[name] = verified_accounts[0].secret
             connection.mark_authenticated()
         return verified_accounts

@@ -26,7 +26,7 @@ from dledger_py.remoting.wire.codes import RequestCode as Code
 from dledger_py.remoting.wire.frame import Frame
 
 Actions = tuple[str, ...]
-"""Alternative actions. Permission for any one of them is sufficient."""
+"""A set of alternative actions. Permission for any one of them is sufficient."""
 
 Permission = tuple[str, Actions]
 """A required permission: a resource, such as `Topic:orders`, and a set of alternative actions."""
@@ -40,8 +40,8 @@ UPDATE: Final = ("Update",)
 DELETE: Final = ("Delete",)
 
 LOOK_UP: Final = ("Sub", Substitute("Get", instead_of="Sub"))
-"""The actions that allow viewing a message without consuming it. Denying Sub hides a topic's
-messages from a user.
+"""The actions that allow a user to view a message without consuming it. Denying Sub hides a topic's
+messages from that user.
 """
 
 CREATE_GROUP: Final = ("Create", Substitute("Update", instead_of="Create"))
@@ -101,7 +101,7 @@ class Clause(Protocol):
 
 @frozen
 class _Named:
-    """A clause that requires actions on the topic or group that a header field names."""
+    """A clause that requires actions on the topic or group named in a header field."""
 
     on: Callable[[str, Actions], Permission]
     actions: Actions
@@ -135,7 +135,7 @@ class _Cluster:
 
 @frozen
 class _Computed:
-    """A clause that a function computes from the request.
+    """A clause whose permissions are computed from the request by a function.
 
     The function's docstring is the clause's description in the manual.
     """

@@ -51,7 +51,7 @@ class PolicyRule:
     resource: str
     actions: tuple[str, ...]
     sources: tuple[str, ...]
-    """The addresses and networks to which the rule applies. If empty, it applies to all."""
+    """The addresses and networks to which the rule applies. Empty means all addresses."""
     allows: bool
 
     @property
@@ -83,7 +83,7 @@ class Policies:
         return False
 
     def allows(self, resource: str, actions: Collection[str], source: str | None) -> bool:
-        """Return the decision of the most specific entry that names any of the actions."""
+        """Return the decision of the most specific entry that lists any of the actions."""
         patterns = [resource, *[resource[:length] + "*" for length in self._prefix_lengths]]
         for policy_type in POLICY_TYPES:
             for pattern in patterns:
@@ -136,7 +136,7 @@ def parse_acl(acl: AclInfo) -> tuple[PolicyRule, ...]:
                     f"{entry.resource!r} has two entries, but a policy allows only one per resource"
                 )
     if not entries:
-        raise ValueError("the policies have no entries")
+        raise ValueError("the ACL must contain at least one policy entry")
     return tuple(entries.values())
 
 

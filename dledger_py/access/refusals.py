@@ -1,4 +1,4 @@
-"""Counts rejected requests per minute, to limit both secret guessing and log volume."""
+"""Counts rejected requests per minute, to limit brute-force attempts and log volume."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -10,11 +10,11 @@ from attrs import define, field
 log = structlog.get_logger()
 
 FAILURES_MAX: Final = 60
-"""The maximum number of wrong signatures per minute for each pair of user and address."""
+"""The maximum number of invalid signatures per minute for each user and address pair."""
 
 SOURCES_MAX: Final = 10_000  # Any further source addresses share one counter per user.
 LOG_LINES_MAX: Final = 100  # per minute
-LOGGED_KEY_CHARS_MAX: Final = 128  # The number of characters of an access key that are logged.
+LOGGED_KEY_CHARS_MAX: Final = 128  # Longer access keys are truncated in the log.
 _MINUTE_NS: Final = 60 * 10**9
 
 

@@ -41,7 +41,7 @@ class AccessSettings:
         return self.mode == "enforcing"
 
     def read_keys(self) -> ClusterKeys | None:
-        """Read the key file, or return None if none is set.
+        """Read the key file, or return None if no key file is configured.
 
         **Blocks** on file I/O. **Raises** SettingsError if the file is unusable.
         """
@@ -53,7 +53,7 @@ class AccessSettings:
     def check_start(self, host: str, port: int) -> None:
         """Validate the key file, and warn if an unprotected server is reachable by other machines.
 
-        **Blocks** on file I/O and the resolver. **Raises** SettingsError if the key file is
+        **Blocks** on file I/O and DNS lookups. **Raises** SettingsError if the key file is
         unusable.
         """
         self.read_keys()

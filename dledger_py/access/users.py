@@ -31,7 +31,7 @@ class User:
 
     @property
     def size_bytes(self) -> int:
-        """The number of bytes that this user counts towards `TABLE_BYTES_MAX`."""
+        """The size of this user's record, as counted against `TABLE_BYTES_MAX`."""
         texts = [self.name, self.encrypted_secret]
         for entry in self.entries:
             texts += (entry.resource, *entry.sources)
@@ -53,7 +53,7 @@ class Users:
         return self._users.get(name)
 
     def has_room(self, user: User) -> bool:
-        """Check whether the user fits into the table, replacing any user with the same name."""
+        """Check whether the table has room to add or update this user."""
         old = self._users.get(user.name)
         return (
             self._size_bytes + user.size_bytes - (old.size_bytes if old else 0) <= TABLE_BYTES_MAX
@@ -70,7 +70,7 @@ class Users:
 
 
 def check_name(name: str) -> None:
-    """Raise ValueError if `name` is not a valid user name. The message does not quote the name."""
+    """Raise ValueError if `name` is not a valid user name. The error omits the name."""
     if not re.fullmatch(r"[A-Za-z0-9_.@-]{1,128}", name):
         raise ValueError(
             "a user name must consist of 1 to 128 letters, digits or the characters _ . @ -"
@@ -78,6 +78,6 @@ def check_name(name: str) -> None:
 
 
 def check_secret(secret_key: str) -> None:
-    """Raise ValueError if `secret_key` is not a valid secret. The message does not quote it."""
+    """Raise ValueError if `secret_key` is not a valid secret. The error omits the secret."""
     if not (secret_key.strip() and len(secret_key) <= 256 and secret_key.isprintable()):
         raise ValueError("a secret must be one line of 1 to 256 printable characters")
