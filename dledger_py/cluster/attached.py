@@ -42,7 +42,10 @@ class AttachedCluster:
 
     @classmethod
     def find(cls, directory: Path) -> "AttachedCluster":
-        """Attach to the cluster in *directory*. **Raises** NotRunning if none was ever started."""
+        """Attach to the cluster in *directory*.
+
+        **Raises** NotRunning if no cluster was ever started there.
+        """
         check_system()
         return cls(directory.absolute(), running_state(directory.absolute()))
 
@@ -79,7 +82,7 @@ class AttachedCluster:
         return next((s.name for s in self.state.brokers if address in s.groups.values()), None)
 
     def down(self, *, wait_s: float = SHUTDOWN_TIMEOUT_S) -> bool:
-        """Shut down all servers, and return False if none was running.
+        """Shut down all servers. Return False if no server was running.
 
         **Raises** ClusterError if the cluster's parent process does not exit in time.
         """

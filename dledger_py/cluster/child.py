@@ -31,7 +31,7 @@ def main() -> None:
 
 
 def die_with_parent(parent: int) -> None:
-    """Arrange to be killed when the parent's thread exits. If the parent is gone, exit now."""
+    """Have this process killed when the parent's thread exits. Exit if the parent is dead."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         _give_up(f"prctl: {os.strerror(ctypes.get_errno())}")

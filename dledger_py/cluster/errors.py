@@ -2,7 +2,7 @@
 
 
 class ClusterError(Exception):
-    """An operation on a local cluster was refused or failed.
+    """An operation on a local cluster was rejected or failed.
 
     The `hint` attribute contains advice for the user, and may be empty.
     """
@@ -17,15 +17,15 @@ class ClusterError(Exception):
 
 
 class PortTaken(ClusterError):
-    """Refused: another process listens on a port that the cluster needs."""
+    """Another process is listening on a port that the cluster needs."""
 
 
 class AlreadyRunning(ClusterError):
-    """Refused: another process is already running a cluster in this directory."""
+    """Another process is already running a cluster in this directory."""
 
 
 class NotRunning(ClusterError):
-    """Refused: the cluster, or the requested server in it, is not running."""
+    """The cluster or the requested server is not running."""
 
 
 class ServerFailed(ClusterError):
@@ -33,4 +33,4 @@ class ServerFailed(ClusterError):
 
 
 class NoLeader(ClusterError):
-    """No leader was elected and registered with the name server in time."""
+    """No leader was elected and registered with the name server before the timeout."""

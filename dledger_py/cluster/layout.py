@@ -45,7 +45,7 @@ NODES_MAX = 9
 """The maximum number of nodes. Raft groups are small, and nine members tolerate four failures."""
 
 GROUPS_MAX = 9
-"""The maximum number of broker groups. Beyond this, some node would always lead several."""
+"""The maximum number of broker groups. With more, some node would have to lead several groups."""
 
 NAMESRV = "namesrv"
 
@@ -165,7 +165,7 @@ class Layout:
     def preferred(self, broker_name: str) -> str | None:
         """Return the node that should lead a broker group, or None if there is only one group.
 
-        Groups are assigned to the nodes in turn, so that leadership is spread evenly.
+        Groups are assigned to nodes round-robin, so that leadership is spread evenly.
         """
         if len(self.broker_names) == 1:
             return None
@@ -267,7 +267,7 @@ def reserve_fixed(
         for port in ports:
             reservations.take(port, what=f"broker {node}")
             reservations.take(port - VIP_PORT_OFFSET, what=f"the VIP channel of broker {node}")
-        peer_port = reservations.take(first + 1, what=f"the peers of broker {node}")
+        peer_port = reservations.take(first + 1, what=f"peer connections to broker {node}")
         members.append(
             MemberPorts(node=node, host=reservations.host, ports=ports, peer_port=peer_port)
         )
@@ -346,8 +346,8 @@ def reserve_metrics(
 ) -> dict[str, str]:
     """Reserve the metrics addresses, and return them keyed by server name.
 
-    With the default broker ports, the name server prefers 5558, and the brokers prefer 5557, 5567
-    and so on.
+    With the default broker ports, the preferred ports are 5558 for the name server and 5557, 5567
+    and so on for the brokers.
     """
     preferred_ports = {NAMESRV: NAMESRV_METRICS_PORT}
     preferred_ports |= {

@@ -79,7 +79,7 @@ An election takes a few hundred milliseconds.
 class FixedPorts:
     """Selects RocketMQ's default ports, or other fixed ports with the same spacing.
 
-    If a port is in use, the error names the process that is using it.
+    If a port is in use, startup fails with an error that identifies the process using the port.
     """
 
     namesrv: int = NAMESRV_PORT
@@ -136,10 +136,10 @@ class LocalCluster:
     groups: int = field(default=1, kw_only=True)
     """The number of broker groups, from 1 to 9. Each node runs one member of every group."""
     flush: Literal["sync", "async"] = field(default="sync", kw_only=True)
-    """When a message is acknowledged.
+    """The flush mode, which determines when a message is acknowledged.
 
-    With `sync`, a majority of members must have the message on disk. With `async`, having it in
-    memory is enough.
+    With `sync`, a majority of members must have the message on disk. With `async`, they only need
+    to have it in memory.
     """
     settings: Mapping[str, str] = field(factory=dict, kw_only=True)
     """Additional settings for every broker, with the keys and values that `--set` accepts."""
@@ -203,7 +203,9 @@ class LocalCluster:
     @property
     def layout(self) -> Layout:
         """The names, ports and files of the cluster. They are available after startup."""
-        assert self._layout is not None, "the layout is not available before running() is entered"
+        assert self._layout is not None, (
+            "the layout is available only after the cluster has started"
+        )
         return self._layout
 
     @property
@@ -222,7 +224,7 @@ class LocalCluster:
         return {member.node: self._member(member) for member in self.layout.members}
 
     def admin(self) -> Admin:
-        """Return an `Admin` with all permissions, which uses the servers' key and certificate."""
+        """Return an `Admin` that has all permissions and uses the servers' key and certificate."""
         return self._security().admin(self.namesrv_address, TIMEOUT_S)
 
     async def leaders(self) -> Mapping[str, str | None]:
@@ -327,8 +329,8 @@ class LocalCluster:
 
         *name* is a node name or `"namesrv"`.
 
-        **Raises** ServerFailed if the server does not start, or ClusterError if it is unknown or
-        already running.
+        **Raises** ServerFailed if the server does not start, or ClusterError if the server is
+        unknown or already running.
         """
         assert self._nursery is not None, "the cluster must be running"
         server = self._server(name)
@@ -400,7 +402,7 @@ class LocalCluster:
             raise failures[0]  # The servers usually all fail for the same reason.
 
     async def _stop_all(self) -> None:
-        """Stop all brokers in parallel, then the name server, so that brokers can unregister."""
+        """Stop the brokers in parallel. Stop the name server last, so that they can unregister."""
         async with trio.open_nursery() as nursery:
             for member in self.layout.members:
                 nursery.start_soon(self.stop, member.node)
@@ -482,7 +484,7 @@ class LocalCluster:
     def _lock(self) -> Iterator[None]:
         """Lock the directory, creating it if necessary.
 
-        If this method created the directory and it is still empty on exit, it is removed.
+        A directory that this method created is removed on exit if it is still empty.
         """
         created = not self.directory.exists()
         self.directory.mkdir(parents=True, exist_ok=True)
@@ -573,7 +575,7 @@ class LocalCluster:
 
     def _write_state(self) -> None:
         keeper = ProcessId.of(os.getpid())
-        assert keeper is not None, "this process is alive"
+        assert keeper is not None, "the current process was not found in /proc"
         layout = self.layout
         namesrv = self._state_of(NAMESRV, layout.namesrv_address, None, {})
         brokers = [
@@ -617,7 +619,7 @@ class LocalCluster:
             f"last lines of {self._servers[node].log_path}:\n{self._servers[node].tail()}"
             for node in self.members
         )
-        return NoLeader(f"{problem} within {timeout_s:g} s ({states})", hint=tails)
+        return NoLeader(f"{problem} was elected within {timeout_s:g} s ({states})", hint=tails)
 
 
 def _options(settings: Mapping[str, str]) -> list[str]:

@@ -42,10 +42,11 @@ class PortReservations:
     _sockets: dict[int, socket.socket] = field(factory=dict, init=False)
 
     def take(self, port: int, *, what: str) -> int:
-        """Reserve *port*. *what* describes its purpose in error messages.
+        """Reserve *port*. Error messages use *what* to describe the port's purpose.
 
         **Raises** PortTaken if the port is out of range, is already reserved by this cluster, or is
-        in use by another process. The message names that process if it is visible.
+        in use by another process. The message identifies that process if the current user can see
+        it.
         """
         if not 1 <= port <= PORT_MAX:
             raise PortTaken(
@@ -64,14 +65,14 @@ class PortReservations:
         return port
 
     def take_any(self) -> int:
-        """Reserve a port the kernel chooses."""
+        """Reserve a kernel-assigned port."""
         sock = self._bind(0, exclusive=True)
         port = int(sock.getsockname()[1])
         self._sockets[port] = sock
         return port
 
     def take_preferred_or_any(self, port: int) -> int:
-        """Reserve *port*, or a port that the kernel chooses if *port* is 0 or in use."""
+        """Reserve *port*. If *port* is 0 or in use, reserve a kernel-assigned port instead."""
         try:
             return self.take(port, what="")
         except PortTaken:
@@ -151,6 +152,7 @@ def _port_error(host: str, port: int, purpose: str, error: OSError) -> PortTaken
         )
     if error.errno == errno.EACCES:
         return PortTaken(
-            f"port {port} for {purpose} requires privileges", hint="choose one above 1023."
+            f"port {port} for {purpose} requires elevated privileges",
+            hint="choose a port above 1023.",
         )
     return PortTaken(f"port {port} for {purpose} on {host} cannot be used: {error.strerror}")

@@ -34,7 +34,7 @@ def check_system() -> None:
 
 @frozen(kw_only=True)
 class ProcessId:
-    """The identity of a process. No other process ever has the same three values."""
+    """The identity of a process. The combination of the three fields is unique."""
 
     pid: int
     start_ticks: int

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from attrs import frozen
 
-# These are imported on use, because `dledger cluster down` does not need a client.
+# These are imported lazily, because `dledger cluster down` does not need a client.
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
 

@@ -96,7 +96,10 @@ class ServerProcess:
             self._expected = False
 
     async def stop(self, *, grace_s: float) -> None:
-        """Ask the server to exit, and kill it after `grace_s`. Do nothing if it is not running."""
+        """Ask the server to exit, and kill it if it is still running after `grace_s`.
+
+        Do nothing if the server is not running.
+        """
         if not self.running:
             return
         self._expected = True

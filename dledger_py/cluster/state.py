@@ -122,8 +122,7 @@ def read_state(directory: Path) -> ClusterState:
 def running_state(directory: Path) -> ClusterState:
     """Read the state like `read_state`, keeping only the processes that use this directory.
 
-    If the directory is a copy of a running cluster's directory, the result contains no running
-    process.
+    If the directory was copied from a running cluster, the result lists no running processes.
     """
     state = read_state(directory)
     if not state.keeper.alive or _is_locked(directory):
@@ -178,7 +177,7 @@ def known_ports(directory: Path) -> dict[str, PreviousPorts]:
 
 
 def known_stable_ports(directory: Path) -> dict[str, int]:
-    """Return the stable address ports from the previous run, keyed by broker group."""
+    """Return the ports of the previous run's stable addresses, keyed by broker group."""
     state = _earlier_state(directory)
     addresses = state.stable_addresses if state else {}
     return {group: _port(address) for group, address in addresses.items()}
@@ -197,7 +196,7 @@ def _earlier_state(directory: Path) -> ClusterState | None:
 
 
 def _server(document: Mapping[str, Any], only_group: str | None) -> ServerState:
-    """Parse one server's state. If the file lists no groups, assume one named `only_group`."""
+    """Parse one server's state. If the file lists no groups, `only_group` is the sole group."""
     groups = {} if only_group is None else {only_group: document["address"]}
     process = document["process"]
     return ServerState(
