@@ -108,7 +108,7 @@ class _Dispatcher:
         if not is_trusted_host(request.headers.get("host", ""), self.host_names):
             advice = "Unknown host name. Use an IP address, or start the console with --host-name."
             return PlainTextResponse(advice, 421, HEADERS)
-        # The name includes the port, because browsers share cookies between ports.
+        # The cookie name includes the port, because browsers share cookies between ports.
         name = f"dledger-console-{request.scope['server'][1]}"
         cookie = request.cookies.get(name, "")[:64] or new_cookie()
         ctx = PageRequest(

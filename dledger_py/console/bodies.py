@@ -35,7 +35,7 @@ def format_body(message: Message, view: str) -> Body:
     if start is None:
         start, view = message.stored_body, "bytes"
         remarks.append(
-            "The body is shown as stored, because it is damaged or not compressed with zlib."
+            "The body is shown as stored, because it is corrupt or its compression is not zlib."
         )
     if view in ("auto", "json"):
         indented = _indent_json(start)

@@ -61,8 +61,9 @@ def periods(
 ) -> list[Period]:
     """Return the timeline of one broker group, given its events in chronological order.
 
-    A member loses its events when it fails, so the event that ends a period may be missing. Such a
-    period extends to the present only if the member is still the *leader* or is still *down*.
+    A member's event history is lost when the member fails, so the event that ends a period may be
+    missing. Such a period extends to the present only if the member is still the *leader* or is
+    still *down*.
     """
     spans = [("leader", *span) for span in _terms(events, leader, end_ms)]
     spans += [("down", *span) for span in _outages(events, down, end_ms)]
@@ -92,8 +93,8 @@ def _terms(events: Sequence[Event], leader: str, end_ms: float) -> Iterator[tupl
                 yield elected, lost_ms or event.at_ms
             elected, lost_ms = event, 0
         elif elected is not None and (event.subject, event.term) == (elected.subject, elected.term):
-            # One follower may lose contact with a leader that the others still follow, and later
-            # regain contact.
+            # A single follower may temporarily lose contact with the leader while the other members
+            # continue to follow it.
             lost_ms = event.at_ms if event.key == "leader.lost" else 0
     if elected is not None:
         yield elected, end_ms if elected.subject == leader else lost_ms or events[-1].at_ms
@@ -102,7 +103,7 @@ def _terms(events: Sequence[Event], leader: str, end_ms: float) -> Iterator[tupl
 def _outages(
     events: Sequence[Event], down: Sequence[str], end_ms: float
 ) -> Iterator[tuple[Event, float]]:
-    """Yield each report that a member went down, and the time at which the member returned."""
+    """Yield each report that a member went down, and the time at which the member recovered."""
     open_outages: dict[str, Event] = {}
     for event in events:
         if event.key == "member.went_down":

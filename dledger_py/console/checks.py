@@ -11,7 +11,7 @@ import trio
 from starlette.datastructures import QueryParams
 from starlette.requests import ClientDisconnect, Request
 
-FORM_BYTES_MAX: Final = 256 * 1024  # This fits the largest test message with every byte escaped.
+FORM_BYTES_MAX: Final = 256 * 1024  # Enough for the largest test message, fully escaped.
 FORM_FIELDS_MAX: Final = 100
 FORM_TIMEOUT_S: Final = 10
 
@@ -29,7 +29,7 @@ _HOST: Final = re.compile(r"(\[[0-9a-f:.]+\]|[a-z0-9._-]+)(:[0-9]{1,5})?")
 
 
 class Rejected(Exception):
-    """Refused: the console itself rejected the request. The message is shown to the user."""
+    """The console itself rejected the request. The message is shown to the user."""
 
     def __init__(self, message: str, status: int = 400) -> None:
         super().__init__(message)
@@ -63,7 +63,7 @@ async def read_form(request: Request, token: str) -> QueryParams:
         )
     except ValueError:
         raise Rejected(
-            f"The form must be UTF-8 and have at most {FORM_FIELDS_MAX} fields."
+            f"The form must be encoded in UTF-8 and have at most {FORM_FIELDS_MAX} fields."
         ) from None
     if not hmac.compare_digest(fields.get("token", "").encode(), token.encode()):
         raise Rejected("The form has expired, or cookies are blocked. Reload the page.", 403)
@@ -79,7 +79,7 @@ async def _body_of(request: Request) -> bytearray:
                 if len(body) <= FORM_BYTES_MAX:
                     body += chunk
     except (trio.TooSlowError, ClientDisconnect):
-        raise Rejected("The form did not arrive in time.", 408) from None
+        raise Rejected("Timed out while receiving the form.", 408) from None
     if len(body) > FORM_BYTES_MAX:
         raise Rejected(f"The form is larger than {FORM_BYTES_MAX // 1024} KiB.", 413)
     return body

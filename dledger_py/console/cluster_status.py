@@ -85,7 +85,7 @@ class ClusterStatus:
 
     @property
     def absent(self) -> list[str]:
-        """The broker groups in which no member responds, even at the stable address."""
+        """The broker groups that cannot be reached at any member address or stable address."""
         return [
             group.name
             for group in self.groups

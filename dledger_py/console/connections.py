@@ -43,7 +43,7 @@ class ConsoleConnections:
             reply = await self._call(address, request, body, timeout_s)
             if reply is not None:
                 return reply
-        # Another request may have marked the server in the meantime.
+        # Another request may have marked the server as unresponsive in the meantime.
         if address not in self._unresponsive:
             self._unresponsive.add(address)
             self._nursery.start_soon(self._probe, address)
@@ -52,7 +52,7 @@ class ConsoleConnections:
     def responsive_members(self, groups: Iterable[BrokerData]) -> tuple[BrokerData, ...]:
         """Return the groups without their unresponsive members.
 
-        If no group would remain, return the groups unchanged.
+        If that would leave no groups, return the groups unchanged.
         """
         all_groups, responsive_groups = tuple(groups), []
         for group in all_groups:
@@ -101,9 +101,9 @@ class ConsoleConnections:
 
 @frozen
 class Reader(Admin):
-    """An `Admin` that reads only from members that respond.
+    """An `Admin` that reads only from responsive members.
 
-    Changes must use a plain `Admin`, which does not skip any broker group.
+    To make changes, use a plain `Admin`, which does not skip any broker group.
     """
 
     connections: ConsoleConnections = field(kw_only=True)
@@ -125,5 +125,5 @@ class Reader(Admin):
     async def members_known_to(
         self, name_servers: Sequence[NameServerState]
     ) -> tuple[MemberState, ...]:
-        """Like `cluster_list`, but reuse name server responses instead of querying again."""
+        """List the members like `cluster_list`, but reuse existing name server responses."""
         return await self._members(name_servers, None)

@@ -1,4 +1,4 @@
-"""Stores the rates and lags of the last 15 minutes in bounded memory."""
+"""Stores the last 15 minutes of rate and lag samples in bounded memory."""
 
 from array import array
 from bisect import bisect_left
@@ -18,8 +18,8 @@ QUEUES_MAX: Final = 50  # The number of a consumer group's queues that fit on on
 class Series:
     """A series of values with monotonic timestamps.
 
-    Stored values are about one sampling interval apart. If the last two are closer than that, a new
-    value overwrites the last one instead of being appended.
+    Stored values are about one sampling interval apart. If the last two values are less than one
+    interval apart, a new value overwrites the last one instead of being appended.
     """
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Series:
 
 
 def largest_first(progress: GroupProgress) -> list[QueueLag]:
-    """Return the queues, sorted by descending lag if they do not fit on one page."""
+    """Return the queues. If they do not fit on one page, sort them by descending lag."""
     queues = sorted(progress.queues, key=lambda queue: queue.topic.startswith("%"))
     return queues if len(queues) <= QUEUES_MAX else sorted(queues, key=lambda queue: -queue.lag)
 

@@ -37,7 +37,7 @@ class Step:
 
 @define(eq=False)
 class Lifecycle:
-    """The steps in chronological order, and the reasons why some may be missing."""
+    """A message's steps in chronological order, and the reasons why some steps may be missing."""
 
     steps: list[Step] = field(factory=list)
     tracks: tuple[messages.Track, ...] = ()

@@ -128,9 +128,9 @@ class PageRequest:
 
     @contextmanager
     def changing(self, action: str, **log_fields: object) -> Iterator[dict[str, object]]:
-        """Log the change that the block attempts, whether or not it succeeds.
+        """Log the change made in the `with` block, whether or not the change succeeds.
 
-        The block may add fields to the dictionary that it receives.
+        The block may add log fields to the yielded dictionary.
         """
         log_fields |= {"action": action, "user": self.viewer.user, "source": self.source}
         try:

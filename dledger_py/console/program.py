@@ -77,7 +77,7 @@ def run(
 
 
 class _ConsoleFailure(Exception):
-    """Fatal: the console cannot serve requests."""
+    """A fatal error, raised when the console cannot serve requests."""
 
     exit_code = 1
 

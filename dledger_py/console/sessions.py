@@ -1,4 +1,4 @@
-"""Login sessions and the tokens that prevent forged forms. Both are kept only in memory."""
+"""Login sessions and CSRF tokens. Both are kept only in memory."""
 
 import hmac
 import secrets

@@ -135,7 +135,7 @@ async def topic_summary(admin: Admin, topic: str) -> TopicSummary:
 
 
 async def group_summary(admin: Admin, group: str, topic: str | None = None) -> GroupSummary:
-    """Return the summary of a consumer group, which is empty if it has never consumed."""
+    """Return a consumer group's summary, which is empty if the group has never consumed."""
     try:
         progress = await admin.consumer_progress(group, topic=topic)
     except UnknownName:

@@ -101,7 +101,7 @@ class Viewer:
     async def recent(
         self, name: str, age_s_max: float, ask: Callable[[], Awaitable[T]], version: Hashable = None
     ) -> T:
-        """Return the cached response for this name and *version*, fetching it again if stale."""
+        """Return the cached response for this name and *version*, refreshing it if it is stale."""
         at_s, known_version, response = self._responses.get(name, (-inf, None, None))
         if trio.current_time() - at_s > age_s_max or known_version != version:
             self._responses.pop(name, None)
@@ -115,7 +115,7 @@ class Viewer:
     async def cluster_status(self) -> ClusterStatus:
         """Return the cluster status. Unresponsive servers are reported as health findings.
 
-        **Raises** AccessDenied if the user is not permitted to see it.
+        **Raises** AccessDenied if the user is not permitted to see the status.
         """
         return await self.recent("cluster_status", STATUS_CACHE_S, self._query_status)
 

@@ -1,7 +1,7 @@
 """Accepts browser connections within the process's connection budget, and passes them to Hypercorn.
 
-Hypercorn's accept loop is not used, because it has no limit and stops when any connection raises an
-error.
+Hypercorn's accept loop is not used, because it has no connection limit and stops when any
+connection raises an error.
 """
 
 import logging
@@ -30,7 +30,7 @@ SEND_TIMEOUT_MS: Final = 10_000
 This is needed because Hypercorn's writes cannot be cancelled.
 """
 
-ACCEPT_PAUSE_S: Final = 0.1  # The pause while no file descriptor is available.
+ACCEPT_PAUSE_S: Final = 0.1  # How long to pause when file descriptors run out.
 
 
 class _Settings(Config):
@@ -44,8 +44,8 @@ class _Settings(Config):
 class _Connection(TCPServer):
     async def _read_data(self) -> None:
         await super()._read_data()
-        # Without this, Hypercorn would keep the connection until its timeout, even though the
-        # browser has closed it.
+        # Without this, Hypercorn would keep the connection open until it times out, even though the
+        # browser has already closed it.
         await self.context.terminated.set()
 
 

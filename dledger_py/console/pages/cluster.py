@@ -99,7 +99,7 @@ def _section(
 
 
 async def _events(ctx: PageRequest, cluster_status: ClusterStatus) -> Sequence[Event]:
-    """Return the recent events. The cache is invalidated when a leader or a member changes."""
+    """Return recent events. They are cached until the leader or a member's state changes."""
     viewer = ctx.viewer
     version = tuple(
         (group.leader, group.term, group.voters_ready) for group in cluster_status.health.groups

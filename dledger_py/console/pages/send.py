@@ -15,7 +15,8 @@ from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.errors import describe
 
 BODY_BYTES_MAX: Final = 64 * 1024
-# Dead letters are resent one at a time, and the whole batch must fit in one request timeout.
+# Dead letters are resent one at a time, and the whole batch must finish before the request times
+# out.
 RESEND_BATCH_MAX: Final = 500
 
 
@@ -95,7 +96,7 @@ async def resend(ctx: PageRequest) -> Response:
 def _body(ctx: PageRequest) -> bytes:
     body = ctx.fields.get("body", "").replace("\r\n", "\n").encode()  # Browsers send CR LF.
     if not 0 < len(body) <= BODY_BYTES_MAX:
-        raise Rejected(f"The body must have 1 to {BODY_BYTES_MAX:,} bytes, not {len(body):,}.")
+        raise Rejected(f"The body must be 1 to {BODY_BYTES_MAX:,} bytes long, not {len(body):,}.")
     return body
 
 
