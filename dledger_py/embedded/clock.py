@@ -35,7 +35,7 @@ CALLER: Final[ContextVar[Caller]] = ContextVar("caller")
 
 REACTION_TIMEOUT_S: Final = 2.0
 CERTAIN_TIMEOUT_S: Final = 10.0  # Long enough for a client to find a new topic or leader.
-ROUND_MAX_S: Final = 0.05  # A longer round means that the whole process stalled.
+ROUND_MAX_S: Final = 0.05  # A longer polling round means that the whole process stalled.
 SHORTEST_PAUSE_MS: Final = 1_000  # The delay of level 1.
 EXTRA_WAITS_MAX: Final = 3  # Per step, so that a stream of delayed messages cannot stop the clock.
 SPAN_MAX: Final = timedelta(days=3660)  # Each day costs two steps per delayed message.
@@ -53,8 +53,7 @@ class Clock:
         self._group = group
         self._offset = offset
         self._marks: dict[End, int] = {}
-        """Earlier log end positions and their times, so that retention can trim within a segment.
-        """
+        """Timestamps of earlier log end positions, which let retention trim part of a segment."""
         self._awaited_work = 0  # The value of `_finished_work` at the last wait for reactions.
         self._lock = trio.Lock()
 
@@ -111,7 +110,10 @@ class Clock:
             return True
 
     async def advance_to_next(self, limit_ms: int) -> int:
-        """Advance to the next work due within *limit_ms*. Return the step in ms, or 0 if none."""
+        """Advance the clock to the next deadline within *limit_ms*.
+
+        Return the size of the step in milliseconds, or 0 if no work is due.
+        """
         async with self._advancing():
             broker = await self._run_due()
             if (step_ms := _next_due_in_ms(broker, limit_ms + 1)) > limit_ms:
@@ -171,7 +173,7 @@ class Clock:
                     scheduler.has_work(now_ms) for scheduler in schedulers
                 ):
                     return broker
-        raise ClusterError(f"the work that became due was not applied within {TIMEOUT_S:g} s")
+        raise ClusterError(f"the scheduled work was not applied within {TIMEOUT_S:g} s")
 
     async def _wait_reactions(self, patience_s: float) -> None:
         certain_s = uncertain_s = 0.0
@@ -231,7 +233,7 @@ def _finished_work(broker: Broker) -> int:
 
 
 def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:
-    """Return the time until more work is due, clamped to between 1 and *limit_ms* ms."""
+    """Return the milliseconds until more work is due, clamped to the range 1 to *limit_ms*."""
     now_ms = broker.context.now_ms()
     times_ms = [
         scheduler.due.first()[0]

@@ -174,7 +174,7 @@ async def open_cluster(options: Options | None = None) -> AsyncIterator[Cluster]
             failure, *others = group.exceptions
             if not all(isinstance(other, ClusterError) for other in others):
                 raise
-        raise failure  # Unwrapped, because the nursery is an implementation detail.
+        raise failure  # Unwrap the error, as the nursery is an implementation detail.
 
 
 def _index_directory() -> TemporaryDirectory[str]:

@@ -27,9 +27,10 @@ R = TypeVar("R")
 
 
 class ClusterThread(Generic[T]):
-    """Runs a Trio event loop in a thread, which starts when the object is created.
+    """Runs a Trio event loop in a thread that starts when the object is created.
 
-    If a caller is cancelled or interrupted, its call is cancelled in this thread too.
+    If a caller is cancelled or interrupted, the corresponding task in the Trio thread is also
+    cancelled.
     """
 
     def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
@@ -47,7 +48,7 @@ class ClusterThread(Generic[T]):
         self._thread.start()
 
     def wait_opened(self) -> T:
-        """Block until the context manager is entered. If that fails, stop the thread and raise."""
+        """Block until the context manager is entered. On failure, stop the thread and re-raise."""
         try:
             return self.opened.result()
         except BaseException:
@@ -94,7 +95,7 @@ class ClusterThread(Generic[T]):
         if isinstance(error, trio.RunFinishedError):
             raise ClusterError(str(self.ended.exception() or "the cluster has stopped"))
         if isinstance(error, AssertionError):
-            raise error.with_traceback(None)  # Show only the test's own line.
+            raise error.with_traceback(None)  # Show only the test's line in the traceback.
         return result.result()
 
     def _submit(
@@ -189,7 +190,7 @@ class Handle:
 def blocking(
     method: Callable[Concatenate[Any, P], Awaitable[R]],
 ) -> Callable[Concatenate[Handle, P], R]:
-    """Create a `Handle` method that calls *method* on the target and blocks for the result."""
+    """Create a `Handle` method that calls *method* on the target and blocks until it returns."""
 
     @wraps(method)
     def call(self: Handle, /, *args: P.args, **kwargs: P.kwargs) -> R:

@@ -1,4 +1,4 @@
-"""The broker group of an embedded cluster: its leader, and which members can reach each other."""
+"""Tracks the leader of an embedded broker group, and which members can reach each other."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -64,15 +64,16 @@ class Group:
     async def wait_leader(self) -> Member:
         """Wait for a leader and return it.
 
-        **Raises** ClusterError after `TIMEOUT_S`, or immediately if no majority is connected.
+        **Raises** ClusterError after `TIMEOUT_S`, or immediately if the members cannot form a
+        majority.
         """
         with trio.move_on_after(TIMEOUT_S):
             await trio.lowlevel.checkpoint()
             while (leader := self.leader()) is None:
                 if not any(map(self._has_majority, self.members.values())):
                     raise ClusterError(
-                        "no leader can be elected, because no majority of the members is "
-                        "connected; call heal() to restart and reconnect them"
+                        "no leader can be elected, because a majority of the members cannot "
+                        "reach each other; call heal() to restart and reconnect them"
                     )
                 await trio.sleep(POLL_INTERVAL_S)
             return leader

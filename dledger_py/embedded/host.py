@@ -1,7 +1,8 @@
 """The `Host` of an embedded server, with an adjustable clock and sockets that can be blocked.
 
-The sockets are real. As with TCP, blocked bytes are not lost, and arrive when the fault ends. The
-connecting side enforces a partition, because only that side knows both server names.
+The sockets are real. As with TCP, blocked data is not lost, but is delivered when the fault ends.
+Partitions are enforced by the side that opens the connection, because only that side knows both
+server names.
 """
 
 import contextvars

@@ -16,7 +16,7 @@ from dledger_py.remoting.wire.message import decode_records
 
 READ_MESSAGES: Final = 512
 HIDDEN_TOPICS: Final = DELAY_TOPICS | {names.HALF_TOPIC, names.CHECKS_EXHAUSTED_TOPIC}
-"""The internal topics that hold messages on their way to another topic."""
+"""The internal topics that hold messages until they are moved to another topic."""
 
 
 @define(eq=False)

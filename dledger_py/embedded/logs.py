@@ -17,7 +17,7 @@ from structlog.typing import EventDict
 
 @define(eq=False)
 class LogSource:
-    """Names a server in log lines. A killed server is silenced while its tasks exit."""
+    """Identifies a server in log lines. A killed server is silenced while its tasks exit."""
 
     name: str
     silent: bool = False
@@ -47,7 +47,10 @@ def diverted_logs() -> Iterator[None]:
 
 @contextmanager
 def logged_as(source: LogSource) -> Iterator[None]:
-    """Attribute the block's log events to *source* when an application task calls a server."""
+    """Attribute the block's log events to *source*.
+
+    Use this when an application task calls into a server.
+    """
     token = SOURCE.set(source)
     try:
         yield

@@ -20,7 +20,7 @@ from dledger_py.storage import FileSystem, RealFiles
 
 
 class Member:
-    """Runs the same `Node` as `dledger broker`.
+    """A member that runs the same `Node` class as `dledger broker`.
 
     **Raises** ClusterError if the data directory is unusable.
     """

@@ -12,7 +12,7 @@ CAPACITY_BYTES: Final = 1 << 30
 
 @frozen(eq=False)
 class MemoryFile:
-    """An open file. One thread may write while others read, as slices are copied under the GIL."""
+    """An open file. One thread may write while others read, because the GIL protects slicing."""
 
     path: str
     _content: bytearray
@@ -44,7 +44,7 @@ class MemoryFile:
 
 @define(eq=False)
 class MemoryFiles:
-    """A member's in-memory disk, whose contents survive when the member restarts."""
+    """A member's in-memory disk, whose contents survive a restart of the member."""
 
     _files: dict[str, bytearray] = field(factory=dict, init=False)
     _directories: set[str] = field(factory=set, init=False)

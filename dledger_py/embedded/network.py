@@ -54,7 +54,7 @@ class Network:
         return self._reservations.pop(port, None)
 
     def hold(self, family: int, address: Any) -> None:
-        """Reserve the port of a listener that has just closed. The port refuses connections."""
+        """Reserve the port of a listener that has just closed. Connections to it are refused."""
         with suppress(OSError), ExitStack() as stack:  # A restart reports any failure.
             reservation = stack.enter_context(socket.socket(family))
             reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

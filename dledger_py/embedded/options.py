@@ -50,7 +50,9 @@ class Options:
     host: str = LOOPBACK
     """The host on which the servers listen for clients."""
     advertise: str | None = None
-    """The host to publish in routes. The default is `host`, or 127.0.0.1 if that is a wildcard."""
+    """The host to publish in routes. It defaults to `host`, or to 127.0.0.1 if `host` is a wildcard
+    address.
+    """
     namesrv_port: int = 0
     grpc_port: int = 0
     broker_ports: tuple[int, ...] = ()
@@ -61,8 +63,7 @@ class Options:
             raise ValueError(f"nodes must be 1, 3 or 5, not {self.nodes!r}")
         if len(self.broker_ports) not in (0, self.nodes):
             raise ValueError(
-                f"broker_ports must have one port per node ({self.nodes}), but is "
-                f"{self.broker_ports}"
+                f"broker_ports must have one port per node ({self.nodes}), got {self.broker_ports}"
             )
         for port in (self.namesrv_port, self.grpc_port, *self.broker_ports):
             if not 0 <= port <= 65_535:

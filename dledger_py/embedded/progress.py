@@ -11,7 +11,7 @@ from dledger_py.remoting.commands.heartbeats import SubscriptionData
 class ConsumerProgress:
     """A view of one consumer group's progress, valid until the next Trio checkpoint.
 
-    The broker learns about an acknowledgement only with the next offset commit, so in-process
+    The broker does not learn about an acknowledgement until the next offset commit, so in-process
     consumers are inspected directly.
     """
 

@@ -1,9 +1,9 @@
 """Finds the client reactions that the clock must wait for.
 
 A reaction is something that a client is expected to do, such as acknowledging a message. A retry
-delay starts at the nack, so the clock must not advance between a delivery and its outcome. A
-reaction is *certain* if it depends only on the client library in this process. A reaction that
-depends on application code or on another process may never happen.
+delay starts when the message is nacked, so the clock must not advance between a delivery and its
+outcome. A reaction is *certain* if it depends only on the client library in this process. A
+reaction that depends on application code or on another process may never happen.
 """
 
 from collections.abc import Hashable, Iterator
@@ -63,7 +63,7 @@ class Reactions:
     def _groups(self) -> list[ConsumerProgress]:
         names = {group.name for group in self.broker.client_table.consumer_groups()}
         names |= {probe.group for probe in tuple(self.watch.probes)}
-        # A proxy registers its consumers a moment after their first pop.
+        # A proxy registers its consumers shortly after their first pop.
         pop_groups = {group for (group, _topic, _id), _queue in self.broker.state.pops.queues()}
         names |= {name for name in pop_groups if name not in self.watch.subscriptions}
         return [ConsumerProgress(name, self.broker, self.watch) for name in names]

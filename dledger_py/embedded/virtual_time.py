@@ -53,7 +53,7 @@ class PausableSelection(PopSelection):
     _paused: set[str] = field(factory=set, init=False)
 
     def pause(self, groups: set[str]) -> None:
-        """Pause exactly these consumer groups, and resume all others."""
+        """Pause the given consumer groups, and resume all others."""
         resumed, self._paused = self._paused - groups, groups
         if resumed:
             self.broker.held_pops.polls.wake_all()
@@ -66,7 +66,7 @@ class PausableSelection(PopSelection):
 
 
 class SteppedScheduler(Scheduler[KeyT]):
-    """Lets the clock start the work that is due, and see when that work has finished."""
+    """Lets the clock start any work that is due and detect when that work has finished."""
 
     finished = 0
     """The number of work items that have finished."""
@@ -99,7 +99,7 @@ class SteppedCheckBack(CheckBack):
     def next_check_ms(self) -> int | None:
         """Return the earliest time at which a transaction check could have an effect.
 
-        Return None if no check is pending. The result assumes that no further producer connects.
+        Return None if no check is pending. The result assumes that no more producers will connect.
         """
         pending, times = list(self.broker.state.transactions.newest_first()), self.times
         if not pending or not self._due or self.broker.disk.refusing:
@@ -113,7 +113,7 @@ class SteppedCheckBack(CheckBack):
 
 
 class MarkedRetention(Retention):
-    """A `Retention` that can trim part of a segment, because tests never fill a whole one."""
+    """A `Retention` that can trim part of a segment, because tests never fill a whole segment."""
 
     async def trim_with_marks(self, marks: dict[End, int]) -> End | None:
         """Apply the retention limits, and return the position up to which the log was trimmed.
