@@ -18,7 +18,7 @@ from dledger_py.testing.message_history import describe
 
 @frozen
 class _MessageFilter:
-    """Selects the messages that an assertion is about. A field that is None matches anything."""
+    """Selects the messages that an assertion applies to. A field that is None matches anything."""
 
     topic: str | None
     group: str | None

@@ -37,7 +37,7 @@ class ClusterSnapshot:
     deleted: set[str] = field(factory=set)
     remarks: dict[str, list[str]] = field(factory=dict)
     missed: list[str] = field(factory=list)
-    """Descriptions of the client reactions that the clock stopped waiting for."""
+    """Descriptions of the expected client reactions that timed out."""
 
 
 class Backend(ABC):
@@ -160,8 +160,8 @@ class ExternalBackend(Backend):
         offsets = {}
         if topic and group:
             topics += retry_topics(group, topic)
-            # Read the offsets first, because a consumer sends a message back before it commits an
-            # offset beyond that message.
+            # Read the offsets first, because a consumer sends a message back for retry before it
+            # commits a later offset.
             for name in set(topics).intersection(existing):
                 for queue in await self._client.queues(name):
                     offsets[queue] = await self._client.committed_offset(
@@ -214,5 +214,5 @@ async def open_embedded(options: Options) -> AsyncIterator[Backend]:
 async def open_external(address: str, grpc_address: str | None) -> AsyncIterator[Backend]:
     """Connect to an external cluster, with credentials and TLS settings from the environment."""
     async with connect(address, timeout_s=TIMEOUT_S) as client:
-        await trio.sleep(0.001)  # Start in a later millisecond than the previous test's messages.
+        await trio.sleep(0.001)  # Do not share a timestamp with the previous test's messages.
         yield ExternalBackend(address, grpc_address, client)

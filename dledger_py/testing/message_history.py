@@ -28,7 +28,8 @@ def describe(messages: Sequence[Message], snapshot: ClusterSnapshot) -> str:
         )
     lines.append(f"The clock is at {_time(snapshot.now, snapshot)}.")
     lines += [
-        f"It stopped waiting for {text} (patience_s)." for text in snapshot.missed[:SHOWN_MAX]
+        f"The clock stopped waiting for {text} (patience_s)."
+        for text in snapshot.missed[:SHOWN_MAX]
     ]
     return "\n".join(lines)
 

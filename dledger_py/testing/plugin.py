@@ -58,7 +58,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Record whether the test is async, before the async test plugins wrap it."""
+    """Record whether the test is async. This must happen before async plugins wrap the test."""
     function = getattr(item, "obj", None)
     function = getattr(getattr(function, "hypothesis", None), "inner_test", function)
     item.stash[_IS_ASYNC] = inspect.iscoroutinefunction(function)
