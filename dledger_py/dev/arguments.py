@@ -54,8 +54,8 @@ class Arguments:
                 f"{self.data} was created with --nodes {member_count}, not {self.nodes}; pass "
                 f"--nodes {member_count} or use another data directory"
             )
-        # Fail if the port is in use. After a fallback to another port, clients would still connect
-        # to the server that is already using this one.
+        # Fail if the port is in use. If the name server fell back to another port, clients would
+        # silently connect to whichever server occupies the requested port.
         listen_at(ListenAddress(setting="--host, --port", host=self.host, port=self.port)).close()
         first_port = self.broker_port
         return Options(
@@ -77,8 +77,8 @@ class Arguments:
     def choose_port(self, option: str, requested_port: int | None, default: int) -> int:
         """Return the port to listen on, where 0 means any free port.
 
-        If the user specified a port, return it. Otherwise, return the default port, unless it is in
-        use or `--port` is 0.
+        If the user specified a port, return it. Otherwise, return the default port, or 0 if the
+        default port is in use or `--port` is 0.
         """
         if requested_port is not None or not self.port:
             return requested_port or 0

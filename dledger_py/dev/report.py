@@ -33,7 +33,7 @@ class Report:
     console: str
     metrics: str
     external_address: str | None
-    """The name server's address for other machines, or None if it is reachable only locally."""
+    """The name server address for other machines, or None if only local clients can connect."""
     is_unprotected: bool
 
     def as_json(self) -> str:
