@@ -72,8 +72,8 @@ class Group:
             while (leader := self.leader()) is None:
                 if not any(map(self._has_majority, self.members.values())):
                     raise ClusterError(
-                        "no leader can be elected, because a majority of the members cannot "
-                        "reach each other; call heal() to restart and reconnect them"
+                        "no leader can be elected, because no majority is available; call "
+                        "heal() to restart and reconnect the members"
                     )
                 await trio.sleep(POLL_INTERVAL_S)
             return leader
