@@ -48,7 +48,7 @@ def test_most_specific_matching_rule_wins_regardless_of_order(allowed, lines):
 @pytest.mark.parametrize(
     "complaint, lines",
     [
-        ("no entries", []),
+        ("at least one policy entry", []),
         ("resource 'orders'", ["Allow Pub orders"]),
         ("resource 'Topic:a", ["Allow Pub Topic:a*b"]),
         ("resource 'Topic:", ["Allow Pub Topic:\x1b[2J"]),

@@ -242,7 +242,7 @@ async def test_a_timeout_while_waiting_for_a_leader_shows_the_logs(tmp_path: Pat
             with pytest.raises(NoLeader) as caught:
                 await running.wait_leader(timeout_s=0.2)
 
-    assert "no leader within 0.2 s (n0 running)" in str(caught.value)
+    assert "no leader was elected within 0.2 s (n0 running)" in str(caught.value)
     assert "stand-in behaves well" in str(caught.value)
 
 
