@@ -1,1 +1,1 @@
-"""Fault injection, simulators, and checkers for the results. This package is not distributed."""
+"""Fault injection, simulators, and checkers for the results. Releases omit this package."""

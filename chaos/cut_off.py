@@ -5,8 +5,8 @@ the name server can still reach every member, including the old leader, so each 
 on its own that the leader cannot commit.
 
 With `one_way`, two kinds of partition alternate. In the first, the leader's messages are blocked,
-and the other members elect a new leader. In the second, the followers' messages are blocked, so
-they keep following a leader that cannot commit.
+and the other members elect a new leader. In the second, the followers' messages are blocked, so the
+followers stay with a leader that cannot commit.
 """
 
 from pathlib import Path
@@ -26,7 +26,7 @@ GAP_MAX_S: Final = 2 * ELECTION_TIMEOUT_MS / 1000
 
 @frozen(kw_only=True)
 class Plan:
-    """The number and the kind of partitions."""
+    """How many partitions to inject, and of which kind."""
 
     times: int = 10
     nodes: int = 3

@@ -1,4 +1,4 @@
-"""A scenario that fills the disks of the leader, of a follower, and of all members.
+"""A scenario that fills the leader's disk, a follower's disk, or all disks.
 
 Each member stores its data on a separate small disk, which the scenario fills under load. There are
 two stages:
@@ -6,9 +6,9 @@ two stages:
 - Low: less than `disk_floor_bytes` is free. The leader rejects sends with an explanation, but reads
   and offset commits continue. The condition appears in the broker status and in the log. If free
   space falls below half of `disk_floor_bytes`, the leader steps down.
-- Full: no space is free. The member's next write fails, and the member exits with code 70. It must
-  not have acknowledged anything that it could not store. The scenario restarts it after freeing the
-  space.
+- Full: no space is free. The member's next write fails, and the member exits with code 70. The
+  member must not have acknowledged anything that it could not store. The scenario frees the space
+  and restarts the member.
 
 After each stage the space is freed, and the cluster must recover without further intervention.
 """

@@ -3,7 +3,7 @@
 By default, the scenario kills only the leader, and restarts it once another member has taken over.
 The scenario can also kill all nodes at the same time. In that case, every acknowledged message must
 still exist after the restart. With several broker groups, each group's leader is killed in turn.
-Killing a node also affects any other broker group whose leader runs on that node.
+A kill also affects any other broker group whose leader runs on the same node.
 """
 
 from pathlib import Path

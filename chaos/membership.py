@@ -6,7 +6,7 @@ Each round has three steps:
 2. Remove the leader, and then stop its process.
 3. Replace a follower that was killed and whose data directory was deleted.
 
-After a round, the broker group has the same size as before and one new member.
+After a round, the broker group is back to its original size and has one new member.
 """
 
 import shutil

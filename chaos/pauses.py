@@ -1,8 +1,8 @@
 """A scenario that pauses members with SIGSTOP and then resumes them.
 
 A paused member does not respond, but its connections stay open. When the member resumes, it sees a
-jump in its clocks. If it was the leader, it briefly continues to act as one. There are three pause
-lengths: half the election timeout (which causes no election), just over the timeout, and much
+jump in its clocks. If it was the leader, it briefly behaves as if it still were. There are three
+pause lengths: half the election timeout (which causes no election), just over the timeout, and much
 longer.
 """
 
@@ -29,7 +29,7 @@ attempt times out, which takes 2 s.
 
 @frozen(kw_only=True)
 class Plan:
-    """The number and the lengths of the pauses.
+    """How many pauses to inject, and how long they last.
 
     The pauses alternate between the leader and a follower, and their lengths cycle through
     `pauses_s`.

@@ -1,9 +1,9 @@
 """A scenario that kills leaders while the broker's advanced features are in use.
 
 In addition to the usual load, the scenario exercises delayed messages and recalls, transactions
-with and without check-backs, queue handover between ordered consumers, retries, and pop consumers.
-At the end, it reads every topic in full. This reveals whether a new leader dropped or repeated any
-of the old leader's pending work.
+with and without check-backs, queue handovers between ordered consumers, retries, and pop consumers.
+At the end, the scenario reads every topic in full to find out whether a new leader dropped or
+repeated any of the old leader's pending work.
 """
 
 from collections.abc import AsyncIterator
@@ -48,7 +48,7 @@ from dledger_py.remoting.wire.frame import Frame
 
 WHO: Final = ("leader", "all", "paused")
 KILLS_PER_TRANSFER: Final = 3
-"""Before every third kill, leadership is transferred to the member that would otherwise never be
+"""Before every third kill, leadership is transferred to a member that would otherwise never be
 elected.
 """
 PAUSES_S: Final = (0.5, 1.1, 3.0)

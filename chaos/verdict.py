@@ -59,7 +59,7 @@ def check_history(
 
 
 def report(verdict: Verdict) -> str:
-    """Format a report of the write pauses, their median per kind of fault, and the findings."""
+    """Format the write pauses, the median pause for each kind of fault, and the findings."""
     lines = [
         f"  {number:3} {' '.join(gap.nodes)} {gap.what}; longest write gap"
         f" {gap.seconds * 1000:6.0f} ms"

@@ -1,6 +1,6 @@
 """The longest acceptable pauses of Apache's clients, derived from the timeouts in their source.
 
-A limit is the time that the client itself waits, plus an allowance for the cluster.
+A limit is the time that the client itself waits, plus time for the cluster to recover.
 
 See also: docs/failover.md, which cites the source lines.
 """
@@ -16,8 +16,8 @@ Fault = Literal["kill", "stop", "pause"]
 FAULTS: Final[tuple[Fault, ...]] = get_args(Fault)
 
 PAUSE_S: Final = 5.0
-"""The duration of the `pause` fault. It exceeds both the duration of an election and a client's
-send timeout.
+"""The duration of the `pause` fault. It is longer than both an election and a client's send
+timeout.
 """
 
 ALLOWANCES: Final[Mapping[Fault, Limit]] = {
@@ -25,7 +25,7 @@ ALLOWANCES: Final[Mapping[Fault, Limit]] = {
     "stop": Limit(send_s=0.3, consumer_s=0.5),
     "pause": Limit(send_s=PAUSE_S + 1, consumer_s=PAUSE_S + 1),
 }
-"""The allowance for the cluster that is included in each limit. A paused leader keeps its
+"""The time that each limit allows for the cluster to recover. A paused leader keeps its
 connections open, so clients may wait until it resumes.
 """
 
@@ -42,8 +42,7 @@ pause.
 
 SEND_TIMEOUT_S: Final = 3.0
 PULL_TIMEOUT_S: Final = 30.0
-"""How long a client waits for the response to a pull on a broken connection, unless it fails fast.
-"""
+"""How long a pending pull waits on a broken connection, unless the client fails fast."""
 
 RELOCK_DELAY_S: Final = 1.0
 """The time that an ordered consumer needs to lock its queues again after its pulls are restarted.
@@ -62,7 +61,7 @@ class Behaviour:
     fails_fast: bool
     """Whether pending requests fail as soon as their connection breaks, instead of timing out."""
     restarts_pulls: bool = False
-    """Whether a broker behind a stable address can make the client reissue its lost pulls."""
+    """Whether a broker behind a stable address can prompt the client to resend its lost pulls."""
     heartbeat_delay_s: float = 0.0
     """How long the producer may wait after a reconnect before it sends a heartbeat. Until then, the
     new broker cannot deliver reply messages to the producer.
@@ -103,7 +102,7 @@ def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> 
     behaviour, allowance = BEHAVIOURS[client], ALLOWANCES[fault]
     send_s, consumer_s = 0.0, behaviour.pull_retry_s
     # During shutdown, a broker responds to every request before it closes a connection. However, a
-    # consumer without a retry delay has already sent its next pull by then.
+    # consumer without a retry delay has already sent its next pull when the connection closes.
     drained = fault == "stop" and setup.stable_address
     if not behaviour.fails_fast and not drained:
         send_s += SEND_TIMEOUT_S

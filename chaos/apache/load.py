@@ -49,8 +49,8 @@ first request and fail to start the client.
 START_TIMEOUT_S: Final = 90.0
 POLL_INTERVAL_S: Final = 0.1
 UNLIMITED: Final = 10**6
-"""The message count and the deadline (in seconds) passed to the programs. Neither is reached,
-because the load stops the programs first.
+"""The message count and the deadline (in seconds) passed to the programs. The programs are stopped
+before they reach either limit.
 """
 
 
@@ -63,7 +63,7 @@ class Load:
     """The time and the description of each fault."""
 
     def fault(self, description: str) -> None:
-        """Record a fault. Call this immediately before causing it."""
+        """Record a fault. Call this method immediately before injecting the fault."""
         self.faults.append((trio.current_time(), description))
 
     async def wait_recovered(self) -> bool:
@@ -92,9 +92,9 @@ async def open_load(
 ) -> AsyncIterator[Load]:
     """Create the topics, start the programs, and wait until messages flow in every stream.
 
-    `prefix` is prepended to every command. It must `exec` the command, as `ip netns exec` does. The
-    calling process does not connect to the cluster itself. The clients listed in `unordered` run no
-    ordered stream. Leaving the block stops the producers and waits for the last deliveries.
+    `prefix` is prepended to every command and must `exec` the command, as `ip netns exec` does. The
+    calling process does not connect to the cluster itself. The clients listed in `unordered` do not
+    run an ordered stream. Leaving the block stops the producers and waits for the last deliveries.
 
     **Raises** CalledProcessError if a topic cannot be created.
     """
@@ -113,7 +113,7 @@ async def open_load(
                 for role, nursery in (("consumer", consumers), ("producer", producers)):
                     ready = trio.Event()
                     nursery.start_soon(_run, stream, role, namesrv, folder, prefix, ready)
-                    # JVMs that start together slow each other down until their requests time out.
+                    # JVMs that start together can be so slow that their requests time out.
                     with trio.move_on_after(START_TIMEOUT_S):
                         await ready.wait()
             await load.wait_recovered()

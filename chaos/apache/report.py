@@ -11,7 +11,7 @@ from chaos.apache.load import Load
 from chaos.checkers.streams import Effect, Limit, Stream, effects, findings
 
 ERROR_CHARACTERS: Final = 160
-"""The number of characters of a send error to print, which is enough to identify the error."""
+"""Send errors are truncated to this length, which is enough to identify them."""
 
 COLUMNS: Final = (
     *("client", "acknowledged", "failed sends", "send pause: median", "longest"),
@@ -21,7 +21,7 @@ COLUMNS: Final = (
 
 @frozen(kw_only=True)
 class Report:
-    """The measurements of a run, and the findings that make it fail."""
+    """The measurements of a run, and any findings that fail the run."""
 
     text: str
     findings: tuple[str, ...]

@@ -24,7 +24,7 @@ class Plan:
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Report:
-    """Run the scenario on a new cluster. The programs must have been built."""
+    """Run the scenario on a new cluster. The client programs must already be built."""
     setup = plan.setup
     cluster = LocalCluster(
         directory,

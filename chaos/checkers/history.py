@@ -40,7 +40,7 @@ class Acknowledged:
 
 @frozen(kw_only=True)
 class Unknown:
-    """The send of `value` got no response. The message may have been stored."""
+    """The send of `value` received no response. The message may have been stored."""
 
     at_ns: int
     producer: str
@@ -49,7 +49,7 @@ class Unknown:
 
 @frozen(kw_only=True)
 class Refused:
-    """The send of `value` was refused. The message must not have been stored."""
+    """The send of `value` was rejected. The message must not have been stored."""
 
     at_ns: int
     producer: str
@@ -81,7 +81,7 @@ class OffsetCommitted:
 
 @frozen(kw_only=True)
 class OffsetRead:
-    """A query that started at `began_ns` returned this offset, or None if there was none."""
+    """A query that started at `began_ns` returned this offset (None if no offset was stored)."""
 
     began_ns: int
     at_ns: int
@@ -162,7 +162,7 @@ class Ended:
     value: str
     commit: bool
     by_check: bool
-    """Whether the attempt responds to a transaction check."""
+    """Whether the attempt is a response to a transaction check."""
     outcome: Outcome
 
 

@@ -39,7 +39,7 @@ def lost(history: History) -> tuple[str, ...]:
 
 
 def displaced(history: History) -> tuple[str, ...]:
-    """Check that all observers saw the same message at each position."""
+    """Check that all clients saw the same message at each position."""
     seen: dict[Location, str] = {}
     found = []
     for event in history.events:
@@ -53,7 +53,7 @@ def displaced(history: History) -> tuple[str, ...]:
 
 
 def phantom(history: History) -> tuple[str, ...]:
-    """Check that every message that was read had been sent and not refused."""
+    """Check that every message that was read was sent and was not rejected."""
     sent = {event.value for event in history.of(Sent)}
     refused = {event.value for event in history.of(Refused)}
     found = []
@@ -171,8 +171,8 @@ class Gap:
 def write_gaps(history: History) -> tuple[Gap, ...]:
     """Return, for each fault, the longest time between two acknowledged sends.
 
-    The measurement ends at the next fault. If no send has been acknowledged by then, the
-    measurement continues until the next acknowledgement.
+    The measurement ends at the next fault. If no send is acknowledged between the two faults, the
+    measurement extends to the next acknowledgement.
     """
     faults = list(history.of(Fault))
     acks = sorted(event.at_ns for event in history.of(Acknowledged))

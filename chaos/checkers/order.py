@@ -4,9 +4,9 @@ A queue has one owner at a time, no message is skipped, and the messages of each
 order.
 
 A producer sends the numbered messages of a key one at a time, and retries each until it is
-acknowledged. Some messages are deliberately sent again after their acknowledgement. All attempts
-count as one message. A new owner continues from the last committed offset, so it may handle
-messages that the previous owner has already handled.
+acknowledged. Some messages are deliberately sent again after they have been acknowledged. All
+copies of a message count as one. A new owner continues from the last committed offset, so it may
+handle messages that the previous owner has already handled.
 """
 
 from collections import defaultdict
@@ -92,7 +92,7 @@ def stored_reordered(history: History) -> tuple[str, ...]:
 
 
 def numbers_repeated(history: History) -> tuple[str, ...]:
-    """Check that a message is stored only once, however often it was sent."""
+    """Check that a message is stored only once, even if it was sent several times."""
     return tuple(
         f"{value} is stored {len(stored)} times, at {', '.join(str(p.offset) for p in stored)}"
         for value, stored in copies(history, [TOPIC]).items()

@@ -3,9 +3,9 @@
 A message is leased to one consumer at a time, and is not delivered again once it is acknowledged.
 
 Times come from broker timestamps and client clocks. They are comparable because everything runs on
-one machine. An acknowledgement is known to have taken effect if the client received the response
-before the invisible time expired. After that time, an acknowledgement may have no effect even if it
-returns no error. An acknowledgement without a response may have taken effect.
+one machine. If the client receives the response before the invisible time expires, the
+acknowledgement is known to have taken effect. A later acknowledgement may have no effect even if
+the broker reports success. An acknowledgement without a response may have taken effect.
 """
 
 from collections import defaultdict
@@ -25,7 +25,7 @@ def pops_lost(history: History) -> tuple[str, ...]:
     """Check that every sent message was popped, and that its last delivery was acknowledged.
 
     An acknowledgement with an unknown outcome is assumed to have succeeded. If the acknowledgement
-    was refused, the message must be delivered again.
+    was rejected, the message must be delivered again.
     """
     last: dict[str, int] = {}
     for popped in history.of(Popped):
@@ -69,7 +69,7 @@ def popped_by_two(history: History) -> tuple[str, ...]:
 
 
 def pops_unknown(history: History) -> tuple[str, ...]:
-    """Check that every popped message had been sent and not refused."""
+    """Check that every popped message was sent and was not rejected."""
     sent = outcomes(history, TOPIC)
     return tuple(
         f"{popped.value} was popped but never sent"

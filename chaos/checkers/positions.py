@@ -1,7 +1,7 @@
 """Checkers for all topics: messages keep their positions, and only sent messages are stored.
 
-Other checkers use `copies`, which returns the positions of each value in a topic. Two reads of the
-same position find the same message, so each position counts once.
+Other checkers use `copies`, which returns the positions of each value in a topic. Each position
+counts only once, even if it was read several times.
 """
 
 from collections import defaultdict
@@ -60,7 +60,7 @@ def gaps(history: History) -> tuple[str, ...]:
 
 
 def unexpected_messages(history: History) -> tuple[str, ...]:
-    """Check that every stored message has at least one send attempt that was not refused."""
+    """Check that every stored message has at least one send attempt that was not rejected."""
     tried: dict[str, list[Outcome]] = defaultdict(list)
     for attempt in history.of(Tried):
         tried[attempt.value].append(attempt.outcome)

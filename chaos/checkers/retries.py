@@ -1,6 +1,6 @@
 """Checkers for consumer retries.
 
-A message is redelivered once each time it is sent back, and becomes a dead letter at most once.
+Each send-back causes exactly one redelivery, and a message becomes a dead letter at most once.
 
 If a send-back request gets no response, the consumer retries it. The number of copies must
 therefore lie between the number of acknowledged attempts and the total number of attempts. Usually

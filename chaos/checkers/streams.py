@@ -12,8 +12,8 @@ from typing import Final
 from attrs import define, field, frozen
 
 MESSAGE_GROUPS: Final = 4
-"""The number of message groups. The test programs assign ordered message n to group n modulo this
-value.
+"""The number of message groups. The test programs put ordered message `n` in group `n %
+MESSAGE_GROUPS`.
 """
 
 
@@ -85,8 +85,8 @@ class Effect:
     send_pause_s: float
     """The longest time between two acknowledgements."""
     consumer_pause_s: float
-    """The longest time between two deliveries, or from a message's acknowledgement to its delivery.
-    The second measure detects a single stuck queue while the other queues are being consumed.
+    """The longest time between two deliveries, or between acknowledging and delivering a message.
+    The latter reveals a stuck queue even if the other queues are still being consumed.
     """
 
 

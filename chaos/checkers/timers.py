@@ -3,9 +3,8 @@
 A delayed message is delivered exactly once, in order, and never early. A recalled message is not
 delivered.
 
-A producer retries a send only after an attempt that got no response, and the retry has the same
-unique id, so the broker deduplicates it. A message that is found twice was therefore delivered
-twice.
+A producer retries a send only if it received no response. The retry has the same unique id, so the
+broker deduplicates it. A message that is found twice was therefore delivered twice.
 """
 
 from collections import defaultdict
@@ -25,7 +24,7 @@ must be moved within the timer wheel before it is due, so it may be delivered la
 
 
 def timers_lost(history: History) -> tuple[str, ...]:
-    """Check that every acknowledged message that was not recalled is delivered."""
+    """Check that every acknowledged message is delivered unless it was recalled."""
     found = copies(history, [TOPIC])
     recalls = _recalls(history)
     return tuple(
@@ -71,8 +70,9 @@ def timers_reordered(history: History) -> tuple[str, ...]:
     """Check the delivery order within each queue.
 
     Messages with the same delay level must appear in the order in which they were acknowledged.
-    Messages with individual delivery times must appear in the order of those times, provided that
-    the times are `ORDER_RESOLUTION_MS` apart and the delays were at most `ORDERED_DELAY_MAX_MS`.
+    Messages with individual delivery times must appear in the order of those times. This rule
+    applies only if the times are at least `ORDER_RESOLUTION_MS` apart and the delays are at most
+    `ORDERED_DELAY_MAX_MS`.
 
     Only messages that were acknowledged before they were due are checked, because a message that is
     sent late is also delivered late.

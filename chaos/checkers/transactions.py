@@ -3,7 +3,7 @@
 A commit stores one message, a rollback stores none, and every half message is eventually resolved.
 
 A producer makes one attempt to send each half message. It may send its decision more than once, and
-may even change it. The first acknowledged decision is the one that takes effect.
+may even reverse the decision. The first acknowledged decision is the one that takes effect.
 """
 
 from collections import defaultdict
@@ -28,7 +28,7 @@ def committed_missing(history: History) -> tuple[str, ...]:
 
 
 def committed_twice(history: History) -> tuple[str, ...]:
-    """Check that a half message results in at most one message, either committed or expired."""
+    """Check that each half message is stored at most once, either as committed or as expired."""
     return tuple(
         f"{value} is stored {len(positions)} times: {_describe_locations(positions)}"
         for value, positions in copies(history, [TOPIC, EXPIRED_TOPIC]).items()

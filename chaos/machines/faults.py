@@ -56,8 +56,8 @@ class Site:
         """Return a machine with the given roles. None means that a role does not matter.
 
         `is_leader` specifies whether the machine must run the leader, and `has_address` whether it
-        must hold the virtual address. If no machine matches, leadership is transferred so that one
-        does.
+        must hold the virtual address. If no machine matches, leadership is transferred to create a
+        match.
         """
         leader, holder = await self.wait_healthy()
         if is_leader is None or has_address is None:
@@ -76,7 +76,7 @@ async def _outage(
     cause: Callable[[], Awaitable[None]],
     repair: Callable[[], Awaitable[None]],
 ) -> None:
-    """Cause a fault and repair it.
+    """Inject a fault and then repair it.
 
     The clients must recover before the repair, and the repair must not move the virtual address.
     """
@@ -131,7 +131,7 @@ Action = Callable[[Site, Load, Machine], Awaitable[None]]
 
 @frozen(kw_only=True)
 class Fault:
-    """An action, and the roles that its target machine must have.
+    """A fault to inject, and the roles that the target machine must have.
 
     `is_leader` specifies whether the machine runs the leader, and `has_address` whether it has the
     virtual address.

@@ -1,4 +1,4 @@
-"""Simulates machines with namespaces that are connected by one bridge, and runs their services.
+"""Simulates machines as namespaces connected by a bridge, and runs their services.
 
 Invariants:
 - Everything is created inside the namespaces that `isolate` enters. The host's network and files
@@ -55,8 +55,8 @@ def is_isolated() -> bool:
 def isolate() -> NoReturn:
     """Replace this process with the same command running in new namespaces."""
     unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-    # The shell reaps orphaned processes. This is needed because keepalived does not restart while
-    # its killed child process is still a zombie.
+    # The shell reaps orphaned processes. This is needed because keepalived cannot restart while one
+    # of its old child processes is still a zombie.
     init = ["sh", "-c", '"$@"; exit', "init"]
     os.execvpe("unshare", [*unshare, *init, *sys.orig_argv], os.environ | {ISOLATED_VARIABLE: "1"})
 

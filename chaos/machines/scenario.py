@@ -75,11 +75,11 @@ async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Rep
 
 
 async def _time_idle_connection(idle_s: list[float], task_status: trio.TaskStatus[None]) -> None:
-    """Measure how long an idle connection survives the fault, and append the time to `idle_s`.
+    """Measure how long an idle connection survives the fault, and append the result to `idle_s`.
 
     A consumer's connection is idle when its topic has no traffic. The regular load does not cover
-    this case, because its consumers always have a pull request in flight, which the kernel keeps
-    retransmitting.
+    this case, because its consumers always have a pull in flight, and the kernel keeps
+    retransmitting that request.
     """
     async with await trio.open_tcp_stream(VIRTUAL_ADDRESS, STABLE_PORT) as stream:
         await trio.sleep(PEER_SYNC_DELAY_S)

@@ -1,8 +1,8 @@
 """Small disks that a scenario can fill.
 
 A disk is a tmpfs mounted on a member's data directory, so it is a real file system with a real size
-limit. Mounting requires privileges. If they are missing, the `CannotMount` error explains what to
-do.
+limit. Mounting requires privileges. Without them, mounting raises `CannotMount`, whose message
+explains how to proceed.
 """
 
 import os
@@ -25,7 +25,7 @@ HINT: Final = (
 
 
 class CannotMount(Exception):
-    """Refused: this process cannot mount or unmount a file system."""
+    """Raised when this process cannot mount or unmount a file system."""
 
 
 @frozen

@@ -11,12 +11,12 @@ port. Clients and name servers bypass the proxy, so they can always reach every 
 
 Invariants:
 - A *link* is one direction between two members, such as everything that n0 sends to n1. It does not
-  matter which of them opened the connection.
+  matter which member opened the connection.
 - A closed link delays data but never loses it. The bytes are buffered in order and connections
   stay open, as if a switch dropped packets and the kernel retransmitted them. The buffered bytes
   are delivered when the link opens.
-- The buffers are bounded. When they are full, the sender's socket buffer fills up.
-- `break_connections` is a different kind of fault, which resets both ends.
+- The buffers are bounded. Once they are full, data backs up in the sender's socket buffer.
+- `break_connections` injects a different kind of fault: it resets both ends of each connection.
 """
 
 import math
@@ -30,7 +30,7 @@ import trio
 from attrs import define, field
 
 CHUNK_BYTES: Final = 64 * 1024
-# The buffer limit per connection and direction. It adds 4 MiB to the socket buffers.
+# Each direction of a connection buffers up to 4 MiB, in addition to the socket buffers.
 BUFFERED_CHUNKS_MAX: Final = 64
 LINGER_RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER enabled with a zero timeout.
 
@@ -170,7 +170,7 @@ async def _pump(
     link: Link,
     connection_scope: trio.CancelScope,
 ) -> None:
-    """Forward data in one direction until end of file. A reset of either socket resets both."""
+    """Forward data in one direction until end of file. If one socket is reset, reset the other."""
     send, receive = trio.open_memory_channel[tuple[float, bytes]](BUFFERED_CHUNKS_MAX)
 
     async def read() -> None:

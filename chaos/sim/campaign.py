@@ -47,7 +47,7 @@ class Totals:
             self.faults[kind] = self.faults.get(kind, 0) + times
 
     def describe(self) -> str:
-        """Return a summary. It includes the last run's checksum, to verify reproducibility."""
+        """Return a summary, including the last run's checksum for comparison with a rerun."""
         elapsed_s = time.monotonic() - self.start_s
         faults = ", ".join(f"{times} {kind}" for kind, times in sorted(self.faults.items()))
         return (

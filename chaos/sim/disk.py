@@ -1,8 +1,8 @@
-"""A simulated disk. All synced writes survive a crash, as does a random prefix of the others.
+"""A simulated disk. A crash preserves all synced writes and a random prefix of the rest.
 
 Invariants:
-- Writes become durable in order. A write's term and vote become durable before its entries, and any
-  prefix of its entries may survive.
+- Writes become durable in order. Within a write, the term and the vote become durable first, and
+  any prefix of the entries may survive.
 - `log`, `term` and `vote` contain only durable data. The invariant checks compare messages with
   this data, not with the core's state.
 - A log may start at any index. The terms of trimmed entries are kept for the invariant checks, but
@@ -133,7 +133,7 @@ class SimDisk:
         )
 
     def read(self, first: Index, max_bytes: int) -> tuple[Entry, ...]:
-        """Return the durable entries starting at `first`, or an empty tuple if it was trimmed.
+        """Return the durable entries from index `first`, or `()` if that entry was trimmed.
 
         Reading stops once `max_bytes` is reached, but at least one entry is returned.
         """
@@ -165,7 +165,7 @@ class SimDisk:
         self.state = state
 
     def copy(self, state: State) -> LogCopy:
-        """Return a copy of the log up to `state`, which must be committed."""
+        """Return a copy of the log up to the index of `state`, which must be committed."""
         return LogCopy(
             trimmed_terms=tuple(self.trimmed_terms),
             entries=tuple(self.log[: state.index - len(self.trimmed_terms)]),

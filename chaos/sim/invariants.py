@@ -1,9 +1,9 @@
 """The invariants that must hold after every event. Each check names its invariant.
 
-The checker keeps its own records of the effects that it sees: every member's log as sent to its
-disk, every committed entry, and every vote and acknowledgement. It uses the simulated disks to
-determine what is durable. From the core, it reads only the role, the term, the commit index and the
-match indexes.
+The checker keeps its own records of the effects that it sees: the entries that each member writes
+to its disk, every committed entry, and every vote and acknowledgement. The checker uses the
+simulated disks to determine what is durable. From the core, it reads only the role, the term, the
+commit index and the match indexes.
 
 - I1: There is at most one leader per term.
 - I2: A member votes at most once per term.
@@ -13,13 +13,13 @@ match indexes.
 - I6: No committed entry is truncated.
 - I7: Committed entries are the same on all members.
 - I8: A leader has all committed entries.
-- I9: Logs with the same term at an index are identical up to that index.
+- I9: If two logs have the same term at an index, they are identical up to that index.
 - I10: A leader never truncates its log.
 - I11: A message is sent only after the state that it reports is durable.
 - I12: A leader advances the commit index only to entries of its own term.
 - I13: Match indexes are correct and durable.
 - I14: Entries are applied in order, exactly once.
-- I15: The membership changes one step at a time, and majorities are those of the latest
+- I15: The membership changes one step at a time, and majorities are based on the latest
   configuration in the log.
 - I16: No entry that is still needed is trimmed.
 - I17: The number of messages is bounded.
@@ -68,7 +68,7 @@ limit, and a message storm far exceeds it.
 
 
 SENDS_PER_SECOND_MAX = 7_500
-"""The maximum number of messages per follower that the cluster may send in one simulated second.
+"""The maximum number of messages that the cluster may send per follower per simulated second.
 
 A correct run approaches this limit only when every follower fetches two thousand entries one at a
 time and out of order, which takes three to four messages per entry. That traffic is proportional to
@@ -78,7 +78,8 @@ messages.
 
 
 TOO_FAR_BEHIND_MAX = 200
-"""The maximum number of `TooFarBehind` messages from a leader to a follower per simulated second.
+"""The maximum number of `TooFarBehind` messages from a leader to one follower in a simulated
+second.
 
 The limit allows one message per heartbeat (40 if clocks run fast) and a few more for reads. A
 leader that sends this message after every response exceeds the limit.
@@ -370,7 +371,7 @@ class Checker:
 
 
 def is_quorum(configuration: Configuration, names: list[NodeId]) -> bool:
-    """Check whether `names` form a majority. A joint configuration requires one in each voter set.
+    """Check whether `names` form a majority. In a joint configuration, check both voter sets.
 
     This function is independent of the core, so it also verifies the core's quorum calculation.
     """

@@ -80,7 +80,7 @@ class Nemesis:
             self._crash(node)
 
     def _partition(self) -> None:
-        """Split the cluster in two, isolate one member, or cut random links, possibly one way."""
+        """Split the cluster, isolate a member, or cut random links, in one or both directions."""
         world = self._world
         if len(world.names) == 1:
             return  # There is no other member.
@@ -144,7 +144,7 @@ class Nemesis:
             self._world.transfer(node, self._random.choice(list(self._world.names)))
 
     def _change_members(self) -> None:
-        """Request a membership change, usually one that is valid in the member's configuration."""
+        """Request a membership change that is usually valid in the current configuration."""
         node = self._leader_or_any()
         if not node.up:
             return
@@ -182,7 +182,7 @@ class Nemesis:
             world.at(length, self._resume, node, node.incarnation)
 
     def _resume(self, node: Node, incarnation: int) -> None:
-        """Notify the member that its clock stalled, and start a read before any other event."""
+        """Report the clock stall to the member, and start a read before any other event occurs."""
         if node.up and node.incarnation == incarnation:
             self._world.post(node, ClockStalled())
             self._world.read(node)

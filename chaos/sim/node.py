@@ -64,7 +64,7 @@ class Node:
     def record_configurations(self, entries: Iterable[Entry]) -> None:
         """Record the configurations in this member's log.
 
-        This record is independent of the core and, unlike the core, keeps all configurations.
+        The record is kept separately from the core, and includes every configuration.
         """
         for entry in entries:
             if entry.kind == Kind.CONFIG:

@@ -1,7 +1,7 @@
 """The settings (knobs) that control the faults of a run, and the profiles that choose them.
 
 - *swarm* chooses every knob at random for each seed and turns many of them off, because a fault
-  that is always on hides the bugs that only occur without it.
+  that is always enabled masks the bugs that occur only in its absence.
 - *hell* uses targeted faults: tiny windows, leaders killed within a few round trips of their
   election, messages delayed by several election timeouts, and slow disks. Within minutes, these
   faults find many bugs that random faults miss.
@@ -10,7 +10,7 @@
 - *change* adds leadership transfers and membership changes to one of the profiles above.
 - *retain* adds log trimming to one of the profiles above. Members are down for a long time and
   receive copies of other members' logs.
-- *lease* serves reads from leases while clocks run at different rates and leaders are isolated,
+- *lease* enables lease reads. Clocks run at different rates, and leaders are isolated,
   replaced and stalled.
 """
 
@@ -49,7 +49,7 @@ class Knobs:
     crash_rate: float
     down_us: int
     leader_kill_chance: float
-    """The probability that a new leader is killed within a few round trips."""
+    """The probability that a leader is killed within a few round trips of its election."""
 
     partition_rate: float
     partition_us: int

@@ -1,9 +1,9 @@
-"""Simulates log trimming, including members whose missing entries have already been trimmed.
+"""Simulates log trimming, including the recovery of members that need trimmed entries.
 
 `Retention` chooses an index, and all members may trim their logs up to that index. Each member
-trims its log some time later, but never past its applied index. A member that was down, partitioned
-or slow for too long then falls behind. That member receives a copy of another member's log, usually
-from the leader that reported it as too far behind.
+trims its log some time later, but never past its applied index. As a result, a member falls behind
+if it is down, partitioned or slow for too long. That member receives a copy of another member's
+log, usually from the leader that reported it as too far behind.
 
 See also: nemesis.py (when retention runs), disk.py (the contents of a copy).
 """
@@ -33,7 +33,7 @@ class Retention:
         self.installs = 0
 
     def decide(self, leader: Node) -> None:
-        """Expire a random prefix of the leader's log, sometimes all applied entries."""
+        """Expire a random prefix of the leader's log, which may include all applied entries."""
         up_to = leader.applied + 1
         first = up_to if self._random.random() < 0.3 else self._random.randrange(1, up_to + 1)
         if first > self.first_index:
@@ -70,7 +70,7 @@ class Retention:
 
     def _finish_copy(self, node: Node, incarnation: int, leader: NodeId) -> None:
         if node.incarnation != incarnation:
-            return  # The member has restarted. If it is still behind, it will report that again.
+            return  # The member has restarted. It will report again if it is still behind.
         if node.up:
             self._world.crash(node)
         copy = self._copy(node, leader)

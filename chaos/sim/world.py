@@ -2,7 +2,7 @@
 
 Invariants:
 - A run is fully determined by its seed. Every source of randomness is a `Random` derived from the
-  seed and a name, simultaneous events run in the order in which they were scheduled, and no loop
+  seed and a name. Simultaneous events run in the order in which they were scheduled, and no loop
   iterates over a set. `trace` is a checksum of everything that happened.
 - The world performs effects as a driver would, but delays, repeats, reorders or drops them where
   that is allowed.
@@ -73,7 +73,7 @@ PRINTED_EVENTS_MAX = 60
 
 SETTLE_TIMEOUTS = 24
 """A healed cluster must settle within this many election timeouts. A leader must be elected within
-the first 20. This allows ten elections, even if randomisation doubles each timeout.
+the first 20 timeouts. That is enough for ten elections, even if randomisation doubles each timeout.
 """
 
 TRANSFER_TIMEOUTS = 2
@@ -387,7 +387,7 @@ class World:
         self._schedule_again(self.clients.expovariate(self.knobs.read_rate), self._read_some)
 
     def _schedule_again(self, pause_s: float, call: Callable[[], None]) -> None:
-        """Schedule the call after a pause, unless the clients should have stopped by then."""
+        """Schedule the call to run after a pause, unless the clients are due to stop first."""
         at = self.now + int(pause_s * 1_000_000)
         if at < self.knobs.faulty_us + 10 * ELECTION_TIMEOUT_US:
             self.at(at - self.now, call)
@@ -421,7 +421,7 @@ class World:
         self.post(node, ChangeMembers(ticket=self._tickets, change=change))
 
     def crash(self, node: Node) -> None:
-        """Crash the member, which may lose the writes that its disk had not synced."""
+        """Crash the member. Any unsynced writes may be lost."""
         node.up = False
         node.disk.crash(self.random)
 
@@ -502,7 +502,7 @@ class World:
                 raise Violation(f"a refused proposal was committed: {payload!r}")
 
     def _final_configuration(self) -> Configuration:
-        """Return the final configuration, and check that it is not joint and the leader uses it."""
+        """Return the final configuration, which must be non-joint and in use by the leader."""
         final = Configuration(voters=self.initial_members)
         for entry in self.checker.committed:
             if entry.kind == Kind.CONFIG:

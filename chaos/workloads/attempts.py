@@ -1,7 +1,7 @@
 """Sends requests once, without the client's automatic retries, and records the outcomes.
 
 Checkers can only detect a duplicate if they know how many attempts were made. An attempt goes to
-the presumed leader of the broker group. Its outcome is `DONE`, `REFUSED` (the request must not have
+the presumed leader of the broker group. The outcome is `DONE`, `REFUSED` (the request must not have
 taken effect) or `UNKNOWN`. After a failure, the next attempt goes to another member.
 """
 
@@ -71,8 +71,7 @@ class SingleAttemptClient:
         *,
         accept: Collection[int] = (0,),
     ) -> AttemptResult:
-        """Send the request once to the leader of the broker group `broker`, which must have
-        `topic`.
+        """Send the request once to the leader of `broker`, a broker group that hosts `topic`.
 
         The outcome is `DONE` if the response code is in `accept`.
         """

@@ -30,7 +30,7 @@ from dledger_py.client import Client, ClientError, SendRefused, SendUncertain, c
 
 log = structlog.get_logger()
 
-# The pause between a producer's sends, which gives a few hundred sends per second in total.
+# The pause between a producer's sends. The total rate is a few hundred sends per second.
 PAUSE_S = 0.002
 OFFSET_PAUSE_S = 0.05
 COMMITTER_GROUP = "offset-keeper"
@@ -45,9 +45,9 @@ class Workload:
     topic: str
     group: str
     brokers: Sequence[str]
-    """The broker groups that have the topic."""
+    """The broker groups that host the topic."""
     queues: int
-    """The topic's number of queues in each broker group."""
+    """The number of queues that the topic has in each broker group."""
     recorder: Recorder
     body_bytes: int = 1024
 

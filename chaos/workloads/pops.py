@@ -27,8 +27,8 @@ CONSUMERS = 3
 SEND_INTERVAL_S = 0.05
 RETRY_DELAY_S = 0.05
 INVISIBLE_MS = 4_000
-"""The invisible time is longer than an election, so that an acknowledgement can wait for a new
-leader and still arrive in time.
+"""The invisible time is longer than an election, so that an acknowledgement can still succeed after
+a failover.
 """
 
 POLL_TIMEOUT_MS = 500

@@ -72,7 +72,7 @@ class RetryWorkload:
             offset = max(offset, result.next_offset)
 
     async def _handle(self, message: Message) -> None:
-        """Send the message back if it is meant to fail, retrying until the broker confirms."""
+        """Send the message back if it is meant to fail, retrying until the request succeeds."""
         kind = message.body.decode().partition("-")[0]
         failures = {"once": 1, "twice": 2, "dropped": 1, "hopeless": REDELIVERIES_MAX + 1}.get(
             kind, 0

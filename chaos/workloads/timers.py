@@ -1,4 +1,4 @@
-"""Sends delayed messages of both kinds (level and delivery time), and recalls some of them."""
+"""Sends delayed messages with delay levels or delivery times, and recalls some of them."""
 
 from itertools import count
 from random import Random
@@ -21,7 +21,7 @@ LONG_DELAY_RANGE_MS = (21_000, 26_000)
 inwards once.
 """
 ATTEMPTS_MAX = 100  # Enough to outlast any election.
-RECALL_FRACTION = 0.25  # The fraction of recallable messages that is recalled.
+RECALL_FRACTION = 0.25  # The fraction of recallable messages to recall.
 LATE_RECALL_WINDOW_MS = 40
 
 
@@ -68,7 +68,7 @@ class TimerWorkload:
             recall_nursery.start_soon(self._recall, timed, broker, handle)
 
     def _timed(self, value: str, broker: str, number: int) -> tuple[Timed, dict[str, str]]:
-        """Choose a delay, and return its event and the message properties that request it."""
+        """Choose a delay, and return the corresponding event and message properties."""
         now = now_ms()
         level, exact = 0, False
         match number % 6:

@@ -11,7 +11,7 @@ from dledger_py.client import Client, ClientError, Message, NoRoute
 
 FOLLOW_PAUSE_S = 0.3
 LAG_RETRY_DELAY_S = 0.05
-EMPTY_PULLS_MAX = 200  # A member that has just resumed lags briefly, but not for ten seconds.
+EMPTY_PULLS_MAX = 200  # Allow ten seconds for a resumed member to catch up.
 
 Location = tuple[str, str, int]  # topic, broker, queue id
 

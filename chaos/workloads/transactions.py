@@ -1,7 +1,7 @@
-"""A transactional producer that resolves some transactions itself and others by check-back.
+"""A transactional producer that ends some transactions immediately and others when checked.
 
 A message's value specifies how its transaction ends, so the producer can respond to a check even if
-the send of the half message got no response.
+the half message was never acknowledged.
 """
 
 from itertools import count

@@ -94,7 +94,7 @@ def count_old_vote(raft: Raft, sender: NodeId, message: VoteGranted) -> None:
 
 
 def truncate_nothing(self: Writes, first: int) -> None:
-    """Cause an ABA race: a write completes late and marks its replacement entries as durable."""
+    """Cause an ABA race: a late write marks the entries that replaced it as durable."""
 
 
 def read_unconfirmed(raft: Raft, leader: Leader, ticket: int) -> None:

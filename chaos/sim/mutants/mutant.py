@@ -17,8 +17,8 @@ Patch = tuple[Any, Any, Any]
 class Mutant:
     """A planted bug, the profile that should catch it, and the number of seeds to try.
 
-    If `harmless` is set, it explains why the change is not a bug. No seed may flag such a mutant,
-    because a check that rejected it would also reject correct implementations.
+    If the change is not actually a bug, `harmless` explains why. No seed may flag a harmless
+    mutant, because the check that flagged it would also reject correct implementations.
     """
 
     name: str
@@ -28,7 +28,7 @@ class Mutant:
     members: int = 3
     seconds: float = 20.0
     first_seed: int = 0
-    """The first seed to run. It is set for bugs that take many seeds to catch."""
+    """The first seed to run. Set this field for bugs that only a few seeds catch."""
 
     harmless: str = ""
 

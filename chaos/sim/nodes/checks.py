@@ -6,7 +6,7 @@
 - W4: Committed bytes are the same on all members and never change.
 - W5: A leader has all committed entries.
 - W6: Members have the same state at the same index.
-- W7: An entry that is acknowledged to a leader is on disk.
+- W7: A follower acknowledges an entry only after it is on disk.
 - W8: Consume queues are the same on all members.
 - W9: The cluster makes progress once it is healed (checked in world.py).
 - W10: An applied entry is on the disks of a majority.
@@ -72,7 +72,7 @@ class Checks:
     _leaders: dict[int, str] = field(factory=dict)
     _votes: dict[tuple[str, int], str] = field(factory=dict)
     _terms: dict[str, tuple[int, int]] = field(factory=dict)
-    """For each member, its newest incarnation and the highest term that earlier incarnations sent.
+    """For each member, its newest incarnation and the highest term sent by earlier ones.
     """
     _highest_sent_terms: dict[str, int] = field(factory=dict)
     _streams: dict[int, _PeerStream] = field(factory=dict)
@@ -150,7 +150,7 @@ class Checks:
     # ---- roles and logs
 
     def corrupted(self, name: str, position: int, good: int, bad: int) -> None:
-        """Record a corrupted byte in a member's log, which the member has not detected yet."""
+        """Record that a byte in a member's log was corrupted without the member's knowledge."""
         self._corruptions.append((name, position, good, bad))
 
     def _original_bytes(self, member: Member, first: int, size: int) -> bytearray:
@@ -226,7 +226,7 @@ class Checks:
         self._checked_positions[member] = position
 
     def _check_majority(self, ledger: Ledger) -> None:
-        """Check that an entry is durable on a majority when it is first applied by any member."""
+        """Check that an entry is durable on a majority before any member applies it."""
         index = ledger.applied_index
         raw = bytes(ledger.log.read(index, 1)[0].raw)
         if ledger.members.changing:
@@ -234,7 +234,7 @@ class Checks:
         holders = [
             name
             for name in ledger.members.voters
-            if name in self._emptied  # It may have had the entry before it was wiped.
+            if name in self._emptied  # A wiped member may have had the entry.
             or self.members[name].machine.disk.survives(
                 str(self.members[name].config.data_dir), raw
             )
@@ -246,7 +246,7 @@ class Checks:
             )
 
     def _check_time(self, member: Member) -> None:
-        """Check that a minority of wrong wall clocks does not affect the timestamps of entries."""
+        """Check that wrong clocks on a minority of members do not affect entry timestamps."""
         assert member.broker is not None
         context = member.broker.context
         for topic, queue_id in context.state.queues.all():

@@ -1,4 +1,4 @@
-"""The clients of a simulated cluster, which run the public client library on separate machines.
+"""The clients of a simulated cluster. They run the public client library on separate machines.
 
 Each client records an event from `chaos.checkers` before and after every attempt. The events are
 also written to the event log, so that the run's checksum covers them.

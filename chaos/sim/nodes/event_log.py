@@ -1,6 +1,6 @@
 """The event log of a run, which is used for the run's checksum and for failure reports.
 
-It contains every log line of every process, every fault, and every client outcome, each with its
+The log contains all process output, faults and client outcomes. Each event is recorded with its
 simulated time and its source.
 """
 
@@ -29,7 +29,7 @@ class Violation(Exception):
 
 @define(eq=False)
 class EventLog:
-    """Keeps the text of the last events and a checksum of all events."""
+    """Keeps the text of the most recent events and a checksum of all events."""
 
     trace: int = 0
     folder: str = ""

@@ -163,8 +163,8 @@ class Process:
     def disk_is_fast(self) -> bool:
         """Return True or False at random, so that both write paths are exercised.
 
-        If a power cut is scheduled to interrupt a write, always return False. The simulation
-        detects such a power cut only in worker threads.
+        If a power cut is scheduled to interrupt a write, always return False. The simulation can
+        handle such a power cut only in a worker thread.
         """
         machine = self.machine
         return (

@@ -37,7 +37,7 @@ class Member:
     config: BrokerConfig
     event_log: EventLog
     on_broker_created: Callable[[Member], None]
-    """Called with every new broker, before it runs."""
+    """Called after each broker is created and before it starts."""
     process: Process | None = None
     broker: Broker | None = None
     ended: trio.Event = field(factory=_set_event)
@@ -78,7 +78,7 @@ class Member:
             self.ended.set()
 
     def _check_exit(self, process: Process, error: BaseException) -> None:
-        """Check why a process exited. Unless it was killed, the only valid reason is a FailStop."""
+        """Check that a process exited only because it was killed or raised FailStop."""
         if not process.alive:
             return
         stop = fail_stop_in(error)

@@ -33,7 +33,7 @@ class Mutant:
     patches: tuple[Patch, ...]
     seeds: int = 10
     first_seed: int = 0
-    """The first seed to run. It is set for bugs that take many seeds to catch."""
+    """The first seed to run. Set this field for bugs that only a few seeds catch."""
 
     members: int = 3
     seconds: float = 30.0
@@ -61,7 +61,7 @@ def write_without_sync(self: Log, *args: Any, sync: bool) -> None:
 
 
 def forget_to_save(self: HardStateFile, term: int, vote: str | None, commit: int) -> None:
-    """Report term and vote as durable without writing them."""
+    """Report the term and the vote as durable without writing them."""
     self._state = HardState(term, vote, commit)
 
 
@@ -91,7 +91,7 @@ original_perform = LogWriter._perform
 
 
 def snapshot_index_off_by_one(**place: int) -> StatePlace:
-    """Label a snapshot with the entry after the last one that it covers."""
+    """Label a snapshot with an index that is one too high."""
     return StatePlace(**(place | {"index": place["index"] + 1}))
 
 

@@ -17,7 +17,7 @@ from dledger_py.storage.formats import HEADER_BLOCK_BYTES, SEGMENT_SUFFIX, segme
 
 @define(eq=False)
 class Nemesis:
-    """Injects the faults of one run. `counts` has the number of injected faults of each kind."""
+    """Injects the faults of one run. `counts` holds the number of faults of each kind."""
 
     faults: tuple[Fault, ...]
     counts: dict[str, int] = field(factory=dict)
@@ -38,7 +38,7 @@ class Nemesis:
 
 
 def _possible(world: World, fault: Fault, member: Member) -> bool:
-    """Check whether the fault would have an effect, and whether the broker group can survive it."""
+    """Check whether the fault would have an effect and the broker group would survive it."""
     operator = world.operator
     match fault.kind:
         case (
@@ -290,7 +290,7 @@ async def _empty(world: World, fault: Fault, member: Member, other: Member) -> N
     assert member.process is not None
     world.damaged = member
     directory_id = world.operator.directory_id_of(member.name)
-    while not member.ended.is_set():  # Other faults may restart it in the meantime.
+    while not member.ended.is_set():  # Other faults may restart the member meanwhile.
         member.process.die()
         await member.ended.wait()
     world.empty(member)

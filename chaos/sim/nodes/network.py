@@ -1,8 +1,8 @@
-"""Simulated sockets, which model the behaviour of TCP that servers and clients can observe.
+"""Simulated sockets that model TCP as servers and clients see it.
 
-A connection consists of two sockets. Bytes sent on one socket reach the other in order, in chunks
-of random size, after the link's delay in that direction. If a direction is cut, the bytes are
-buffered until it is restored or the sender's TCP_USER_TIMEOUT expires. Buffers are small, so that
+A connection consists of two sockets. Bytes sent on one socket reach the other after the link's
+delay. They arrive in order, in chunks of random size. If a direction is cut, the bytes are buffered
+until the link is restored or the sender's TCP_USER_TIMEOUT expires. Buffers are small, so that
 partial sends occur. `Network` identifies machines only by their addresses.
 
 Invariants:
@@ -85,7 +85,7 @@ class Network:
     # ---- faults
 
     def cut(self, link: Link) -> None:
-        """Block this link. Cuts are counted, and each needs its own `reconnect`."""
+        """Block this link. Each call must be undone by a separate call to `reconnect`."""
         self._cut[link] = self._cut.get(link, 0) + 1
 
     def reconnect(self, link: Link) -> None:
@@ -112,7 +112,7 @@ class Network:
         return len(between)
 
     def switch_off(self, machine: str) -> None:
-        """Cut the machine's power. Its peers are not notified, and nothing reaches it."""
+        """Cut the machine's power. Its peers are not notified, and it receives no more data."""
         self._off[machine] = None
         for sock in [sock for sock in self._connected if sock.machine == machine]:
             sock.lose_power()

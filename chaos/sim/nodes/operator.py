@@ -30,7 +30,7 @@ class Operator:
     members: dict[str, Member]
     clients: list[Clients]
     excluded: dict[str, None] = field(factory=dict)
-    """The members that should currently be out of the broker group."""
+    """The members that should currently be excluded from the broker group."""
     lost: dict[str, int] = field(factory=dict)
     """The members whose directories were emptied, with the old directory ids."""
     _removed: dict[str, None] = field(factory=dict)

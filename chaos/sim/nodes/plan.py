@@ -19,8 +19,8 @@ LEADER = "leader"
 class Fault:
     """One fault.
 
-    `for_s` is its duration, or the time until the member is restarted. The meaning of `size`
-    depends on the kind.
+    `for_s` is the duration of the fault, or the time until the member is restarted. The meaning of
+    `size` depends on the kind of fault.
     """
 
     at_s: float
@@ -105,7 +105,7 @@ def draw(random: Random, members: tuple[str, ...], seconds: float) -> tuple[Faul
     """Generate the faults of one run, in time order.
 
     Some runs have many faults and others have few. Each run omits some kinds of fault entirely,
-    because frequent faults hide rare bugs.
+    because frequent faults can mask rare bugs.
     """
     pause_s = random.choice((0.8, 2.0, 4.0, 8.0))
     kinds = [kind for kind in KINDS if random.random() < 0.6] or ["kill"]

@@ -1,8 +1,8 @@
-"""Pop consumers for a simulated cluster, which acknowledge, fail or suspend each message.
+"""Simulated pop consumers that acknowledge, fail or suspend each message.
 
 The consumers check invariant W13: the broker's count of failed attempts for a message never exceeds
-the number that the consumer caused. A pop whose response is lost may count as a failed attempt, so
-each such pop raises the bound by one.
+the number of failures that the consumer caused. A pop whose response is lost may count as a failed
+attempt, so each such pop raises the bound by one.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class PopClient:
     suspended: int = 0
     _lost_pops: int = 0
     _failures: Counter[str] = field(factory=Counter)
-    """The number of deliveries of each message, excluding those known not to count as attempts."""
+    """The number of deliveries of each message, except those that cannot count as attempts."""
 
     @property
     def group(self) -> str:
@@ -144,7 +144,7 @@ class PopClient:
                 invisible_time=REDELIVERY_DELAY_MS,
             )
             if self.ordered and handle.queue_id in stopped_queues:
-                # Once a message fails, the messages after it are not attempted.
+                # Once a message fails, the consumer skips the remaining messages.
                 self._failures[name] -= 1
                 await connection.call(change)
                 continue
@@ -160,7 +160,7 @@ class PopClient:
 
 
 def _name_of(record: Record) -> str:
-    """Return the log position of the original message, which identifies it on all members.
+    """Return the log position of the original message, which is the same on all members.
 
     The rest of the message id is a broker address, which differs between members.
     """

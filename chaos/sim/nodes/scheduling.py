@@ -100,10 +100,11 @@ class Agenda:
 
 
 def clock_of(agenda: Agenda) -> MockClock:
-    """Return a clock that stays fixed while any task can run, and then jumps to the next event.
+    """Return a clock that stands still until no task can run, and then jumps to the next event.
 
-    This patches Trio's MockClock, which cannot be subclassed, to bypass its rate arithmetic. That
-    arithmetic takes a tenth of the run time, and its rounding can cause two jumps for one deadline.
+    The rate calculations in Trio's MockClock take a tenth of the run time, and their rounding
+    errors can cause two jumps for one deadline. MockClock cannot be subclassed, so this function
+    patches it to skip those calculations.
     """
     clock = MockClock(autojump_threshold=0)
     clock.current_time = lambda: agenda.now  # type: ignore[method-assign]

@@ -14,7 +14,7 @@ ANYTHING = -1
 
 @define(eq=False)
 class WaitingTasks:
-    """The waiting tasks of one process, tracked so that they can all be failed together."""
+    """The waiting tasks of one process, tracked so that all can be woken if the process dies."""
 
     _tasks: dict[trio.lowlevel.Task, tuple[WaitQueue, int]] = field(factory=dict)
 

@@ -61,7 +61,7 @@ DELIVERY_TIMEOUT_S = 90.0
 """
 
 RESTART_DELAY_S = 0.5
-"""The delay before a member is restarted if it exits after the cluster has been healed."""
+"""The restart delay for a member that exits after the cluster has been healed."""
 
 COMPARE_INTERVAL_S = 1.0
 """The interval at which the members' states are compared."""
@@ -277,7 +277,7 @@ class World:
     async def _keep_running(self, member: Member) -> None:
         """Restart the member whenever it exits, as a service manager would.
 
-        This includes a member that is shutting down when this method is called.
+        If the member is already shutting down, it is restarted too.
         """
         while True:
             await self.restart(member)
@@ -342,7 +342,7 @@ class World:
         self._namesrv_enabled.set()
 
     def kill_namesrv(self) -> None:
-        # If the event is not set, the name server is already down and a task is waiting on it.
+        # If the event is not set, the name server is already down and a task awaits the event.
         if self._namesrv_enabled.is_set():
             self._namesrv_enabled = trio.Event()
         if self.namesrv_machine.process is not None:
