@@ -1,8 +1,8 @@
 """`python -m bench`: measure send and consume throughput on three local nodes.
 
-Three brokers, a name server and the load generator share this machine, so only compare results from
-the same run. Both flush policies are measured once per round, and each row shows the median across
-rounds.
+Three brokers, a name server and the load generator share this machine, so results are comparable
+only within one run. Both flush policies are measured once per round, and each row shows the median
+across rounds.
 """
 
 import argparse

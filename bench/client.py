@@ -3,8 +3,8 @@
 A local cluster with asynchronous flush runs in separate processes. Each task in this process sends
 a 1 KiB message with `await mq.send(...)`, waits for the response, and sends again. The thread's
 user and system time is sampled every few thousand messages, and each such interval is called a
-slice. The table shows the median slice and the fastest one. The fastest slice had the least
-interference from other programs.
+slice. The table shows the median slice and the fastest slice, which is the one least affected by
+other programs.
 """
 
 import argparse
@@ -25,13 +25,13 @@ from dledger_py.runtime import logs
 
 IN_FLIGHT: Final = (1, 64, 256)
 SLICE_MESSAGES: Final = 4096
-"""The number of messages per slice. With one send in flight, an eighth as many are used."""
+"""The number of messages per slice. Slices are an eighth of this size with one send in flight."""
 
 TOPIC: Final = "Bench"
 
 
 def main() -> int:
-    """Measure under each event loop in turn, and print a table."""
+    """Run the benchmark on each event loop in turn, and print a table."""
     parser = argparse.ArgumentParser(prog="bench.client", description=__doc__)
     parser.add_argument("--slices", type=int, default=20, help="the number of slices per row")
     parser.add_argument("--body-bytes", type=int, default=1024)

@@ -41,7 +41,7 @@ EMPTY_TOPIC: Final = "Empty"
 GROUP: Final = "waiting"
 CONSUMERS: Final = 1000
 ROUND_S: Final = 5.0
-SETTLE_DELAY_S: Final = 3.0  # Time for the last receive to reach the broker.
+SETTLE_DELAY_S: Final = 3.0  # Time for the last receive call to reach the broker.
 START_TIMEOUT_S: Final = 180.0
 
 
@@ -110,8 +110,8 @@ def measure_sends(proxy: Proxy, seconds: float) -> tuple[float, float]:
 def warm_up(proxy: Proxy, sends: float) -> None:
     """Warm up the proxy by sending at least `sends` messages.
 
-    The warm-up uses a fixed number of sends rather than a fixed time, because call counts trigger
-    JIT compilation. The output shows whether the cost per send has stabilised.
+    The warm-up uses a fixed number of sends rather than a fixed time, because JIT compilation
+    depends on the number of calls. The output shows whether the cost per send has stabilised.
     """
     while sends > 0:
         trio.from_thread.check_cancelled()

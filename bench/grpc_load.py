@@ -47,7 +47,7 @@ class Channel:
         self._flush()
 
     def send_messages(self, topic: str, seconds: float) -> int:
-        """Keep `IN_FLIGHT` sends in flight for `seconds`, and return how many were stored.
+        """Keep `IN_FLIGHT` sends in flight for `seconds`, and return the number of stored messages.
 
         **Raises** PeerFailed if a send fails.
         """

@@ -1,4 +1,4 @@
-"""`python -m bench.ledger_path`: measure the ledger alone, in three processes on loopback.
+"""`python -m bench.ledger_path`: measure the ledger alone, using three local processes.
 
     python -m bench.ledger_path --seconds 3
     python -m bench.ledger_path --seconds 3 --tls     # members with certificates
@@ -40,7 +40,7 @@ LOADS: tuple[tuple[int, int], ...] = (
 )
 """The workloads, each given as (payload size, proposals in flight).
 
-The large payloads model the batches of a busy broker, and the small ones model single messages.
+Large payloads represent a busy broker's batches, and small ones represent single messages.
 """
 
 

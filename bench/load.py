@@ -1,8 +1,8 @@
 """A single-process load generator that keeps a fixed number of requests in flight.
 
-The generator uses little CPU time, so that the results reflect the broker's speed. It uses blocking
-sockets, builds frames from a template in which only the request id changes, and reads only the code
-and id of each response.
+The generator must use little CPU time, so that the results reflect the broker's speed. It therefore
+uses blocking sockets, builds frames from a template in which only the request id changes, and reads
+only the code and id of each response.
 
     python -m bench.load send  --address 127.0.0.1:10911 --topic T --in-flight 64 --count 20000
     python -m bench.load drain --address 127.0.0.1:10911 --topic T --queues 4
@@ -98,7 +98,7 @@ def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) 
                 queue_id=queue_id,
                 default_topic="TBW102",
                 born_timestamp=int(time.time() * 1000),
-                # Give each message a unique id, as all Apache clients except Node.js do.
+                # Give each message a unique id, as Apache's clients do (except for Node.js).
                 properties=f"UNIQ_KEY\x01{'0' * 22}{FIRST_OPAQUE}\x02TAGS\x01bench\x02",
             ),
             body,

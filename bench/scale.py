@@ -7,8 +7,8 @@
     python -m bench.scale soak --minutes 60   # memory of each node, minute by minute
 
 The benchmarks use a local three-node cluster, asynchronous flush (unless `--flush sync` is given),
-1 KiB messages, and the load generator of `bench.peers` on the same machine. A cost is the CPU time
-of all three nodes per message.
+1 KiB messages, and the load generator of `bench.peers` on the same machine. The cost is measured as
+the total CPU time of the three nodes per message.
 
 The machine's speed drifts, so each load alternates with a reference load on a second cluster. The
 reference load keeps 64 sends in flight on one connection and one queue. The idle cluster is
@@ -108,7 +108,7 @@ class Bench:
         return row | {"cost_us": usage.server_cpu_s / usage.seconds * 1e6 / row["per_s"]}
 
     async def create_topics(self, prefix: str, count: int) -> None:
-        """Create topics in batches, because brokers re-register all topics after each request."""
+        """Create topics in batches, because each request makes brokers re-register all topics."""
         await self.cluster.wait_leader()
         queue_count = QUEUES_PER_TOPIC
         configs = tuple(
@@ -212,7 +212,7 @@ async def _open_comparison(bench: Bench) -> AsyncIterator[Comparison]:
 async def queues(bench: Bench, _options: argparse.Namespace) -> None:
     """Spread the same load over an increasing number of queues whose files already exist."""
     await _prepare_queues(bench)
-    # Restart the nodes, because shutting down is the fastest way to create all queue files.
+    # Restart the nodes. A shutdown writes all queue files, and is the fastest way to create them.
     await _for_all_nodes(bench, bench.cluster.stop)
     await _for_all_nodes(bench, bench.cluster.start)
     await bench.load("send", "Many", *_spread_args(QUEUES), "--prepared", "--count", QUEUES)

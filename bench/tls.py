@@ -34,7 +34,7 @@ from dledger_py.remoting.wire.frame import Framer, encode_request
 
 HOST: Final = "127.0.0.1"
 LOADS: Final = ((1, 1, 3_000), (1, 64, 1_000), (64, 8, 250))
-"""Each load's body size in KiB, sends per write, and writes per round."""
+"""The loads, each given as (body size in KiB, sends per write, writes per round)."""
 
 HANDSHAKES: Final = 300
 STORM_THREADS: Final = 64

@@ -11,12 +11,12 @@ adjacent bursts. An idle cluster uses a few per cent of a core.
 
 To change broker settings, append them to the directory after a colon. Each checkout must have its
 virtual environment in `.venv`. The loads use unbatched sends over one connection unless their
-titles say otherwise, and the first round is discarded. The CPU time per message is shown for the
-leader and as the mean of the two followers.
+titles say otherwise, and the first round is discarded. The report shows the CPU time per message
+for the leader, and the mean for the two followers.
 
-With `--signed`, all clusters except the first enforce access control, and a normal user sends to
-them. The generator signs its requests before the measurement starts, so the results show the cost
-to brokers but not to clients.
+With `--signed`, all clusters except the first enforce access control, and the generator
+authenticates as a normal user. The generator signs its requests before the measurement starts, so
+the results show the cost to brokers but not to clients.
 """
 
 import argparse
@@ -47,8 +47,8 @@ TOPIC: Final = "Versus"
 BurstResult = tuple[float, float, float, float, float]
 """The result of one burst.
 
-The values are the send rate, the p50 and p99 latencies in ms, and the leader's and a follower's CPU
-µs per message.
+The values are the send rate, the p50 and p99 latencies in ms, and the CPU time per message in µs
+for the leader and for a follower.
 """
 
 

@@ -1,8 +1,8 @@
 """`python -m bench.peers`: benchmark our cluster and other systems in turn.
 
-This builds the load generator, downloads the other systems, and runs the rounds. A system that is
-not available on this machine is reported as skipped. The results are written to the --out directory
-as results.jsonl (one line per measurement), results.md and results.png.
+The command builds the load generator, downloads the other systems, and runs the rounds. A system
+that is not available on this machine is reported as skipped. The results are written to the --out
+directory as results.jsonl (one line per measurement), results.md and results.png.
 """
 
 import argparse

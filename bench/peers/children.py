@@ -2,11 +2,11 @@
 
 Invariants:
 - Each server is killed when the block that started it exits, or when this process dies for any
-  reason. The kernel enforces the latter with a parent-death signal (see
+  reason. In the second case, the kernel sends a parent-death signal (see
   `dledger_py.cluster.child`).
 - Servers are stopped with SIGKILL. Their data is discarded, so a clean shutdown would only waste
   time.
-- Only processes that were started here are signalled, each by its process id.
+- This module signals only the processes that it started, and addresses them by process id.
 """
 
 import os
@@ -113,7 +113,7 @@ async def run_tool(
     """Run a program to completion, and return its output.
 
     Unlike a server, the program has no parent-death signal. The kernel treats the thread
-    that started a process as its parent, and Trio starts this process from a worker thread that
+    that started a process as its parent, and Trio starts the program from a worker thread that
     exits ten seconds later.
 
     **Raises** PeerFailed if the program fails or times out.

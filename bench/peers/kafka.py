@@ -1,9 +1,9 @@
-"""Apache Kafka in KRaft mode, with three processes that are each a broker and a controller.
+"""Apache Kafka in KRaft mode, with three processes that act as both brokers and controllers.
 
-Maven downloads it into the cache once. A topic has one partition (the default) with three replicas,
-and the load generator assigns its leadership to the broker that the generator is connected to. With
-acks=all, the leader waits for all in-sync replicas. In a healthy cluster, it therefore waits for
-three replicas, whereas a Raft leader waits for two.
+Maven downloads and caches Kafka on first use. A topic has one partition (the default) with three
+replicas. The load generator connects to one broker and makes that broker the partition's leader.
+With acks=all, the leader waits for all in-sync replicas. In a healthy cluster, Kafka therefore
+waits for three replicas, whereas a Raft leader waits for two.
 """
 
 import struct
@@ -45,13 +45,13 @@ CLUSTER_ID = "ZGxlZGdlci1weS1iZW5jaA"
 """An arbitrary cluster id, which must be 16 bytes in Base64."""
 
 SESSION_TIMEOUT_S = 9.0
-"""The default of broker.session.timeout.ms, after which an unresponsive broker is fenced."""
+"""The default of broker.session.timeout.ms, which is the time until a silent broker is fenced."""
 
 SEQUENTIAL_WARM_UP_SENDS = 12_000
 """The number of sequential warm-up sends.
 
 For about the first 10,000 requests, JIT compilation takes half of the brokers' CPU time. Concurrent
-sends are batched into fewer requests, so they would take too long to reach that number.
+sends are batched into fewer requests, so a concurrent warm-up would take too long.
 """
 
 REQUEST_TIMEOUT_S = 5.0
@@ -127,7 +127,7 @@ class Kafka:
                     return all(len(response.brokers) == NODES for response in responses)
 
                 async def find_client_address() -> str:
-                    # A topic's leader is the broker on which it was created.
+                    # The broker on which a topic was created is its leader.
                     return next(iter(addresses))
 
                 async def find_leader(topic: str) -> str:

@@ -12,7 +12,7 @@ FETCH_TIMEOUT_S = 600.0
 
 
 async def fetch_jars(artifacts: Iterable[str], directory: Path, *, system: str) -> None:
-    """Fetch the artifacts, given as `group:name:version`, unless `folder` already has them.
+    """Fetch the artifacts, given as `group:name:version`, unless they are already in `directory`.
 
     **Raises** PeerMissing if Maven is not installed or fails.
     """

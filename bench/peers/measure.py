@@ -1,7 +1,7 @@
 """Measures the CPU time and memory of processes, and the CPU time used by other programs.
 
 All values come from /proc, which counts in ticks of 10 ms. A three-second measurement on two cores
-has 600 ticks.
+spans 600 ticks.
 """
 
 import os
@@ -60,7 +60,7 @@ def sample_usage(pids: Collection[int]) -> Usage:
 
 
 def start_sample(samples: Sequence[Usage], *, seconds: float) -> Usage:
-    """Return the sample closest to `seconds` before the last one.
+    """Return the sample that was taken approximately `seconds` before the last one.
 
     That sample marks the start of a measurement that lasted `seconds` and ended at the last sample.
     `samples` must be in chronological order.

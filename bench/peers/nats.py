@@ -1,8 +1,9 @@
 """NATS JetStream with three servers, and file-backed streams with three replicas.
 
-`go install` builds it into the cache once, from the module proxy. Each stream has its own leader,
-which may differ from the server on which the stream was created. Clients connect to that leader,
-because the results would otherwise include a hop between servers.
+On first use, `go install` downloads the source from the module proxy, and builds and caches the
+server. Each stream has its own leader, which may differ from the server on which the stream was
+created. Clients connect to that leader, because the results would otherwise include a hop between
+servers.
 """
 
 import json
@@ -175,7 +176,7 @@ cluster {{
 async def _stream_leader(monitors: dict[str, int], topic: str) -> str:
     """Return the leader of the stream that the load generator created for a topic.
 
-    This is the first stream that has the topic as its name or as one of its subjects.
+    Use the first stream whose name or subjects match the topic.
     """
     for port in monitors.values():
         response = await _get_monitoring_page(port, "/jsz?streams=true&config=true&accounts=true")

@@ -22,7 +22,7 @@ READY_POLL_INTERVAL_S = 0.05
 
 
 class PeerMissing(Exception):
-    """A system is not installed, so nothing was started. The message says what to install."""
+    """Raised before startup if a system is not installed. The message says what to install."""
 
 
 class PeerFailed(Exception):
@@ -49,19 +49,19 @@ class RunningCluster:
     settings: Mapping[str, str] = field(factory=dict)
     """The settings to record in the report."""
     sequential_warm_up_sends: int = 0
-    """The number of sequential sends at the start of the warm-up. `--scale` does not affect it,
+    """The number of sequential sends at the start of the warm-up. `--scale` has no effect here,
     because JIT compilation depends on the number of calls rather than on the elapsed time.
     """
     one_producer_only: bool = False
     """Whether the system only supports send workloads with one connection."""
     leader_kill_extra_s: float = 0.0
-    """The time by which the leader-kill workload is extended. Some systems detect the failure so
+    """Extra time for the leader-kill workload. Some systems detect the failure so
     slowly that the workload would otherwise end before writes resume.
     """
 
 
 class Peer(Protocol):
-    """A system with one set of settings."""
+    """A system in one particular configuration."""
 
     @property
     def name(self) -> str:
@@ -73,7 +73,7 @@ class Peer(Protocol):
 
     @property
     def durability(self) -> str:
-        """The durability guarantee for a message at the time that its send is acknowledged."""
+        """The durability guarantee for an acknowledged message."""
 
     @property
     def dialect(self) -> str:
@@ -104,14 +104,15 @@ class Peer(Protocol):
     def running(self, scratch: Path) -> AbstractAsyncContextManager[RunningCluster]:
         """Run a new cluster with its data in `scratch`.
 
-        **Raises** PeerFailed, with the last lines of the relevant log, if the cluster fails.
+        **Raises** PeerFailed if the cluster fails. The message includes the end of the relevant
+        log.
         """
 
 
 def require_tool(name: str, *, install: str) -> str:
     """Return the path of a program.
 
-    **Raises** PeerMissing, with `install` as the instructions, if it is not on the PATH.
+    **Raises** PeerMissing if the program is not on the PATH. The message includes `install`.
     """
     path = shutil.which(name)
     if path is None:

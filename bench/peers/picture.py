@@ -1,6 +1,6 @@
 """Draws the results of a run, with a chart for each workload and a bar for each system.
 
-This needs matplotlib, which the `bench` extra installs.
+This module requires matplotlib, which the `bench` extra installs.
 """
 
 from collections.abc import Mapping

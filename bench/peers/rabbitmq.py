@@ -1,7 +1,7 @@
 """RabbitMQ with quorum queues on three nodes, using Debian's release or another one on the PATH.
 
 The nodes use a private epmd on a separate port, and store nothing in the directories of an
-installed RabbitMQ. By default, a queue's leader is the node on which it was created, so clients
+installed RabbitMQ. By default, the node on which a queue was created is its leader, so clients
 connect to that node.
 """
 
@@ -20,7 +20,9 @@ from dledger_py.cluster.ports import PortReservations
 CTL_TIMEOUT_S = 60.0
 
 DEBIAN_SCRIPTS = Path("/usr/lib/rabbitmq/bin")
-"""The directory of Debian's unwrapped scripts. Unlike those on the PATH, any user can run them."""
+"""The directory of Debian's unwrapped scripts. Any user can run these scripts, but not the wrappers
+on the PATH.
+"""
 
 INSTALL_HINT = (
     "apt install rabbitmq-server (and stop the node that the package starts:"
@@ -45,7 +47,7 @@ class RabbitMQ:
     topics_max: int = 100
 
     async def prepare(self) -> None:
-        """Check that RabbitMQ is installed. It is not downloaded."""
+        """Check that RabbitMQ is installed. The benchmark does not download it."""
         _script("rabbitmq-server")
         require_tool("epmd", install="it comes with Erlang: apt install erlang-base")
 
@@ -72,7 +74,7 @@ class RabbitMQ:
                 addresses = {f"127.0.0.1:{port}": name for name, port in clients.items()}
 
                 async def find_client_address() -> str:
-                    # A queue's leader is the node on which it was created.
+                    # The node on which a queue was created is its leader.
                     return next(iter(addresses))
 
                 async def find_leader(topic: str) -> str:
@@ -164,8 +166,8 @@ def _node_environment(name: str, home: Path, port: int, dist_port: int) -> dict[
         "RABBITMQ_MNESIA_BASE": str(home / "mnesia"),
         "RABBITMQ_LOG_BASE": str(home / "log"),
         "RABBITMQ_PID_FILE": str(home / "pid"),
-        # This makes the script exec the server instead of forking it. We must then pass -noinput
-        # ourselves.
+        # This makes the script exec the server instead of forking it. As a result, -noinput must be
+        # passed explicitly.
         "RABBITMQ_ALLOW_INPUT": "1",
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": (
             f"{NO_EPMD_OPTION} -noinput -kernel inet_dist_use_interface {{127,0,0,1}}"

@@ -1,6 +1,6 @@
 """A baseline for the benchmarks: a C program that only copies the received bytes to three files.
 
-It shows the limits of the machine's sockets, page cache and disk. See `generator/relay.c`.
+The relay shows the limits of the machine's sockets, page cache and disk. See `generator/relay.c`.
 """
 
 from collections.abc import AsyncIterator

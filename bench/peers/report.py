@@ -4,10 +4,10 @@
     python -m bench.peers.report results.jsonl --markdown   # docs/development/benchmark-results.md
 
 Values are medians over the rounds. A ratio is our result divided by the other system's result in
-the same round, so anything that slows the machine down for a few minutes affects both. The median
-of these ratios is shown. Each system is compared with whichever of our two flush policies has the
-closest durability. The exception is the first Markdown table, which compares all systems at their
-defaults.
+the same round, so anything that slows the machine down for a few minutes affects both results. The
+median of these ratios is shown. Each system is compared with whichever of our two flush policies
+has the closest durability. The exception is the first Markdown table, which compares all systems at
+their defaults.
 """
 
 import argparse
@@ -32,7 +32,7 @@ METRICS: Final = (
 OUR_DEFAULT: Final = "ours-sync"
 
 NOISE_THRESHOLD: Final = 0.05
-"""The share of the machine that other programs may use before a measurement counts as noisy."""
+"""The share of CPU time that other programs may use before a measurement counts as noisy."""
 
 
 @frozen(kw_only=True)
@@ -60,7 +60,7 @@ IGNORED_METRICS: Final = {
 """The metrics that do not apply, keyed by the kind of workload."""
 
 TIE_MARGIN: Final = 0.05
-"""A ratio that differs from 1 by no more than this is treated as a tie."""
+"""A ratio within this margin of 1 counts as a tie."""
 
 
 def measurement_rows(rows: Iterable[Row]) -> list[Row]:
@@ -69,7 +69,7 @@ def measurement_rows(rows: Iterable[Row]) -> list[Row]:
 
 
 def at_defaults(rows: Iterable[Row]) -> list[Row]:
-    """Return the rows of systems at their defaults, marked for comparison with our default."""
+    """Return the rows of systems with default settings, marked for comparison with our default."""
     return [row | {"like": OUR_DEFAULT} for row in rows if row.get("at_defaults")]
 
 
@@ -115,7 +115,7 @@ def format_ratio(compared: ComparedMetric, ratio: float) -> str:
 def verdicts(rows: Sequence[Row]) -> dict[tuple[str, str], list[str]]:
     """Return the formatted ratios in the order of `COMPARED_METRICS`, keyed by workload and peer.
 
-    A ratio that does not apply is an empty string.
+    If a metric does not apply, its ratio is an empty string.
     """
     loads = {row["workload"]: row["load"] for row in measurement_rows(rows)}
     results: dict[tuple[str, str], list[str]] = {}
@@ -181,7 +181,7 @@ def print_table(rows: Sequence[Row], console: Console) -> None:
 
 
 def write_all(rows: Sequence[Row], directory: Path) -> None:
-    """Print the table, and write results.md and results.png to `folder`."""
+    """Print the table, and write results.md and results.png to `directory`."""
     print_table(rows, Console(width=None if sys.stdout.isatty() else 220))
     (directory / "results.md").write_text(markdown(rows))
     try:
@@ -308,7 +308,7 @@ def _workload_titles(rows: Sequence[Row]) -> dict[str, str]:
 
 
 def _unfinished_pause_note(rows: Sequence[Row], workload: str, peer: str) -> str:
-    """Return a note with the number of rounds in which writes never resumed, if there are any."""
+    """If writes never resumed in some rounds, return a note with the number of such rounds."""
     count = sum(
         not row["gap_ended"]
         for row in measurement_rows(rows)

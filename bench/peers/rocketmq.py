@@ -1,9 +1,9 @@
 """Apache RocketMQ in DLedger mode, with three brokers in one Raft group and a name server.
 
-Maven downloads it into the cache once. DLedger responds when two of three nodes have the entry in
-their mapped file, and flushes every 10 ms in the background. `flushDiskType` has no effect in this
-mode, because this release's `DLedgerCommitLog` passes neither that setting nor a flush interval to
-DLedger. There is therefore only one variant.
+Maven downloads and caches RocketMQ on first use. DLedger responds when two of three nodes have the
+entry in their mapped file, and flushes every 10 ms in the background. `flushDiskType` has no effect
+in this mode, because this release's `DLedgerCommitLog` passes neither that setting nor a flush
+interval to DLedger. The benchmark therefore has only one RocketMQ configuration.
 """
 
 from collections.abc import AsyncIterator, Mapping

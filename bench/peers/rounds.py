@@ -1,12 +1,12 @@
-"""Runs the rounds. Each round measures every system in turn, each on a new cluster.
+"""Runs the rounds. In each round, every system is measured in turn on a new cluster.
 
 Only one system runs at a time, because idle systems still use page cache and CPU time (a few per
 cent of a core for each Erlang node or JVM). Any drift in the machine's speed from minute to minute
 affects all systems of a round about equally, so ratios are computed within a round.
 
 Each cluster is warmed up first, so that a JVM can compile its hot code. Each measurement also
-sends 10% extra messages at the start, which are not counted. A short trial run in the first round
-determines the number of messages, and later rounds use the same number.
+starts with 10% extra messages that are not counted. A short trial run in the first round determines
+the number of messages, and later rounds use the same number.
 """
 
 import json
@@ -29,7 +29,7 @@ from bench.peers.workloads import Workload, e2e_args, send_args
 Row = dict[str, Any]
 
 WARM_UP_S = 10.0
-"""The warm-up time for each new cluster, which receives 1 KiB messages with 64 in flight."""
+"""The warm-up time for each new cluster. The warm-up keeps 64 messages of 1 KiB in flight."""
 
 WARM_UP_MESSAGES = 5_000
 """The number of messages per generator run during the warm-up."""
@@ -38,8 +38,8 @@ SEQUENTIAL_WARM_UP_MESSAGES = 1_000
 """The number of messages per generator run during `RunningCluster.sequential_warm_up_sends`."""
 
 WARM_UP_ATTEMPTS_MAX = 10
-"""The maximum number of warm-up attempts. RocketMQ rejects requests that are queued for 200 ms,
-which is common during JIT compilation on a slow machine. The warm-up then restarts.
+"""The maximum number of warm-up attempts. RocketMQ rejects requests that have been queued for 200
+ms, as often happens during JIT compilation on a slow machine. A rejection restarts the warm-up.
 """
 
 BACKLOG_BATCHES_IN_FLIGHT = 5
@@ -254,7 +254,7 @@ class _Cluster:
     async def _run_and_measure(self, args: list[str]) -> Row:
         """Run the generator, and return its results together with the CPU and memory usage.
 
-        The usage excludes connecting, creating topics and warming up.
+        The usage figures exclude connection setup, topic creation and the warm-up.
         """
         samples = [self._sample_usage()]
 
@@ -328,7 +328,7 @@ async def _in_background(fn: Callable[[], Awaitable[None]]) -> AsyncIterator[Non
 
 
 async def _measure_with_retry(cluster: "_Cluster", workload: Workload) -> Row:
-    """Measure a workload, and retry once if it fails, because the leader may have changed.
+    """Measure a workload. A failure may be due to a leader change, so retry once.
 
     The row's `tries` field records the number of attempts.
     """

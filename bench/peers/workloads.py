@@ -1,8 +1,8 @@
 """The table of workloads, and the load generator's arguments for each.
 
-Send workloads have no fixed message count, because one system handles 1,500 messages in a few
-seconds and another 300,000. `rounds` determines each system's count with a short trial run, called
-the probe, and then uses that count for all rounds.
+Send workloads have no fixed message count, because the systems handle anywhere from 1,500 to
+300,000 messages in a few seconds. `rounds` determines each system's count with a short trial run,
+called the probe, and then uses that count for all rounds.
 """
 
 import subprocess
@@ -32,7 +32,7 @@ class Workload:
     topics: int = 1
     groups: int = 1
     rate: int = 0
-    """The messages per second, for workloads with a fixed rate."""
+    """The number of messages per second, for workloads with a fixed rate."""
     probe: int = 0
     """The number of messages in the trial run that determines the message count."""
     count: int = 0
