@@ -109,7 +109,7 @@ class AccessAdmin(Requester):
         If the user already exists, its secret key, type and status are replaced, and its policies
         are kept.
 
-        **Raises** PartialUpdateError if only some broker groups confirmed the change.
+        **Raises** PartlyChanged if only some broker groups confirmed the change.
         """
         body = _user_body(name, secret_key, super_user, enabled)
 

@@ -144,7 +144,7 @@ async def change_all(
 ) -> dict[str, ResultT]:
     """Apply *change* to every broker group, and return the results by group name.
 
-    **Raises** PartialUpdateError if only some groups failed. If all groups failed, one of their
+    **Raises** PartlyChanged if only some groups failed. If all groups failed, one of their
     errors is raised.
     """
     results: dict[str, ResultT] = {}
