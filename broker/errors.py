@@ -197,7 +197,7 @@ class SubscriptionOutdated(Refused):
 
     def __init__(self, group: str, topic: str) -> None:
         super().__init__(
-            f"the subscription of group {group} to topic {topic} is not the latest; the broker "
+            f"the subscription of group {group} to topic {topic} is out of date; the broker "
             "is waiting for the consumer's next heartbeat"
         )
 

@@ -25,7 +25,7 @@ UNIT_TAGS_CODE = struct.Struct(">12xq")
 assert UNIT_TAGS_CODE.size == UNIT.size
 
 UNITS_PER_FILE = 300_000
-"""The number of units per file. A full file is 6,000,000 bytes, as is the default in RocketMQ."""
+"""The number of units per file. A full file is 6,000,000 bytes, the same as RocketMQ's default."""
 
 FILE_BYTES = UNITS_PER_FILE * UNIT.size
 

@@ -285,7 +285,7 @@ def _restore_checkpoint(queue: PopQueue, row: CheckpointRow) -> None:
     count = count_offsets(row.runs)
     if not 0 < count <= MESSAGES_MAX or any(size < 1 for _first, size in row.runs):
         raise MalformedCommand(
-            f"a checkpoint has invalid offset runs with a total of {count} messages"
+            f"a checkpoint has invalid offset ranges ({count} messages in total)"
         )
     if not 0 < row.pending < 1 << count or handle in queue.checkpoints:
         raise MalformedCommand(

@@ -16,7 +16,7 @@ also include one file per worker thread for snapshots, checkpoints and the key i
 
 QUEUE_FILES_SHARE: Final = 4  # Consume queues may use at most a quarter of the descriptor limit.
 
-_QUEUE_FILES_MAX: Final = ContextVar("open queue files of a member", default=OPEN_FILES_MAX)
+_QUEUE_FILES_MAX: Final = ContextVar("maximum open queue files per member", default=OPEN_FILES_MAX)
 
 
 def reserve_for_members(members: int) -> None:

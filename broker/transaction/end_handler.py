@@ -174,7 +174,7 @@ class EndTransactionHandler:
         age_ms = self.broker.now_ms() - record.store_timestamp_ms
         if age_ms > immunity_ms(properties, self.broker.config.transaction_timeout_ms):
             raise Refused(
-                f"the transaction is {age_ms} ms old, which exceeds its "
+                f"the transaction's age ({age_ms} ms) exceeds its "
                 f"{props.CHECK_IMMUNITY_TIME_S}; wait for the broker to check the transaction",
                 code=ResponseCode.ILLEGAL_OPERATION,
             )

@@ -268,7 +268,7 @@ def _items(node: yaml.Node | None) -> list[yaml.Node]:
     if node is None:
         return []
     if not isinstance(node, yaml.SequenceNode):
-        raise _error_at(node, "expected a list, whose lines start with `- `")
+        raise _error_at(node, "expected a list (each item starts with `- `)")
     return [item for item in node.value if item.value]
 
 

@@ -64,7 +64,7 @@ async def _leaders(
 
 
 async def resume_transaction(admin: Admin, message_id: str) -> str:
-    """Make the broker resume checking an expired transaction with its producer.
+    """Resume the checks of an expired transaction.
 
     *message_id* is the offset message id of the half message's copy in TRANS_CHECK_MAX_TIME_TOPIC.
     Return the broker's address.

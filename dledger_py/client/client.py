@@ -381,13 +381,13 @@ class Client:
         If the broker receives neither a commit nor a rollback, it asks a connected client in the
         producer group for the outcome. The broker first checks after 6 s, and then every 30 s.
         The client that sent the message remembers the outcome. Other clients call the function
-        passed to `connect(check=...)`, which must determine whether the block's work was done. Give
-        the message a key that `check` can use to look up that work.
+        passed to `connect(check=...)`, which must determine whether the local transaction
+        succeeded. Give the message a key that `check` can use to look up that work.
 
         **Raises** the same errors as `send` on entry. In that case the block does not run, and any
         stored half message is rolled back. Raises CommitUncertain on exit if the commit was not
         confirmed in time. The message will be committed at the broker's next transaction check, so
-        do not undo the block's work.
+        do not undo the local transaction.
         """
         merged = {**(properties or {}), **self._transactions.properties()}
         if delay is not None:

@@ -281,9 +281,9 @@ class CommitUncertain(Indefinite):
     """A transaction's block succeeded, but the commit was not confirmed in time.
 
     The half message is stored, and the broker will request the outcome in a transaction check. If
-    this client is still connected at that point, it responds with a commit. Otherwise, another
+    this client is still connected at that point, it tells the broker to commit. Otherwise, another
     process in the producer group calls its own `check` function to determine the outcome. Do not
-    undo the block's work, and do not resend the message. `topic` and `unique_id` identify the
+    undo the local transaction, and do not resend the message. `topic` and `unique_id` identify the
     message.
     """
 
@@ -292,7 +292,7 @@ class CommitUncertain(Indefinite):
     def __init__(self, topic: str, unique_id: str, reason: str) -> None:
         super().__init__(
             f"message {unique_id} for {topic!r} may not be committed yet: {reason}",
-            hint="do not undo the block's work; this client will commit the message when the "
+            hint="do not undo the local transaction; this client will commit the message when the "
             "broker checks the transaction",
         )
         self.topic = topic

@@ -23,7 +23,7 @@ HIDDEN_TOPICS: Final = DELAY_TOPICS | {names.HALF_TOPIC, names.CHECKS_EXHAUSTED_
 class Journal:
     """The stored copies, including any that retention has since deleted.
 
-    The journal is updated only when the clock or an assertion needs it.
+    The journal is updated lazily, when the test advances the clock or makes an assertion.
     """
 
     copies: list[Message] = field(factory=list, init=False)

@@ -1,6 +1,6 @@
 """Writes the log and the hard state to disk, using group commit.
 
-All queued writes form one group, which is written, synced and reported together. No timer is
+All queued writes form one group, which is written, synced and reported as a unit. No timer is
 needed, because the next group accumulates while the current one is being synced. The writer has a
 dedicated thread, because a round trip through Trio's thread pool takes longer than a sync on a fast
 disk.
@@ -53,7 +53,7 @@ from dledger_py.storage import Batch, HardStateFile, Log, Truncation
 GROUP_LIMIT_BYTES = 8 << 20
 """The maximum size of a write group.
 
-Beyond a few MiB, a larger group takes longer to sync, which delays the acknowledgements.
+Groups larger than a few MiB take longer to sync, which delays the acknowledgements.
 """
 
 COMMIT_HINT_INTERVAL_S = 1.0
@@ -89,8 +89,8 @@ A larger backlog means that the disk cannot keep up, and the kernel may soon blo
 UNSYNCED_BYTES = 4 << 20
 """With `flush = "async"`, the amount of unsynced data that triggers a background sync.
 
-When a segment becomes full, all writes must wait for that segment to be synced. Earlier background
-syncs leave little data to flush, so the wait takes only milliseconds.
+When a segment becomes full, all writes must wait for that segment to be synced. Syncing in the
+background leaves little data to flush, so the wait takes only milliseconds.
 """
 
 FAST_DISK_S = 0.002
@@ -118,7 +118,7 @@ The average is not used until this many groups have been written.
 WATERMARK_IDLE_S = 0.1
 """How long the log must be idle before the durable watermark is advanced to its end.
 
-The watermark prevents later corruption from being mistaken for a torn write.
+With the watermark, recovery can distinguish corruption from a torn write.
 """
 
 

@@ -17,8 +17,8 @@ Invariants:
   with `dledger`.
 - The file is either TOML or in a format that a `FileFormat` can read. It is decoded by
   `text_files`.
-- The environment and the command line provide only strings. A string setting uses the value as it
-  is, a list may be separated by commas, and any other value is parsed as TOML.
+- The environment and the command line provide only strings. Strings are used as they are,
+  lists may be comma-separated, and all other values are parsed as TOML.
 - Constraints between fields belong in the `__attrs_post_init__` of their class. If that method
   raises ValueError, the error is reported with the source of each setting named in its message. If
   the message names no setting, the sources of all settings in the class are reported.
@@ -132,7 +132,7 @@ class FileFormat(Protocol):
 
     @property
     def name(self) -> str:
-        """The name of the format in help and messages."""
+        """The format's name, as shown in help text and error messages."""
 
     def translate(self, data: bytes, path: Path) -> TranslatedFile | None:
         """Convert the file to settings, or return None if it is not in this format.
@@ -254,9 +254,7 @@ class _Merge(Generic[T]):
             if len(ignored) > len(listed_names)
             else ""
         )
-        return (
-            f"ignored environment variables that are not settings: {', '.join(listed_names)}{more}",
-        )
+        return (f"ignoring unknown environment variables: {', '.join(listed_names)}{more}",)
 
     def apply_table(self, table: Mapping[str, Any], source: str, prefix: Key = ()) -> None:
         for name, value in table.items():

@@ -194,7 +194,7 @@ def check_empty(files: FileSystem, directory: str) -> None:
     if UNFINISHED_NAME in names:
         raise NotEmpty(f"{directory}: the directory contains an unfinished backup; remove it first")
     if names:
-        raise NotEmpty(f"{directory}: it is not empty (it contains {names[0]})")
+        raise NotEmpty(f"{directory} is not empty (it contains {names[0]})")
 
 
 def read_manifest(files: FileSystem, backup: str) -> Manifest:

@@ -108,7 +108,7 @@ def test_a_rejected_restore_reports_the_reason(dledger: Any, member: Path, tmp_p
     restored = ("--member", "n0", "--members", "n0,n1")
     running = opened(member)
     cases = [
-        (("backup", str(member), str(used)), 1, f"{used}: it is not empty (it contains something)"),
+        (("backup", str(member), str(used)), 1, f"{used} is not empty (it contains something)"),
         (
             ("backup", str(used), str(tmp_path / "x")),
             3,
@@ -118,7 +118,7 @@ def test_a_rejected_restore_reports_the_reason(dledger: Any, member: Path, tmp_p
         (
             ("restore", str(to), str(used), *restored),
             1,
-            f"{used}: it is not empty (it contains something)",
+            f"{used} is not empty (it contains something)",
         ),
         (
             ("restore", str(used), str(tmp_path / "x"), *restored),

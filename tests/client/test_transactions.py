@@ -185,7 +185,7 @@ async def test_a_half_message_stored_with_weak_durability_is_rolled_back() -> No
 async def test_an_unconfirmed_commit_is_uncertain_and_is_repeated_on_check_back() -> None:
     async with harness(timeout_s=1) as (broker, mq):
         broker.lost = 1
-        with pytest.raises(CommitUncertain, match="do not undo the block's work") as raised:
+        with pytest.raises(CommitUncertain, match="do not undo the local transaction") as raised:
             async with mq.transaction("t", b"pay") as transaction:
                 pass
         assert raised.value.unique_id == transaction.message_id

@@ -349,7 +349,7 @@ def check_stopped(files: FaultyFiles) -> bool:
 def test_a_backup_needs_a_new_or_empty_directory() -> None:
     model = create_model(commit=9)
     take_backup(model)
-    with pytest.raises(NotEmpty, match="backup: it is not empty"):
+    with pytest.raises(NotEmpty, match="backup is not empty"):
         take_backup(model)
 
     model.files.rename(f"{TO}/{MANIFEST_NAME}", f"{TO}/{UNFINISHED_NAME}")

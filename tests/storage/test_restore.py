@@ -116,7 +116,7 @@ def test_restore_into_a_directory_in_use_is_rejected() -> None:
     files, _manifest, _entries = backed_up()
     restore(files, TO, FOLDER, NEW, PAYLOAD, 77)
     before = {name: files.content(f"{FOLDER}/{name}") for name in files.list(FOLDER)}
-    with pytest.raises(NotEmpty, match="new: it is not empty"):
+    with pytest.raises(NotEmpty, match="new is not empty"):
         restore(files, TO, FOLDER, NEW, PAYLOAD, 78)
 
     assert before == {name: files.content(f"{FOLDER}/{name}") for name in files.list(FOLDER)}

@@ -1,4 +1,4 @@
-"""The decoded form of a frame, which is independent of the header's serialisation.
+"""A decoded frame, which has the same form for JSON and binary headers.
 
 `Frame` is a msgspec Struct rather than an attrs class so that the JSON decoder can fill it
 directly. This was the fastest option measured: a separate envelope costs another 0.35 µs per
