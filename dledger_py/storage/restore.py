@@ -119,7 +119,8 @@ def _copy_log(
             if segment is segments[-1]:
                 if end != manifest.end:
                     raise BadBackup(
-                        f"the log of backup {backup} ends at {end}, but the manifest says {manifest.end}"
+                        f"the log of backup {backup} ends at {end}, "
+                        f"but the manifest says {manifest.end}"
                     )
                 end = _append(new_file, segment.start, end, manifest.term, configuration)
             if segment is segments[-1]:

@@ -20,7 +20,7 @@ MEMBERS = {"n0": "127.0.0.1:3", "n1": "127.0.0.1:4"}
         ({"flush": "never"}, "flush"),
         ({"log_level": "loud"}, "log_level = 'loud': expected one of debug, info"),
         ({"deduplication_not_in": ("a b",)}, "deduplication_not_in: the name of topic 'a b'"),
-        ({"ledger": LedgerSettings(listen="nonsense")}, "'nonsense' of 'ledger.listen'"),
+        ({"ledger": LedgerSettings(listen="nonsense")}, "'nonsense' for 'ledger.listen'"),
         ({"node": "first"}, "node"),
         ({"members": {"n1": "127.0.0.1:1"}}, "members"),
         ({"ledger": LedgerSettings(peers=PEERS)}, "members is empty"),
@@ -221,7 +221,10 @@ def test_a_broker_group_of_other_nodes_is_skipped() -> None:
         ([group(preferred_leader="n5")], "group 'broker-a': preferred_leader = 'n5'"),
         ([group(), group("broker-b", first_port=10911)], "both use port 10911"),
         ([group(), group("broker-b", first_port=10913)], "both use port 10911"),
-        ([group(members={"n0": "a:1", "n1": "b"})], "group 'broker-a': address 'b' of 'n1'"),
+        (
+            [group(members={"n0": "a:1", "n1": "b"})],
+            "group 'broker-a': invalid address 'b' for 'n1'",
+        ),
     ],
 )
 def test_incompatible_groups_are_rejected(groups, complaint) -> None:

@@ -184,7 +184,7 @@ def test_the_printed_settings_include_those_derived_from_members(tmp_path) -> No
             {"members": {}, "listen": "127.0.0.1:0"},
             "listen = '127.0.0.1:0': the broker needs a fixed port",
         ),
-        ({"namesrv": ("10.0.0.1:9876;10.0.0.2:9876",)}, "of 'namesrv': '10.0.0.1:9876;10.0.0.2'"),
+        ({"namesrv": ("10.0.0.1:9876;10.0.0.2:9876",)}, "for 'namesrv': '10.0.0.1:9876;10.0.0.2'"),
         ({"namesrv": ("10.0.0.1:0",)}, "namesrv: '10.0.0.1:0' has no port"),
     ],
 )

@@ -76,7 +76,10 @@ def test_nothing_is_changed_if_a_topic_is_rejected(run_import, dledger, monkeypa
     monkeypatch.setattr(definitions, "BATCH_SIZE", 1)
     before = dledger("export").out
     for topics, complaint in [
-        ({"Refunds": {"topicName": "Invoices", "readQueueNums": 2}}, "topicName 'Invoices'"),
+        (
+            {"Refunds": {"topicName": "Invoices", "readQueueNums": 2}},
+            "a different topicName, 'Invoices'",
+        ),
         ({"Refunds": {"perm": 1 << 40}}, "topic 'Refunds': perm: "),
         ({"Refunds": {"perm": 66}}, "topic 'Refunds' must be between 0 and 7, not 66"),
         ({"Re funds": {}}, "'Re funds'"),

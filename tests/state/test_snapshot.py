@@ -512,7 +512,7 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.POPS, [pops([[5, 1, 9, 1, [[5, 99]]]])])),
-            "of 99 messages",
+            "99 messages in total",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.POPS, [pops([], [[6, 1, 9, 0], [5, 1, 9, 0]])])),
