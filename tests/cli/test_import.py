@@ -84,7 +84,10 @@ def test_nothing_is_changed_if_a_topic_is_rejected(run_import, dledger, monkeypa
         ({"Refunds": {"perm": 66}}, "topic 'Refunds' must be between 0 and 7, not 66"),
         ({"Re funds": {}}, "'Re funds'"),
         ({"Refunds": {"attributes": {"mesage.type": "FIFO"}}}, "'Refunds': attribute 'mesage"),
-        ({"Refunds": {"attributes": {"queue.type": "BatchCQ"}}}, "'Refunds': not supported"),
+        (
+            {"Refunds": {"attributes": {"queue.type": "BatchCQ"}}},
+            "'Refunds': this broker does not support",
+        ),
     ]:
         for options in ([], ["--dry-run"]):
             ended = run_import(*options, topics={"Alerts": {}} | topics)
