@@ -3,8 +3,8 @@
 Applications use `dledger_py.client`, and operators use the `dledger` command. This module imports
 nothing, because `import dledger_py.client` must not load Raft or any server code.
 
-PYTEST_DONT_REWRITE: this marker stops pytest from warning when the package was imported before its
-plugin.
+PYTEST_DONT_REWRITE: without this marker, pytest warns if the package is imported before the pytest
+plugin is loaded.
 """
 
 __version__ = "0.4.0"

@@ -195,7 +195,7 @@ class Client:
 
         **Raises** SendRefused if the message was not stored, and SendUncertain if it may have been
         stored. Raises NoQueue if *queue* does not exist, and ValueError or TypeError if an argument
-        is invalid. In those three cases, nothing is sent.
+        is invalid. NoQueue, ValueError and TypeError are raised before anything is sent.
         """
         unique_id = self._ids.make()
         if delay is not None:
@@ -265,8 +265,8 @@ class Client:
         body = encode_batch_body(items)
         if len(body) > BODY_BYTES_MAX:
             raise ValueError(
-                f"the batch is {len(body)} bytes, which exceeds the limit of {BODY_BYTES_MAX} "
-                "bytes; split it into smaller batches"
+                f"batch size ({len(body)} bytes) exceeds the limit of {BODY_BYTES_MAX} bytes; "
+                "split it into smaller batches"
             )
         encoded = EncodedSend(
             RequestCode.SEND_BATCH_MESSAGE,
@@ -382,7 +382,7 @@ class Client:
         producer group for the outcome. The broker first checks after 6 s, and then every 30 s.
         The client that sent the message remembers the outcome. Other clients call the function
         passed to `connect(check=...)`, which must determine whether the local transaction
-        succeeded. Give the message a key that `check` can use to look up that work.
+        succeeded. Give the message a key that `check` can use to look up the local transaction.
 
         **Raises** the same errors as `send` on entry. In that case the block does not run, and any
         stored half message is rolled back. Raises CommitUncertain on exit if the commit was not
@@ -464,9 +464,9 @@ class Client:
         """
         checked_group(group)
         if checked_number("max_reconsume_times", max_reconsume_times or 0) < 0:
-            raise ValueError(f"max_reconsume_times must be 0 or greater, not {max_reconsume_times}")
+            raise ValueError(f"max_reconsume_times must not be negative, got {max_reconsume_times}")
         if checked_number("concurrency", concurrency) < 1:
-            raise ValueError(f"concurrency must be at least 1, not {concurrency}")
+            raise ValueError(f"concurrency must be at least 1, got {concurrency}")
         if ordered and broadcast:
             raise ValueError("ordered=True and broadcast=True cannot be combined; choose one")
         checked_position(from_)
@@ -513,10 +513,10 @@ class Client:
         **Raises** the same errors as `consumer`.
         """
         if checked_number("concurrency", concurrency) < 1:
-            raise ValueError(f"concurrency must be at least 1, not {concurrency}")
+            raise ValueError(f"concurrency must be at least 1, got {concurrency}")
         if not 1 <= checked_number("invisible_s", invisible_s) <= INVISIBLE_S_MAX:
             raise ValueError(
-                f"invisible_s must be between 1 and {INVISIBLE_S_MAX:g} seconds, not {invisible_s}"
+                f"invisible_s must be between 1 and {INVISIBLE_S_MAX:g} seconds, got {invisible_s}"
             )
         if checked_position(from_) not in ("first", "last"):
             raise ValueError(
@@ -568,8 +568,8 @@ class Client:
         - *tags*: a tag expression or a `Sql` filter.
         - *group*: the consumer group on whose behalf the request is sent.
         - *wait_s*: how long to wait for a message if none is available.
-        - *timeout_s*: the timeout, which applies only if *wait_s* is 0. The default is the client's
-          timeout.
+        - *timeout_s*: the request timeout. It is ignored unless *wait_s* is 0. The default is the
+          client's timeout.
 
         **Raises** NoRoute if the topic does not exist, and NoQueue if the queue does not exist or
         is ambiguous.
@@ -635,7 +635,7 @@ class Client:
         message.
         """
         if checked_number("offset", offset) < 0:
-            raise ValueError(f"offset must be 0 or greater, not {offset}")
+            raise ValueError(f"offset must not be negative, got {offset}")
         queue = await self._puller.find(topic, queue_id, broker)
         await self._puller.commit_offset(queue, checked_group(group), offset, self._timeout_s)
 

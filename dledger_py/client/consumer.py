@@ -13,10 +13,10 @@ Invariants:
   the message later, possibly to another consumer, or moves it to the dead-letter queue. The message
   is complete once the broker has accepted it. If the broker does not accept the message, this
   consumer redelivers it locally.
-* In broadcast mode, a failed message is retried locally. If it exceeds the consumer's retry limit,
-  it is logged and dropped.
-* In ordered mode, a failed message blocks its queue and is retried locally. If it exceeds the
-  consumer's retry limit, it becomes a dead letter.
+* In broadcast mode, a failed message is retried locally. Once the consumer's retry limit is
+  exceeded, the message is logged and dropped.
+* In ordered mode, a failed message blocks its queue and is retried locally. Once the consumer's
+  retry limit is exceeded, the message becomes a dead letter.
 * At most `concurrency` messages are being handled or sent back to the broker at a time. Any number
   of tasks may iterate over the consumer.
 
@@ -75,9 +75,9 @@ SHORTEST_DELAY_LEVEL = 1
 """The shortest delay level: 1 s."""
 
 UNLIMITED_RETRIES = 2**31 - 1
-"""The retry limit for messages that are sent back although they have not failed.
+"""The retry limit for messages that are sent back without having failed.
 
-It is high enough that the message never becomes a dead letter.
+The limit is so high that these messages never become dead letters.
 """
 
 
@@ -99,7 +99,7 @@ class Consumer:
     ) -> None:
         options = manner  # The parameter name is part of the released API.
         self.group = group
-        self._delivering: dict[Queue, QueueReader] = {}  # Filled only if there is a probe.
+        self._delivering: dict[Queue, QueueReader] = {}  # Populated only if a probe is attached.
         self._probe: Probe | None = None
         self._services = services
         self._tasks = tasks
@@ -139,7 +139,7 @@ class Consumer:
         """
         if isinstance(to, int):
             if to < 0:
-                raise ValueError(f"offset must be 0 or greater, not {to}")
+                raise ValueError(f"offset must not be negative, got {to}")
         else:
             checked_position(to)
         await self._assignment.seek(queue, to)
@@ -315,8 +315,8 @@ class Consumer:
     async def return_stragglers(self, reader: QueueReader) -> None:
         """Send back the unfinished messages that precede acknowledged ones in their queue.
 
-        This lets the offset advance, so that the acknowledged messages are not redelivered. If the
-        broker rejects a message, that message and all later ones are redelivered.
+        The offset can then advance, so the acknowledged messages are not redelivered. If the broker
+        rejects a message, that message and all later ones are redelivered.
         """
         if not self._assignment.has_retries():
             return  # Without a retry topic, the broker drops messages that are sent back.

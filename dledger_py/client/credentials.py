@@ -53,13 +53,13 @@ class Credentials:
             return cls(**parse_credentials(text))
         except ValueError as error:
             raise InvalidSetting(
-                f"{path} is not a credentials file: {error}",
-                hint='it must contain the two lines access_key = "..." and secret_key = "...", '
+                f"invalid credentials file {path}: {error}",
+                hint='expected the two lines access_key = "..." and secret_key = "...", '
                 "including the quotes",
             ) from None
 
     def save(self, path: Path) -> None:
-        """Write a new credentials file. **Raises** OSError if it exists or cannot be written."""
+        """Create a credentials file. **Raises** OSError if *path* exists or is not writable."""
         create_secret_file(path, self.as_file())
 
     def as_file(self) -> str:

@@ -104,8 +104,8 @@ class AccessDenied(ResponseError):
 def is_denial(code: int, remark: str | None) -> bool:
     """Check whether a response reports an access control or TLS failure (`NOT_ADMITTED`).
 
-    Brokers use the same response code when an operator has disabled a topic or consumer group. Such
-    a response does not count as a denial, so consumers keep retrying.
+    Brokers use the same response code when an operator has disabled a topic or consumer group. That
+    case is not treated as a denial, so consumers keep retrying.
     """
     return code == ResponseCode.NO_PERMISSION and _DENIAL.search(remark or "") is not None
 
@@ -228,7 +228,7 @@ class GarbageReceived(ConnectionLost):
         hint: str = "",
         protocol: str | None = None,
     ) -> None:
-        hint = hint or (f"it speaks {protocol}" if protocol else "")
+        hint = hint or (f"the server speaks {protocol}" if protocol else "")
         super().__init__(message, retryable=retryable, hint=hint)
         self.protocol = protocol
         """The protocol that the server actually speaks, or None if it was not recognised."""
@@ -278,13 +278,12 @@ class SendUncertain(Indefinite):
 
 
 class CommitUncertain(Indefinite):
-    """A transaction's block succeeded, but the commit was not confirmed in time.
+    """A `transaction` block succeeded, but the commit was not confirmed in time.
 
-    The half message is stored, and the broker will request the outcome in a transaction check. If
-    this client is still connected at that point, it tells the broker to commit. Otherwise, another
-    process in the producer group calls its own `check` function to determine the outcome. Do not
-    undo the local transaction, and do not resend the message. `topic` and `unique_id` identify the
-    message.
+    The half message is stored, and the broker will later ask for the transaction's outcome. If this
+    client is still connected, it tells the broker to commit the transaction. Otherwise, the broker
+    asks another process in the producer group, which calls its `check` function. Do not undo the
+    local transaction, and do not resend the message. `topic` and `unique_id` identify the message.
     """
 
     retryable = False
@@ -319,7 +318,7 @@ def no_such_queue(topic: str, queue: object, count: int) -> NoQueue:
     """Return the error for a queue id that does not exist in a topic with *count* queues."""
     if not isinstance(queue, int):
         return NoQueue(f"the queue id must be an int, not {type(queue).__name__} ({queue!r})")
-    available = f"it has queues 0 to {count - 1}" if count else "it has no usable queues"
+    available = f"expected 0 to {count - 1}" if count else "no queues are usable"
     return NoQueue(f"topic {topic!r} has no queue {queue!r} ({available})")
 
 
@@ -327,7 +326,7 @@ def ambiguous_queue(topic: str, queue_id: int, found: list[Queue]) -> NoQueue:
     """Return the error for a queue id that exists in several broker groups."""
     names = ", ".join(sorted(queue.broker for queue in found))
     return NoQueue(
-        f"queue {queue_id} of {topic!r} exists in several broker groups: {names}",
+        f"queue {queue_id} of topic {topic!r} exists in several broker groups: {names}",
         hint="choose one with broker=",
     )
 

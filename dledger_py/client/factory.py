@@ -49,7 +49,7 @@ async def connect(
     - *name_servers*: the name server addresses, as `"host:port;host:port"` or as a list.
     - *producer_group*: the producer group to which this client belongs.
     - *check*: an async function that determines the outcome of transactions started by other
-      clients in the producer group. It requires an explicit *producer_group*. See
+      clients in the producer group. This option requires an explicit *producer_group*. See
       `Client.transaction`.
     - *trace*: whether to record message traces in the topic `RMQ_SYS_TRACE_TOPIC`.
     - *metrics*: a prometheus_client registry to add metrics to, or True for the default registry.
@@ -123,9 +123,9 @@ def _check_options(
         raise not_a_string("client_id", client_id)
     checked_text("client_id", client_id or "")
     if not timeout_or_default(timeout_s, retry.CALL_TIMEOUT_S) >= 0:  # This also rejects NaN.
-        raise ValueError(f"timeout_s must be 0 or greater, not {timeout_s}")
+        raise ValueError(f"timeout_s must not be negative, got {timeout_s}")
     if startup_wait_s is not None and not timeout_or_default(startup_wait_s, 0) >= 0:
-        raise ValueError(f"startup_wait_s must be 0 or greater, not {startup_wait_s}")
+        raise ValueError(f"startup_wait_s must not be negative, got {startup_wait_s}")
     if check is not None and not callable(check):
         raise TypeError(f"check must be a function that returns a TransactionState, not {check!r}")
     if check is not None and producer_group == PRODUCER_GROUP:

@@ -61,9 +61,9 @@ _ARGUMENTS = {
 }
 
 _RESENT_EXTRA_BYTES = 256
-"""The extra space for properties, in bytes, when a dead letter is resent with a new id.
+"""The number of extra property bytes allowed when a dead letter is resent with a new id.
 
-If the properties would exceed the size limit, the broker omits some that it normally adds.
+If the total would exceed the size limit, the broker adds fewer properties than usual.
 """
 
 _COMPRESSIONS = {0x000: "zlib", 0x100: "lz4", 0x200: "zstd", 0x300: "zlib"}
@@ -72,8 +72,8 @@ _COMPRESSIONS = {0x000: "zlib", 0x100: "lz4", 0x200: "zstd", 0x300: "zlib"}
 def not_a_string(what: str, value: object) -> TypeError:
     """Return the error for a *value* that should be a string.
 
-    Values are not converted, because a producer could then send a number and consumers would
-    receive a string.
+    Values are not converted implicitly, because consumers would receive a different type than the
+    producer sent.
     """
     return TypeError(f"{what} must be a str, not {type(value).__name__} ({value!r:.80})")
 
@@ -263,7 +263,7 @@ class Received:
     delivery_attempt: int = 1
     """The delivery attempt number, starting at 1.
 
-    It counts only the failures that this consumer knows about.
+    Only failures known to this consumer are counted.
     """
 
     stored_body: bytes = field(repr=False)
@@ -436,8 +436,8 @@ def _check_properties(text: str) -> None:
             checked_text(_ARGUMENTS.get(name) or f"property {name!r}:", value)
     elif size > property_text.PROPERTIES_SIZE_MAX + _RESENT_EXTRA_BYTES * _is_resent(text):
         raise ValueError(
-            f"the properties are {size} bytes in total, which exceeds the limit of 32767 bytes; "
-            "move large values to the body"
+            f"total property size ({size} bytes) exceeds the limit of 32767 bytes; move large "
+            "values to the body"
         )
 
 
@@ -473,7 +473,7 @@ def delay_properties(delay: timedelta | datetime) -> dict[str, str]:
     """
     if isinstance(delay, timedelta):
         if delay < timedelta():
-            raise ValueError(f"delay must not be negative, but is {delay.total_seconds():g} s")
+            raise ValueError(f"delay must not be negative, got {delay.total_seconds():g} s")
         return {property_text.TIMER_DELAY_MS: str(-(-delay // _MILLISECOND))}
     if not isinstance(delay, datetime):
         raise TypeError(
@@ -481,9 +481,7 @@ def delay_properties(delay: timedelta | datetime) -> dict[str, str]:
             "timedelta(seconds=30)"
         )
     if delay.tzinfo is None:
-        raise ValueError(
-            f"delay {delay} has no time zone; call .astimezone() on it, or use datetime.now(UTC)"
-        )
+        raise ValueError(f"delay {delay} has no time zone; use .astimezone() or datetime.now(UTC)")
     return {property_text.TIMER_DELIVER_MS: str(-((_EPOCH - delay) // _MILLISECOND))}
 
 
@@ -519,14 +517,13 @@ def checked_body(body: bytes) -> bytes:
         )
     if len(body) > BODY_BYTES_MAX:
         raise ValueError(
-            f"the message body is {len(body)} bytes, which exceeds the limit of {BODY_BYTES_MAX} "
-            "bytes"
+            f"message body size ({len(body)} bytes) exceeds the limit of {BODY_BYTES_MAX} bytes"
         )
     return bytes(body)
 
 
 def checked_tag(tag: str) -> str:
-    """Return *tag*, or raise ValueError if no tag filter could select it."""
+    """Return *tag*, or raise ValueError if no tag filter could ever match it."""
     if not isinstance(tag, str):
         raise not_a_string("tag", tag)
     if not tag or tag != tag.strip() or "||" in tag or tag == "*":
@@ -565,7 +562,7 @@ def as_seconds(pause: float | timedelta | None) -> float | None:
     if seconds is not None and not hasattr(seconds, "__float__"):
         raise TypeError(f"retry_after must be a number of seconds or a timedelta, not {pause!r}")
     if seconds is not None and not seconds >= 0:  # This also rejects NaN.
-        raise ValueError(f"retry_after must be 0 or greater, not {pause}")
+        raise ValueError(f"retry_after must not be negative, got {pause}")
     return seconds
 
 
@@ -584,8 +581,8 @@ _MILLISECOND = timedelta(milliseconds=1)
 def _encode_property(name: str, value: str) -> str:
     if not name or not value:
         raise ValueError(
-            f"property {name!r}={value!r} has an empty name or value, so it would not reach "
-            "consumers; omit it"
+            f"property {name!r}={value!r} has an empty name or value; omit it, because consumers "
+            "cannot receive such properties"
         )
     if "\x01" in name or "\x02" in name or "\x01" in value or "\x02" in value:
         raise ValueError(

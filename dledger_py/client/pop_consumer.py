@@ -1,4 +1,4 @@
-"""The `PopConsumer`, which pops messages from any queue instead of having queues assigned.
+"""The `PopConsumer`, which pops messages from any queue, without queue assignment.
 
     async with mq.pop_consumer("billing", "Orders", invisible_s=60) as messages:
         async for message in messages:
@@ -15,9 +15,9 @@ Invariants:
 * A message does not expire before the application has seen it (see `pop_prefetch`). If an unseen
   message has to be returned, the consumer asks the broker not to count a delivery attempt.
 * In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
-  rest of the queue meanwhile. If a message fails, it is returned to the broker together with the
-  messages that were popped after it. If a pop's response is lost, the consumer recovers the
-  messages by repeating the pop with the same attempt id.
+  rest of the queue meanwhile. If a message fails, it and all later popped messages are returned to
+  the broker. If a pop's response is lost, the consumer recovers the messages by repeating the pop
+  with the same attempt id.
 
 See docs/features/pop.md for the broker's guarantees.
 """
@@ -89,7 +89,7 @@ CLOSE_TIMEOUT_S = 5.0
 RESPONSE_WAIT_S = 0.1
 """How long a closing consumer waits for a pop response.
 
-After this time, the consumer assumes that the broker has suspended the pop as a long poll.
+After that, the consumer assumes that the pop has become a long poll.
 """
 
 EMPTY_RESPONSE_PAUSE_S = 0.05
@@ -287,8 +287,8 @@ class PopConsumer:
             self._warned_late = True
             logger.warning(
                 "consumer group %s finished message %s after its invisible time of %g s, so "
-                "another consumer may have received it. Set invisible_s= higher than the time "
-                "your handler needs",
+                "another consumer may have received the message. Increase invisible_s= to give "
+                "your handler more time",
                 self.group,
                 message.message_id,
                 self._invisible_ms / 1000,
@@ -416,8 +416,8 @@ class PopConsumer:
     async def _pop_loop(self, queue: Queue, subscription: Subscription) -> None:
         """Pop until the consumer stops.
 
-        This task belongs to the client, so it can still wait for the final pop response after the
-        consumer has closed.
+        This task belongs to the client rather than the consumer. It can therefore wait for the
+        final pop response after the consumer has closed.
         """
         try:
             await self._pop_until_stopped(queue, subscription)
@@ -515,7 +515,8 @@ class PopConsumer:
         for record, (handle, count) in zip(records(queue, reply.body), handles, strict=True):
             if self._ordered:
                 record = evolve(record, reconsume_times=count)
-            if record.topic != queue.topic:  # A retried message may still name its retry topic.
+            # A retried message may still carry the retry topic's name.
+            if record.topic != queue.topic:
                 record = evolve(record, topic=queue.topic)
             message = as_message(record, Queue(queue.topic, queue.broker, record.queue_id), self)
             popped_messages.append(
@@ -530,7 +531,7 @@ class PopConsumer:
         for popped in popped_messages:
             if subscription.wants(popped.message.tag):
                 by_queue.setdefault(popped.stored_queue, []).append(popped)
-            else:  # The tag's hash collides with that of a subscribed tag.
+            else:  # The tag matched only because of a hash collision.
                 self._complete(popped, self._ack)
         for queue, queue_messages in by_queue.items():
             if self._metrics is not None:
@@ -547,9 +548,9 @@ class PopConsumer:
     async def close(self) -> None:
         """Return undelivered messages, wait for pending acknowledgements, and leave the group.
 
-        A broker may still have a suspended pop from this consumer, and would deliver the returned
-        messages to that pop. The messages therefore stay invisible until all pops have completed or
-        `POLL_TIMEOUT_S` has passed.
+        A broker may still be holding a long poll from this consumer, which would immediately pop
+        the returned messages again. The messages therefore stay invisible until all pops have
+        completed or `POLL_TIMEOUT_S` has passed.
         """
         self.stop()
         self._loops.cancel()

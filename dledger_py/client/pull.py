@@ -245,9 +245,7 @@ def as_timestamp_ms(at: datetime) -> int:
     if not isinstance(at, datetime):
         raise TypeError(f"the time must be a datetime, not {at!r}; include a time zone")
     if at.tzinfo is None:
-        raise ValueError(
-            f"the time {at} has no time zone; call .astimezone() on it, or use datetime.now(UTC)"
-        )
+        raise ValueError(f"the time {at} has no time zone; use .astimezone() or datetime.now(UTC)")
     return int(at.timestamp() * 1000)
 
 

@@ -23,7 +23,7 @@ RETRY_PREFIX = "%RETRY%"
 GROUP_CHARACTERS_MAX = 120
 """The maximum length of a group name.
 
-Longer names would produce retry topics that clients in other languages cannot read.
+With a longer name, clients in other languages could not read the group's retry topic.
 """
 
 From = Literal["last", "first"] | datetime
@@ -32,7 +32,9 @@ From = Literal["last", "first"] | datetime
 
 def _validate_expression(_sql: "Sql", _attribute: object, expression: str) -> None:
     if not isinstance(expression, str) or not expression.strip():
-        raise ValueError(f'Sql() needs a non-empty string such as "amount > 5", not {expression!r}')
+        raise ValueError(
+            f'Sql() expects a non-empty string such as "amount > 5", got {expression!r}'
+        )
     checked_text("expression", expression)
 
 
@@ -118,8 +120,7 @@ def checked_position(where: From) -> From:
     if isinstance(where, datetime):
         if where.tzinfo is None:
             raise ValueError(
-                f"the time {where} has no time zone; call .astimezone() on it, or use "
-                "datetime.now(UTC)"
+                f"the time {where} has no time zone; use .astimezone() or datetime.now(UTC)"
             )
     elif where not in ("last", "first"):
         raise ValueError(f"the start position must be 'last', 'first' or a datetime, not {where!r}")

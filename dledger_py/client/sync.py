@@ -16,8 +16,8 @@ Invariants:
 * The async client runs on an event loop in a background thread for the duration of the `with`
   block. Each call blocks the calling thread.
 * Any number of threads may share a client or a consumer.
-* Every call has a timeout. However, a loop over a consumer runs until the block exits,
-  `stop` is called, or the user presses Ctrl-C.
+* Every call has a timeout. The exception is iterating over a consumer, which continues until the
+  consumer is stopped or closed, or the user presses Ctrl-C.
 * A client belongs to the process that created it. In a forked child, every call raises
   ClientForked, and leaving the block does not affect the parent's connections.
 """

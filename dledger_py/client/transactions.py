@@ -6,10 +6,9 @@
 Invariants:
 
 * The half message is stored before the block starts. Consumers see it only after the commit.
-* The client records the outcome before reporting it, and uses that record to respond to the
-  broker's checks. The client can therefore recover from a lost commit or rollback as long as it
-  stays connected, even without a `check` function. Checks that arrive while the block is running
-  get no response.
+* The client remembers each outcome and repeats it when the broker checks the transaction. As long
+  as the client stays connected, it recovers from a lost commit or rollback even without a `check`
+  function. Checks that arrive while the block is running get no response.
 * The `check` function determines the outcome of the producer group's other transactions, such as
   those of an earlier process. If that function is missing or fails, the outcome stays unknown and
   the broker checks again.
@@ -66,7 +65,7 @@ ROLLBACK_TIMEOUT_S = 2.0
 """The timeout for a rollback. If it expires, the broker checks the transaction later."""
 
 ENDED_MAX = 10_000
-"""The number of transaction outcomes to remember. This many use about 2 MB of memory.
+"""The number of transaction outcomes to remember (about 2 MB of memory).
 
 The `check` function determines the outcome of older transactions.
 """
@@ -77,7 +76,7 @@ CHECKS_MAX = 64
 RESPONSE_TIMEOUT_S = 3.0
 
 REFUSALS_MAX = 3
-"""How many SYSTEM_ERROR responses to accept before giving up. This code is ambiguous: either the
+"""How many SYSTEM_ERROR responses to tolerate before giving up. The code is ambiguous: either the
 broker has just lost leadership (temporary), or the half message is not pending (permanent).
 """
 
@@ -227,7 +226,9 @@ class TransactionProducer:
         if receipt.status:
             # The half message may be lost, so skip the block, as the Java and Go clients do.
             await self._roll_back(half)
-            why = f"it was stored, but with less durability than required (status {receipt.status})"
+            why = (
+                f"the broker stored it with less durability than required (status {receipt.status})"
+            )
             raise SendUncertain(encoded.topic, encoded.unique_id, why)
         return receipt, half
 
@@ -245,7 +246,7 @@ class TransactionProducer:
     async def _is_committed(self, half: _HalfMessage, timeout_s: float) -> bool:
         """Check whether the committed message is in its topic.
 
-        If a commit's response is lost and the leader changes, the next attempt is rejected because
+        If the response to a commit is lost and the leader changes, the retry is rejected because
         the transaction has already ended. The new leader does not know whether the transaction was
         committed or rolled back.
         """
@@ -272,7 +273,7 @@ class TransactionProducer:
             except ClientError as error:
                 logger.warning(
                     "the rollback of transaction %s was not confirmed, so the broker will check "
-                    "it later: %s",
+                    "the transaction later: %s",
                     half.unique_id,
                     error,
                 )

@@ -1,4 +1,4 @@
-"""Warnings about common mistakes in using a consumer.
+"""Warnings about common mistakes in application code that uses a consumer.
 
 Each warning is logged once per consumer, and gives the cause and the remedy. Warnings never change
 the consumer's behaviour.
@@ -22,7 +22,7 @@ Heartbeats and queue locks tolerate a delay of about 30 s.
 """
 
 UNMATCHED_MAX = 1000
-"""The number of messages that a filter may skip without a match before a warning is logged."""
+"""A warning is logged if a filter skips this many messages before matching any."""
 
 
 def check_tag_filter(topic: str, expression: str) -> None:
@@ -54,8 +54,8 @@ class StallDetector:
     ) -> None:
         """Wait for *changed*, and warn if the consumer stays blocked for `STALL_WARNING_S`.
 
-        *handed* is the number of unacknowledged messages. *held_back* indicates whether any ordered
-        messages are waiting for those acknowledgements.
+        *unacknowledged* is the number of unacknowledged messages. *held_back* indicates whether any
+        ordered messages are waiting for those acknowledgements.
         """
         if not self._warned and (unacknowledged >= self._concurrency or held_back):
             now = anyio.current_time()

@@ -4,7 +4,8 @@ Invariants:
 
 * Every consumer computes the assignment independently with the same algorithm (see `rebalance`).
   The assignment is recomputed whenever a broker reports a change in the group, and every
-  `REBALANCE_INTERVAL_S`. A consumer that cannot list the other consumers keeps its queues.
+  `REBALANCE_INTERVAL_S`. If the list of consumers is unavailable, a consumer keeps its current
+  queues.
 * A consumer is considered to have left the group when none of the reachable brokers lists it.
 * A queue's committed offset never passes an unacknowledged message, so a crash or a rebalance may
   cause duplicates but never loses messages.
@@ -126,9 +127,9 @@ class QueueAssignment:
             for topic, subscription in subscriptions.items()
         }
         self._stopped_at: dict[Queue, int | None] = {}
-        """In broadcast mode, the last position in each queue that was removed from the route.
+        """The last position in each queue that was removed from the route (broadcast mode only).
 
-        Reading resumes at that position if the queue reappears.
+        If the queue reappears, reading resumes at that position.
         """
         self._known_members: dict[str, set[str]] = {}
         """The consumers in the last assignment, keyed by topic."""
@@ -304,15 +305,17 @@ class QueueAssignment:
             try:
                 balanced &= await self._rebalance_topic(subscription)
             except NoRoute as error:
-                # The topic may not exist yet. A retry topic is created by the first heartbeat, and
-                # any other topic by its first message.
+                # The topic may not exist yet. Retry topics are created by the first heartbeat, and
+                # other topics are created by the first send.
                 logger.debug("%s: %s", self.group, error)
                 balanced = False
             except (ClientClosed, *NOT_ADMITTED):
                 raise
             except ClientError as error:
                 logger.info(
-                    "consumer group %s keeps its current queue assignment: %s", self.group, error
+                    "consumer group %s is keeping its current queue assignment: %s",
+                    self.group,
+                    error,
                 )
                 balanced = False
         return balanced

@@ -1,9 +1,9 @@
 """Queue handover: the next reader of a queue waits for the previous reader's final commit.
 
-Every consumer computes the queue assignment independently. A consumer could therefore start reading
-a queue that another consumer is still reading. The new reader would then fetch an outdated offset
-and redeliver acknowledged messages. This client prevents that with a lock on the broker. A reader
-holds the lock until its final commit is confirmed, and the next reader waits for the lock.
+Every consumer computes the queue assignment independently. Two consumers could therefore read the
+same queue for a while. The new reader would then fetch an outdated offset and redeliver
+acknowledged messages. This client prevents that with a lock on the broker. A reader holds the lock
+until its final commit is confirmed, and the next reader waits for the lock.
 
 Invariants:
 
@@ -122,8 +122,7 @@ class Handover:
     ) -> None:
         """Update the list of consumers that read *topic*.
 
-        If consumers have left, their locks are released by the remaining consumer with the lowest
-        client id.
+        When consumers leave, the remaining consumer with the lowest client id releases their locks.
         """
         ranked = tuple(sorted(set(members)))
         before = self._members.get(topic, ())

@@ -1,7 +1,7 @@
 """Finds an offset using only pulls, for users who have the Sub permission but not Get.
 
 As in RocketMQ, offset queries require Get. However, every pull response includes the queue's
-minimum and maximum offsets, and a binary search finds the offset for a timestamp.
+minimum and maximum offsets. A binary search between them finds the offset for a timestamp.
 """
 
 from datetime import datetime
@@ -38,6 +38,6 @@ async def find_by_pulls(
         found = records(queue, (await pull(middle)).body)
         if found and found[0].store_timestamp_ms < as_timestamp_ms(where):
             low = middle + 1
-        else:  # An empty result also moves the search back, since starting early is harmless.
+        else:  # If the result is empty, search earlier offsets. Starting early is harmless.
             high = middle
     return low

@@ -6,7 +6,7 @@ Invariants:
   into the next batch (request code 200151). The client never waits for a batch to fill. A single
   acknowledgement is sent as an ordinary request.
 * Each caller receives the result of the request that carried its acknowledgement. The broker
-  silently skips expired handles in a batch, because the client cannot recover from that error.
+  silently skips expired handles in a batch, because the client could do nothing about them.
 * If a broker does not support batches (before RocketMQ 5.1), the client falls back to one request
   per message.
 """
@@ -43,9 +43,9 @@ BATCH_MAX = 1024
 """The maximum number of messages per request. This project's broker accepts 16,384."""
 
 SPAN_MAX = 8 * BATCH_BYTES_MAX
-"""The range of offsets that one row of a batch can cover.
+"""The maximum offset range of one batch row.
 
-With a filter, the messages of one pop can be further apart than this.
+A filtered pop can return messages that are further apart than this.
 """
 
 

@@ -25,7 +25,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
 StoredQueue = tuple[Queue, Origin]
-"""The queue that stores a popped message, and its origin (the main topic or a retry topic)."""
+"""Identifies the queue that stores a popped message, including whether it is a retry queue."""
 
 
 @define(eq=False, kw_only=True)

@@ -117,7 +117,7 @@ class Prefetch:
                 del self._waiting[self._ready.popleft()]
                 self.release(popped)  # The messages after it also become visible.
                 continue
-            # Allow more time after a renewal, or slow renewals would repeat forever.
+            # Allow more time after a renewal. Otherwise, slow renewals would repeat forever.
             fraction = RENEW_FRACTION if popped is self._awaited else FRESH_FRACTION
             if age_s > self.invisible_s * fraction and self._renew(
                 FRESH_FRACTION, advanced_to_ms, popped
@@ -146,7 +146,7 @@ class Prefetch:
                 self._ready.append(following)
 
     def release(self, popped: PoppedMessage) -> list[PoppedMessage]:
-        """Remove and return the messages that must not overtake the unhandled *popped*."""
+        """Remove and return the messages queued behind *popped*, which was not handled."""
         if self.order is None:
             return []
         self._forget_delivered(popped)

@@ -4,7 +4,7 @@ Invariants:
 
 * A consumer owns a queue for `LEASE_S` from the moment it *requested* the lock. The broker holds
   the lock for twice as long, so two consumers never believe that they own the same queue.
-* An expired lock is never renewed, even if it has only just expired. The consumer acquires it again
+* An expired lock is never renewed. The consumer acquires a new lock
   and resumes from the committed offset, because another consumer may have read the queue meanwhile.
 
 Source: docs/features/ordering.md; request codes 41 and 42.

@@ -178,7 +178,7 @@ class QueueReader:
         return True
 
     def replace(self, message: Message, redelivery: Message) -> bool:
-        """Replace *message* with its redelivery. Return False if it cannot be redelivered here."""
+        """Replace *message* with *redelivery*. Return False if this reader cannot redeliver it."""
         if self.retiring or not self.holds(message):
             return False
         self._unfinished[message.queue_offset] = redelivery
@@ -365,7 +365,8 @@ class QueueReader:
             # The queue ends before the read position, so either messages were lost or this broker
             # is lagging. Query the leader to find out.
             latest = reply.max_offset
-            with suppress(AccessDenied):  # A pull would clear the pending reset.
+            # Do not fall back to a pull, which clears a pending reset.
+            with suppress(AccessDenied):
                 latest = await self._query_position("last")
             if latest >= progress.next_offset:
                 await anyio.sleep(LAGGING_PAUSE_S)
@@ -451,7 +452,8 @@ class QueueReader:
     async def commit_unless_superseded(self) -> None:
         """Commit the offset, unless another consumer has overwritten this reader's last commit.
 
-        The check preserves the progress of a consumer that did not wait for the handover.
+        This preserves the other consumer's progress if it started reading before the handover
+        finished.
         """
         async with self._committing:
             before = self._committed

@@ -31,8 +31,8 @@ def tag_filter_advice(expression: str) -> str | None:
     tags = [tag.strip() for tag in text.split("||") if tag.strip()]
     if _SQL.search(text):
         return (
-            "It looks like SQL92, but it is compared with the tag literally. Subscribe with an SQL"
-            " expression (Sql(...) in Python), or separate tags with '||'"
+            "The filter looks like SQL92, but is compared with the tag literally. Subscribe "
+            "with an SQL expression (Sql(...) in Python), or separate tags with '||'"
         )
     if _AND.search(text):
         return "A message has only one tag. To select any of several tags, separate them with '||'"

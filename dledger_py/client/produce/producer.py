@@ -56,7 +56,10 @@ from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import ONE_WAY, Frame, request_renderer
 
 PROVISIONAL_REFRESH_INTERVAL_S = 1.0
-"""How often to refresh a route that comes from the template topic or has no leader."""
+"""How often to refresh a provisional route.
+
+A route is provisional if it was copied from the template topic or has no leader.
+"""
 
 _render = msgspec.json.encode
 
@@ -109,7 +112,7 @@ def parse_receipt(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
 class _Attempts:
     """The results of a send's attempts so far.
 
-    The initial state is in class attributes, because most sends never change it.
+    Class attributes provide the initial values, because most sends never change them.
     """
 
     failures = 0
@@ -309,7 +312,7 @@ class Producer:
         if not queues:
             queue_id = encoded.queue_id
             if queue_id is None:
-                raise NoRoute(encoded.topic, "it has no writable queues")
+                raise NoRoute(encoded.topic, "the topic has no writable queues")
             raise no_such_queue(encoded.topic, queue_id, len(route.write_queues))
         if encoded.key is not None:
             return queue_choice.by_key(queues, encoded.key)

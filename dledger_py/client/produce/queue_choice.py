@@ -1,8 +1,8 @@
 """Selects the queue for each message. This module does no I/O.
 
-Messages without a message group are distributed round-robin, and a retry prefers another broker
+Messages without a message group are distributed round-robin, and retries prefer a different broker
 group. If a message has a message group (FIFO key), its queue depends only on the key and the list
-of queues. Every attempt uses that queue, because order matters more than latency.
+of queues. Retries use the same queue, because order matters more than latency.
 """
 
 from collections.abc import Sequence

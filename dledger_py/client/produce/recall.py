@@ -10,10 +10,10 @@ from dledger_py.remoting.commands.send import RecallMessage
 async def recall(receipt: Receipt, services: Services, timeout_s: float) -> None:
     """Send the recall request to the message's broker group. See `Client.recall`."""
     if not isinstance(receipt, Receipt):
-        raise TypeError(f"recall() needs the Receipt that send() returned, not {receipt!r}")
+        raise TypeError(f"recall() expects the Receipt returned by send(), got {receipt!r}")
     if receipt.recall_handle is None:
         raise ValueError(
-            f"message {receipt.message_id} was not sent with a delay, so it cannot be recalled"
+            f"cannot recall message {receipt.message_id}: it was not sent with a delay"
         )
     queue = Queue(receipt.topic, receipt.broker, receipt.queue_id)
     request = RecallMessage(topic=receipt.topic, recall_handle=receipt.recall_handle)

@@ -1,7 +1,7 @@
 """Request-reply messaging, for both the requester and the replier.
 
-A request is a message that identifies its sender. The consumer sends the reply to a broker, which
-pushes it over the sender's connection. The reply is not stored, and is therefore lost if the sender
+A request is a message that identifies its sender. The consumer sends the reply to a broker, and the
+broker pushes the reply to the sender. The reply is not stored, and is therefore lost if the sender
 has stopped waiting.
 
 Invariants:
@@ -141,9 +141,7 @@ class Replier:
         client = request_properties.get(property_text.REPLY_TO_CLIENT)
         cluster = request_properties.get(property_text.CLUSTER)
         if client is None or cluster is None:
-            raise ValueError(
-                f"message {request.message_id} is not a request, so it has no sender to reply to"
-            )
+            raise ValueError(f"cannot reply to message {request.message_id}: it is not a request")
         reply_properties = dict(properties or {})
         reply_properties[property_text.MSG_TYPE] = REPLY
         for name in (
@@ -187,7 +185,7 @@ class Replier:
         route = await self.routes.get(topic)
         queue_by_broker = {queue.broker: queue for queue in reversed(route.write_queues)}
         if not queue_by_broker:
-            raise NoRoute(topic, "it has no writable queues")
+            raise NoRoute(topic, "the topic has no writable queues")
         return sorted(queue_by_broker.values(), key=lambda queue: (queue.broker != first, queue))
 
 

@@ -19,7 +19,7 @@ from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
 from dledger_py.remoting.wire.message import pack_host, unique_key
 
 _forks = 0
-"""The number of forks between the process that loaded this module and this process.
+"""The number of forks since this module was loaded, counting only this process's ancestry.
 
 Comparing this counter is cheaper than calling `getpid`, which would add about 10% to the cost of a
 send.
@@ -41,7 +41,7 @@ if hasattr(os, "register_at_fork"):  # Platforms without this function cannot fo
 
 
 class UniqueIds:
-    """Generates message ids. Up to 65,536 ids per millisecond are unique."""
+    """Generates up to 65,536 unique message ids per millisecond."""
 
     def __init__(self, address: str, environment: ClientEnvironment = THIS_MACHINE) -> None:
         """Create a generator for the host with the IP address *address*."""
@@ -62,7 +62,7 @@ class UniqueIds:
 
     def _start_month(self) -> None:
         now = time.localtime(self._now_s())
-        # With -1, the C library determines whether daylight saving time was in effect.
+        # Passing -1 lets the C library determine whether daylight saving time was in effect.
         started_s = time.mktime((now.tm_year, now.tm_mon, 1, 0, 0, 0, 0, 0, -1))
         ends_s = time.mktime((now.tm_year, now.tm_mon + 1, 1, 0, 0, 0, 0, 0, -1))
         self._month_started_ms, self._month_ends_ms = int(started_s * 1000), int(ends_s * 1000)

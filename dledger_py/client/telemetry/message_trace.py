@@ -97,7 +97,7 @@ class Tracer:
         new_id: Callable[[], str],
         now_s: Callable[[], float],
     ) -> None:
-        """Create a tracer that sends its records with *producer*, which must not be traced."""
+        """Create a tracer that sends records with *producer*, which must not itself be traced."""
         self._producer = producer
         self._group = producer_group
         self._new_id = new_id

@@ -1,6 +1,6 @@
 """Propagates the OpenTelemetry context from producers to consumers in message properties.
 
-Invariants: this module imports OpenTelemetry only if the application has already done so.
+This module imports OpenTelemetry only if the application has already imported it.
 """
 
 import sys

@@ -13,7 +13,7 @@ Invariants:
   as much as the call itself. A call may therefore time out up to `SWEEP_INTERVAL_S` late.
 * A cancelled call leaves the connection usable, and its response is dropped on arrival.
 * The connection is aborted if a call times out after at least `SILENCE_TIMEOUT_S` and the server is
-  silent. A server is silent if it has sent nothing since the call was made, or nothing in the last
+  silent. "Silent" means that nothing has arrived since the call was made, or within the last
   `LIVENESS_WINDOW_S`. Aborting ends long polls to a dead server, and prevents undelivered requests
   from arriving late. With a stable address, aborting also lets the next attempt reach another
   member.
@@ -88,15 +88,15 @@ CALL_TIMEOUT_S = 3.0
 """The default request timeout, which matches that of the Java and Go clients."""
 
 SILENCE_TIMEOUT_S = 2.0
-"""The minimum time that a call must have waited for its timeout to abort the connection.
+"""A timeout aborts the connection only if the call has waited at least this long.
 
 The Java client is stricter and closes the socket whenever a synchronous call times out.
 """
 
 LIVENESS_WINDOW_S = 1.0
-"""How long a response to another call counts as proof that the server is alive.
+"""How long the server is considered alive after it has responded to any call.
 
-The proof must expire, because a busy server usually responds to a few earlier calls just before it
+The window is short because a busy server usually responds to a few earlier calls just before it
 hangs.
 """
 
@@ -107,10 +107,10 @@ READ_BYTES = 256 * 1024
 """The maximum size of one read. It is about the size of a large pull response."""
 
 OUT_BYTES_MAX = 8 * 1024 * 1024
-"""The number of unsent bytes at which callers block. It fits two maximum-size messages."""
+"""Callers block once this many bytes are unsent. The buffer holds two maximum-size messages."""
 
 PENDING_MAX = 65_535
-"""The number of pending calls at which further callers block, as in the Java client."""
+"""Callers block once this many calls are pending, as in the Java client."""
 
 FLUSH_TIMEOUT_S = 1.0
 """How long a normal close waits for the remaining bytes to be sent."""
@@ -240,15 +240,17 @@ class Connection:
         if not is_denial(response.code, response.remark):
             return ResponseError(response.code, response.remark)
         if (response.remark or "").startswith(ONLY_TLS):
-            return TlsFailed(self.address, "it accepts only TLS", hint=CA_HINT, at_once=True)
+            return TlsFailed(
+                self.address, "the server accepts only TLS", hint=CA_HINT, at_once=True
+            )
         access_key = self._credentials.access_key if self._credentials else None
         return AccessDenied(self.address, response.remark, access_key)
 
     async def call_frame(self, frame: Frame, *, timeout_s: float = CALL_TIMEOUT_S) -> Frame:
         """Forward *frame* with a new request id, and return the response regardless of its code.
 
-        The frame keeps any signature it has, and is not signed again. The response carries the new
-        request id instead of the original one.
+        Any existing signature is kept, and the frame is not signed again. The response carries the
+        new request id.
         """
         opaque = self.next_opaque()
         data = encode_frame(msgspec.structs.replace(frame, opaque=opaque))
@@ -351,8 +353,8 @@ class Connection:
                 await self._capacity_freed.wait()
             return
         raise CallTimedOut(
-            f"the request could not be sent within {timeout_s:g} s because the connection to "
-            f"{self.address} is congested"
+            f"cannot send the request within {timeout_s:g} s: the connection to {self.address} "
+            "is congested"
         )
 
     # --- the tasks -------------------------------------------------------------------------------
@@ -420,7 +422,7 @@ class Connection:
 
     def _close_on_invalid_frame(self, why: str, protocol: str | None) -> None:
         message = f"{self.address} sent data that is not a valid frame: {why}"
-        logger.warning("%s%s", message, f" (it speaks {protocol})" if protocol else "")
+        logger.warning("%s%s", message, f" (the server speaks {protocol})" if protocol else "")
         self.end(lambda: GarbageReceived(message, protocol=protocol))
 
     def _dispatch(self, frames: list[Frame]) -> None:
@@ -537,7 +539,7 @@ async def open_stream(
             reasons = reasons.exceptions[0]
         hint = ""
         if isinstance(reasons, ConnectionRefusedError):
-            hint = "is it running?"
+            hint = "is the server running?"
         elif isinstance(reasons, socket.gaierror):
             hint = "is the host name correct?"
         raise Unreachable(address, _reason(reasons), hint=hint, at_once=bool(hint)) from error
@@ -581,5 +583,5 @@ def _advice(text: str) -> str:
     if len(text.split()) > 1:
         return "separate several addresses with ';'"
     if text and ":" not in text:
-        return f"the port is missing, as in '{text}:9876'"
+        return f"add a port, as in '{text}:9876'"
     return "for example, 'localhost:9876'"

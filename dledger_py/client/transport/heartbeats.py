@@ -99,7 +99,7 @@ class Heartbeats:
             self._wake.set()
 
     async def register_with(self, addresses: Iterable[str]) -> None:
-        """Send a heartbeat to each address whose current connection has not yet carried one.
+        """Send a heartbeat to each address, unless one was already sent on the current connection.
 
         Failures are only logged.
         """
@@ -120,8 +120,8 @@ class Heartbeats:
     ) -> None:
         """Join a consumer group.
 
-        *on_change* is called when the group's consumers change, and *on_taken* when another client
-        uses the same client id.
+        *on_change* is called when a consumer joins or leaves the group. *on_id_conflict* is called
+        when another client uses the same client id.
         """
         if data.group_name in self._joined:
             raise ValueError(
@@ -153,7 +153,10 @@ class Heartbeats:
             await connection.call(request, timeout_s=HEARTBEAT_TIMEOUT_S)
         except ClientError as error:
             logger.debug(
-                "could not notify %s of leaving consumer group %r: %s", address, group, error
+                "could not notify %s that this client left consumer group %r: %s",
+                address,
+                group,
+                error,
             )
 
     async def heartbeat(
@@ -187,7 +190,7 @@ class Heartbeats:
         return encode_heartbeat(data)
 
     async def _heartbeat_each_group(self, connection: Connection) -> None:
-        """Register groups separately, as a broker rejects a heartbeat if any group is denied."""
+        """Register each group separately, so that one denied group does not block the others."""
         for joined in list(self._joined.values()):
             try:
                 body = self._body([joined])

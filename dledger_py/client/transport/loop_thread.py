@@ -25,10 +25,10 @@ T = TypeVar("T")
 
 
 class LoopThread:
-    """A handle through which other threads use the event loop thread.
+    """A handle that lets other threads run code in the event loop thread.
 
-    AnyIO's `start_blocking_portal` is unsuitable here. If it were garbage-collected in a forked
-    child, it would try to stop the parent's loop and wait for it.
+    AnyIO's `start_blocking_portal` is unsuitable here. If its context manager were
+    garbage-collected in a forked child, it would try to stop the parent's loop and hang.
     """
 
     def __init__(self, backend: str) -> None:
@@ -88,7 +88,7 @@ class LoopThread:
             self._portal.start_task_soon(function)
 
     def open(self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
-        """Wrap *manager* so that the same event loop task both enters and exits it."""
+        """Wrap *manager* so that it is entered and exited in the same event loop task."""
         return _BlockingContext(self, self._portal, manager)
 
 

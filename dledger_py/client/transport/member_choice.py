@@ -1,13 +1,13 @@
 """Chooses which member of a broker group receives the next request.
 
-Requests normally go to the leader listed in the route. After a failure, they go to the next
-member. This works because followers forward writes and serve reads, and one of the followers will
-be the next leader. A failed member is avoided until the route names another leader or
-`AVOID_DURATION_S` has passed. The time limit ensures that requests eventually return to the leader.
+Requests normally go to the leader listed in the route. After a failure, they go to the next member.
+This works because followers forward writes and serve reads, and one of the followers will be the
+next leader. A failed member is avoided until the route names another leader or `AVOID_DURATION_S`
+has passed. The time limit ensures that requests eventually return to the leader.
 
-A route without a leader does not end the avoidance, because such a route often lists the
-deposed leader first. Neither does a route whose leader has just failed, because the route may
-predate that failure.
+Failed members are still avoided if the route has no leader, because such a route often lists the
+deposed leader first. They are also avoided if the route's leader has just failed, because the route
+may be out of date.
 """
 
 import anyio

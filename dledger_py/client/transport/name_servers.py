@@ -53,10 +53,10 @@ HINT = (
 
 
 LINE_END = b"\r\n\r\n"
-"""The body of the probe request, which name servers ignore.
+"""The body of the probe request. Name servers ignore it.
 
-A server with a line-based protocol, such as HTTP, sees a complete line and returns an error
-immediately instead of waiting for more input.
+Line-based servers, such as HTTP servers, see a complete line and return an error immediately
+instead of waiting for more input.
 """
 
 
@@ -139,18 +139,20 @@ async def _connect_and_verify(pool: Pool, address: str) -> Connection:
     except ResponseError as error:
         if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             raise _NotANameServer(
-                "it is a broker, not a name server",
+                "this is a broker, not a name server",
                 hint="use the name server's address; the client gets the broker addresses from it",
             ) from error
     except GarbageReceived as error:
-        what = f"it speaks {error.protocol}" if error.protocol else "it speaks another protocol"
+        what = f"the server speaks {error.protocol}" if error.protocol else "unknown protocol"
         hint = f"name servers usually listen on port {DEFAULT_PORT}"
         if error.protocol == "TLS":
             hint = PLAIN_HINT
         raise _NotANameServer(what, hint=hint) from error
     except ConnectionLost as error:
         if await _speaks_http2(pool, address):
-            raise _NotANameServer("it is a gRPC port, not a name server", hint=GRPC_HINT) from error
+            raise _NotANameServer(
+                "this is a gRPC port, not a name server", hint=GRPC_HINT
+            ) from error
         raise
     return connection
 
@@ -182,9 +184,9 @@ def _reason(error: ClientError) -> str:
         case Unreachable():
             return error.reason
         case CallTimedOut():
-            return "it accepts connections but does not respond"
+            return "the server accepts connections but does not respond"
         case ConnectionLost():
-            return "it closed the connection without responding"
+            return "the server closed the connection without responding"
     return str(error.args[0])
 
 

@@ -1,7 +1,7 @@
 """Recognises other protocols from a server's first bytes. This module does no I/O.
 
-This lets the client report "it speaks HTTP" instead of an invalid frame length when a user
-specifies the wrong port.
+When a user specifies the wrong port, the client can then report "the server speaks HTTP" instead of
+an invalid frame length.
 """
 
 _PREFIXES = (

@@ -12,7 +12,7 @@ from dledger_py.remoting.wire.frame import Frame
 
 
 class PendingCall(Protocol):
-    """A request that one task waits for, and that another task later completes or fails."""
+    """A request in flight. One task waits for it, and another task sets the response or error."""
 
     sent_at: float
     due: float

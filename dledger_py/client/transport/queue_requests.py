@@ -55,7 +55,7 @@ class QueueRequester:
         if group is None:
             route = await self._routes.refresh(queue.topic, route)
             raise NoRoute(
-                queue.topic, f"its route does not currently include broker group {queue.broker!r}"
+                queue.topic, f"broker group {queue.broker!r} is missing from the current route"
             )
         address = self._members.address(group)
         try:
@@ -91,7 +91,7 @@ class QueueRequester:
     ) -> Reply[HeaderT]:
         """Retry the request until it succeeds or *timeout_s* expires.
 
-        *judge* decides which response codes are retried.
+        *classify* decides which response codes are retried.
 
         **Raises** the last error, or CallTimedOut if there was none.
         """

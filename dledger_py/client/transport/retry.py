@@ -126,7 +126,7 @@ QUICK_RECONNECTS = 50
 """The number of reconnection attempts before a consumer's delay starts to grow.
 
 These attempts take about four seconds. A load balancer needs a few health checks to find the next
-leader, and growing delays could double the outage.
+leader, and backing off sooner could double the outage.
 """
 
 

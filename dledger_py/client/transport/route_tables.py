@@ -22,8 +22,7 @@ DEFAULT_TOPIC = "TBW102"
 """The template topic. Its route lists the brokers that create topics on first use."""
 
 DEFAULT_TOPIC_QUEUES = 4
-"""The maximum queue count of an automatically created topic, as in other clients (Java, Go, Node).
-"""
+"""The maximum queue count of an auto-created topic, as in the Java, Go and Node clients."""
 
 
 @frozen
@@ -53,8 +52,7 @@ class TopicRoute:
     write_queues: tuple[Queue, ...]
     read_queues: tuple[Queue, ...]
     inherited: bool = False
-    """Whether the route was derived from the template topic because the topic does not exist yet.
-    """
+    """Whether the topic does not exist yet, in which case the route comes from the template."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -72,7 +70,7 @@ def parse_route(topic: str, body: bytes) -> TopicRoute:
     try:
         route_body = decode_body(RouteBody, body)
     except MalformedBody as error:
-        raise ValueError(f"the route for topic {topic!r} is malformed: {error}") from error
+        raise ValueError(f"malformed route for topic {topic!r}: {error}") from error
     groups = {
         broker.broker_name: BrokerGroup(broker.broker_name, broker.broker_addrs)
         for broker in route_body.broker_datas

@@ -66,7 +66,7 @@ def parse_name_servers(text: str | Sequence[str]) -> tuple[str, ...]:
     addresses = tuple(dict.fromkeys(part.strip() for part in parts if part.strip()))
     if not addresses:
         raise InvalidAddress(
-            f"name_servers must contain at least one host:port, but is {text!r}",
+            f"name_servers must contain at least one host:port, got {text!r}",
             hint=f"for example, 'localhost:{DEFAULT_PORT}' or "
             f"'mq1:{DEFAULT_PORT};mq2:{DEFAULT_PORT}'",
         )
@@ -167,10 +167,10 @@ class RouteCache:
                 return inherit(topic, template)
             raise NoRoute(
                 topic,
-                f"it does not exist, and no broker creates topics automatically ({DEFAULT_TOPIC} "
-                "has no route)",
+                "the topic does not exist, and no broker creates topics automatically "
+                f"({DEFAULT_TOPIC} has no route)",
             )
-        raise NoRoute(topic, "it does not exist")
+        raise NoRoute(topic, "the topic does not exist")
 
     async def all_brokers(self) -> tuple[str, ...]:
         """Return the routable addresses of all broker groups. See `get` for the errors."""

@@ -2,8 +2,8 @@
 
 Without a stable address, a client is connected to every member, so the next leader can reach it
 with a reply or a transaction check. With a stable address (one load-balanced address for the whole
-broker group), the client has only one connection. This module reopens the connection if it closes.
-It also aborts the connection if the connected member stops responding.
+broker group), the client has only one connection. This module reopens that connection when it
+closes, and aborts it if the member at the other end stops responding.
 
 If a route lists only one address for a broker group, the route does not say whether that address is
 stable. The client queries a name server once to find out. No query is needed for groups with

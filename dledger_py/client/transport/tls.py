@@ -66,9 +66,7 @@ def make_context(ca: str | None, certificate: str | None, key: str | None) -> ss
     try:
         context = ssl.create_default_context(cafile=None if ca == SYSTEM else ca)
     except OSError as error:
-        why = (
-            "it contains no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
-        )
+        why = "no PEM certificate found" if isinstance(error, ssl.SSLError) else error.strerror
         raise InvalidSetting(f"cannot load the CA file {ca}: {why}") from error
     if certificate is not None:
         try:
@@ -96,7 +94,7 @@ async def start_tls(
     except BaseException as error:
         await anyio.aclose_forcefully(stream)
         if isinstance(error, _CLOSED_ERRORS):  # The server may be restarting.
-            reason = "it closed the connection during the TLS handshake"
+            reason = "the server closed the connection during the TLS handshake"
             raise Unreachable(address, reason, hint=_NO_TLS_HINT, at_once=True) from error
         if isinstance(error, ssl.SSLError):
             raise handshake_failure(address, error) from error
@@ -115,14 +113,14 @@ def refuses_certificate(error: ssl.SSLError) -> bool:
 def handshake_failure(address: str, error: ssl.SSLError) -> TlsFailed:
     """Convert *error* to a `TlsFailed` that suggests a remedy."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        reason = f"its certificate was rejected: {error.verify_message.rstrip('.')}"
+        reason = f"the server's certificate was rejected: {error.verify_message.rstrip('.')}"
         hint = CA_HINT
         if error.verify_code in _HOST_MISMATCH:
             hint = "the certificate must name the host that clients connect to"
         elif error.verify_code in _OUTSIDE_VALIDITY:
             hint = "renew the certificate, or check this machine's clock"
     elif refuses_certificate(error):
-        reason = f"it requires a trusted client certificate: {_reason(error)}"
+        reason = f"the server requires a trusted client certificate: {_reason(error)}"
         hint = f"set {CERTIFICATE_VARIABLE} and {KEY_VARIABLE}"
     else:
         reason, hint = f"the TLS handshake failed: {_reason(error)}", _NO_TLS_HINT
