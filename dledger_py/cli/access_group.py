@@ -93,7 +93,7 @@ def report_change(change: str, groups: Sequence[str]) -> None:
 def print_with_missing_groups(
     missing_in: Mapping[T, Sequence[str]], fields: Sequence[Field], *, as_json: bool
 ) -> None:
-    """Print records together with the broker groups from which they are missing.
+    """Print records, and list the broker groups that lack each record.
 
     The "Missing In" column appears only if a broker group is missing at least one record.
     """

@@ -54,7 +54,7 @@ def run_admin(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> 
 
 
 class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
-    """The address on which a broker accepts client connections.
+    """A broker's client address.
 
     Most commands use this type for `-b`. In the remaining commands, `-b` is the name of a broker
     group.
@@ -85,7 +85,7 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
         "--brokerAddr",
         "broker",
         type=BROKER_ADDRESS,
-        help="Apply to the broker group of the broker at this address.",
+        help="Apply to the broker group that contains this broker address.",
     )(command)
 
 

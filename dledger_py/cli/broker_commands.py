@@ -136,14 +136,14 @@ def add_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
     "--msgId",
     "message_id",
     required=True,
-    help="Offset message id of the copy in TRANS_CHECK_MAX_TIME_TOPIC, as shown by printMsg "
-    "--json.",
+    help="Offset message id of the expired message in TRANS_CHECK_MAX_TIME_TOPIC, as shown by "
+    "printMsg --json.",
 )
 def resume_transaction(name_servers: str, as_json: bool, message_id: str) -> None:
     """Recheck an expired transaction (not in mqadmin).
 
-    The broker asks the producer for the state of the transaction. If you run the command twice, it
-    creates two half messages, and the producer may commit both.
+    The broker asks the producer for the state of the transaction. Running the command twice creates
+    two half messages, and the producer may commit both.
     """
     from dledger_py.admin import settings
 

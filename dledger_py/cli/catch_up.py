@@ -23,12 +23,12 @@ async def wait_caught_up(
 ) -> bool:
     """Wait until members have caught up with their leader.
 
-    *member* is a (broker group, node) pair. If it is None, wait for all members.
+    *member* is a (broker group, node) pair, or None to wait for all members.
 
-    A member has caught up when its applied index reaches the leader's commit index from the
-    previous poll. The current commit index is not used because, under load, the newest entry is
-    always in flight. If `voting` is true, the members must also be voters. Return False if
-    `timeout_s` expires first.
+    A member has caught up once it has applied everything that was committed at the previous poll.
+    Under load, the newest entry is always in flight, so members might never reach the current
+    commit index. If *voting* is true, the members must also be voters. Return False if *timeout_s*
+    expires first.
     """
     committed: dict[str, int] = {}
     missing_max = 0

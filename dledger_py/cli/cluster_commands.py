@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 START_WAIT_S = 60.0
 """How long `start` waits for a response from the cluster's parent process.
 
-This exceeds the timeout that the parent process uses when it starts a server.
+This is longer than the parent's own timeout for starting a server.
 """
 
 _data = click.option(
@@ -76,7 +76,7 @@ def cluster() -> None:
     type=int,
     default=10911,
     show_default=True,
-    help="Port of the first broker. Each further broker adds 10 to the port number.",
+    help="Port of the first broker. The ports of subsequent brokers increase in steps of 10.",
 )
 @click.option(
     "--host",
@@ -237,9 +237,7 @@ def _show_status(attached: "AttachedCluster", groups: Sequence["GroupStatus"]) -
 @cluster.command("kill-leader")
 @_data
 @_json
-@click.option(
-    "--group", help="The broker group whose leader is killed. Defaults to the first group."
-)
+@click.option("--group", help="Kill the leader of this broker group. Defaults to the first group.")
 @click.option(
     "--wait",
     "wait_s",
@@ -259,7 +257,7 @@ def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float
     attached.check_running()
     group_names = attached.state.broker_names
     if group is not None and group not in group_names:
-        fail(f"the cluster has no broker group {group!r} (it has {', '.join(group_names)})")
+        fail(f"broker group {group!r} does not exist (available: {', '.join(group_names)})")
     group = group or group_names[0]
     leader = _wait_leaders(attached, wait_s, (group,), other_than=None).get(group)
     if leader is None:

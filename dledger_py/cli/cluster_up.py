@@ -33,13 +33,13 @@ The result is used only for display, so polling can be infrequent.
 FIRST_LEADER_TIMEOUT_S = 30.0
 
 RESERVED_DESCRIPTORS = 384
-"""The file descriptors reserved for the servers' processes, ports and connections.
+"""The number of file descriptors reserved for the servers' processes, ports and connections.
 
-Browser connections to the console cannot use them.
+The console cannot use these descriptors for browser connections.
 """
 
 PREFERRED_LEADER_TIMEOUT_S = 20.0
-"""How long to wait for each broker group to be led by its preferred node.
+"""How long to wait for the preferred node of each broker group to become the leader.
 
 This usually takes a second or two. After the timeout, leader changes are reported as they happen.
 """
@@ -188,7 +188,7 @@ async def _until_stopped(cluster: LocalCluster, ready_fd: int | None) -> None:
             try:
                 await _run_cluster(cluster, ready_fd)
             except (ClusterError, OSError) as error:
-                # Raised after the nursery exits, so that it is not wrapped in an exception group.
+                # Raise the error after the nursery exits, to avoid an exception group.
                 failure = error
             nursery.cancel_scope.cancel()
         if failure is not None:
@@ -220,8 +220,8 @@ async def _run_cluster(cluster: LocalCluster, ready_fd: int | None) -> None:
             os.write(ready_fd, report.plain().encode())
             os.close(ready_fd)
         async with trio.open_nursery() as nursery:
-            # Do not give the console the servers' certificate. Any local user could access the
-            # cluster through the console.
+            # Do not give the console the servers' certificate. Otherwise, any local user could
+            # access the cluster through the console.
             security = SecurityFiles.of(cluster.settings)
             tls = security.tls and (security.ca or True)
             nursery.start_soon(

@@ -37,7 +37,7 @@ _SECURITY_OPTIONS: Final = {
 
 
 class SecurityOptions(TypedDict):
-    """Keyword arguments for `connect` and `Admin`. None means that the environment is used."""
+    """Keyword arguments for `connect` and `Admin`. None falls back to environment variables."""
 
     credentials_file: str | None
     tls: str | None

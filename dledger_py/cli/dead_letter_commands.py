@@ -134,7 +134,7 @@ def resend_dead_letters(
 def _warn_if_unknown(name_servers: str, group: str) -> None:
     """Warn if the consumer group does not exist, in case its name is misspelt.
 
-    This is not an error, because a group that has never had consumers simply has no dead letters.
+    This is only a warning, because the group may simply not have had any consumers yet.
     """
     from dledger_py.admin import groups
 

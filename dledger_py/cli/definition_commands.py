@@ -109,7 +109,7 @@ def import_definitions(name_servers: str, cluster: str | None, dry_run: bool, fi
 def _show(plan: "Plan", heading: str) -> None:
     """Print a row for each topic and consumer group.
 
-    If the changes differ between broker groups, each variant gets a separate row.
+    If the changes differ between broker groups, a separate row is printed for each variant.
     """
     addresses: dict[tuple[str, str, str, str], list[str]] = {}
     shrunk_topics: dict[str, None] = {}

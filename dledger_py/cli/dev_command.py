@@ -43,8 +43,8 @@ PORT: Final[dict[str, Any]] = {"type": click.IntRange(0, 65_535), "metavar": "PO
 )
 @click.option(
     "--broker-port",
-    help="Port of the first broker. Defaults to 10911 if that port is free. Each further broker "
-    "adds 10 to the port number.",
+    help="Port of the first broker. Defaults to 10911 if that port is free. The ports of "
+    "subsequent brokers increase in steps of 10.",
     **PORT,
 )
 @click.option("--grpc-port", help="gRPC port. Defaults to 8081 if that port is free.", **PORT)

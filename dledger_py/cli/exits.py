@@ -24,10 +24,10 @@ INTERRUPTED = 130
 
 
 def describe(error: BaseException) -> tuple[int, str] | None:
-    """Return the exit code and message for an error that the user can act on, or None for a bug.
+    """Return the exit code and message for an expected error, or None if the error is a bug.
 
-    Modules that have not been imported cannot have raised the error, so their error classes are not
-    checked.
+    Only error classes from loaded modules are checked, since no other module can have raised the
+    error.
     """
     client = sys.modules.get("dledger_py.client.errors")
     if client is not None and isinstance(error, client.ClientError):

@@ -507,7 +507,7 @@ def _reset(
 @click.option(
     "-d", "--destGroup", "destination", required=True, help="The consumer group to copy offsets to."
 )
-@click.option("-t", "--topic", required=True, help="The topic whose offsets are copied.")
+@click.option("-t", "--topic", required=True, help="Copy the offsets for this topic.")
 @click.option(
     "-o",
     "--offline",
@@ -551,7 +551,7 @@ def _progress(progress: "GroupProgress") -> dict[str, Any]:
 
 
 def _warn_about_differences(group: str, connections: "ConsumerConnections") -> None:
-    """Warn if a group's consumers have different subscriptions, which causes message loss."""
+    """Warn if a group's consumers have different subscriptions, because messages can be lost."""
     for topic, expressions in sorted((connections.subscription_differences or {}).items()):
         details = "; ".join(
             f"{', '.join(ids)}: {repr(expression) if expression else 'not subscribed'}"

@@ -37,8 +37,8 @@ POLL_INTERVAL_S = 0.5
     "--brokerName",
     "groups",
     multiple=True,
-    help="A broker group that must exist; repeatable. After a restart, a name server does not "
-    "know about groups that have no running member.",
+    help="Require this broker group to exist; repeatable. A restarted name server knows only "
+    "the groups that have a running member.",
 )
 @click.option(
     "--serving",

@@ -26,7 +26,7 @@ DEFAULT_DUMP_LIMIT = 1000
 PREVIEW_BYTES = 24
 """The number of payload bytes that a dump shows by default.
 
-This is enough for a command's tag and the first names that follow it.
+This is enough to show a command's tag and the start of its topic or group name.
 """
 
 PREVIEW_MAX_BYTES = 64 * 1024
@@ -47,9 +47,9 @@ def log() -> None:
 def verify(directory: str, as_json: bool) -> None:
     """Verify all checksums of a stopped member or a backup.
 
-    The command changes nothing. It reports a data directory as "sound" if the member can start from
-    it. A torn tail, which is an incomplete write left by a crash, does not count as damage. A
-    backup is sound if it is complete and unmodified.
+    The command changes nothing. A data directory is "sound" if the member can start from it. A torn
+    tail, which is an incomplete write left by a crash, does not count as damage. A backup is sound
+    if it is complete and unmodified.
 
     The exit code is 0 if DIR is sound, 1 if it is damaged, and 3 if it contains no log.
     """
@@ -164,7 +164,7 @@ def _print_inspection(inspection: "Inspection") -> None:
     damage = inspection.first_damage
     if damage is not None:
         say(f"DAMAGED: {_location(damage)}: {damage.reason}", style="bold red")
-        say(f"  it is {damage.meaning}.")
+        say(f"  {damage.meaning}.")
         say(f"  {damage.advice}.")
         return
     entries = sum(segment.entries for segment in inspection.segments)

@@ -160,7 +160,7 @@ _group_option = click.option(
     "-a",
     "--address",
     required=True,
-    help="The address at which the member listens for its peers, as host:port.",
+    help="The member's peer address, as host:port.",
 )
 @click.option(
     "--learner",
@@ -212,7 +212,7 @@ def remove_member(name_servers: str, as_json: bool, node: str, broker_name: str 
 @click.option(
     "-a",
     "--address",
-    help="The address at which the member listens for its peers, if it has changed.",
+    help="The member's new peer address, if it has changed.",
 )
 @click.option(
     "--force",
@@ -233,11 +233,11 @@ def replace_member(
     """Re-add a member after data loss (not in mqadmin).
 
     The member is removed from its broker group and added again. You can run this command while the
-    member's process is running. If a member's data directory has been emptied, the record of its
-    votes is lost. The group therefore ignores the member until you replace it.
+    member is running. A member with an empty data directory has forgotten how it voted, so the
+    group ignores the member until you replace it.
 
-    Replacing a member that still has its data requires --force, because the member will be unable
-    to vote until it has received the log again.
+    If the member still has its data, --force is required. A replaced member cannot vote until it
+    has received the log again.
     """
     group = run_admin(
         name_servers,

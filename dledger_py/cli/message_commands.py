@@ -205,9 +205,7 @@ RECEIPT = (
 @common_options
 @TOPIC
 @click.option("-p", "--body", help="Message body. Defaults to standard input.")
-@click.option(
-    "-k", "--keys", default="", help="Space-separated keys by which the message can be found."
-)
+@click.option("-k", "--keys", default="", help="Space-separated search keys.")
 @click.option("-c", "--tags", "tag", help="Message tag.")
 @click.option(
     "-i",
@@ -301,7 +299,7 @@ def print_messages(
     "topic",
     default="RMQ_SYS_TRACE_TOPIC",
     show_default=True,
-    help="The topic to which clients send their traces.",
+    help="The topic that stores the traces.",
 )
 @time_range_options
 def query_trace(

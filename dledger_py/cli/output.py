@@ -54,11 +54,11 @@ def columns(*names: str) -> tuple[Column, ...]:
 
 @frozen
 class Field:
-    """One value of a record, with its key in JSON and its column in a table."""
+    """Describes one value of a record, including its JSON key and table column."""
 
     name: str
     column: str
-    """The column heading in the format of `columns`, or empty if the value appears only in JSON."""
+    """The column heading (see `columns`), or an empty string if the value appears only in JSON."""
     of: str | Callable[[Any], object]
     """The name of the record's attribute, or a function that computes the value from the record."""
     text: Callable[[Any], object] | None = None

@@ -37,12 +37,11 @@ READ_BYTES: Final = 64 << 10
 @click.argument("body", required=False)
 @click.option("--tag", help="Message tag, which consumers can filter on.")
 @click.option(
-    "--key", "keys", multiple=True, help="A key by which the message can be found; repeatable."
+    "--key", "keys", multiple=True, help="A search key for finding the message; repeatable."
 )
 @click.option(
     "--group",
-    help="Message group. Messages in the same group are consumed in the order in which they "
-    "were sent.",
+    help="Message group. Messages in the same group are consumed in the order they were sent.",
 )
 @click.option(
     "--delay",
@@ -139,8 +138,10 @@ def run_sender(name_servers: str, send: "Callable[[Client], Awaitable[T]]") -> T
 async def input_lines() -> AsyncIterator[bytes]:
     """Yield the lines of standard input as they arrive.
 
-    This bypasses Python's input buffer, because the interpreter aborts if a thread is still blocked
-    on that buffer after Ctrl-C. **Raises** NotText if the input cannot be decoded.
+    This function bypasses `sys.stdin`'s buffer. If a thread were still blocked on that buffer after
+    Ctrl-C, the interpreter would abort.
+
+    **Raises** NotText if the input cannot be decoded.
     """
     import trio
 

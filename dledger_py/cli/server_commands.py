@@ -1,7 +1,6 @@
 """The `dledger namesrv`, `broker` and `proxy` commands, which run a server in this process.
 
-The command-line package does not import the servers. Instead, it runs each server the way `python
--m` does.
+This package does not import the servers. It runs them as `python -m` would.
 """
 
 import runpy

@@ -207,7 +207,7 @@ def delete_topic(name_servers: str, as_json: bool, cluster: str | None, topic: s
         print_json({"topic": topic, "brokers": list(addresses)})
     if not addresses:
         scope = "the cluster" if cluster is None else f"cluster {cluster!r}"
-        fail(f"{scope} has no topic {topic!r}; nothing was deleted")
+        fail(f"topic {topic!r} does not exist in {scope}; nothing was deleted")
     if as_json:
         return
     origin = "" if cluster is None else f" from cluster [{cluster}]"

@@ -1,8 +1,8 @@
 """The `dledger access` commands that manage the cluster key and users.
 
-No option accepts a secret, because command lines are visible in process lists. A generated secret
-is printed once. It is printed even if the outcome of the request is uncertain, because some broker
-groups may already have stored it.
+Secrets cannot be passed as options, because command lines are visible in process lists. A generated
+secret is printed once. It is printed even if the outcome of the request is unknown, because some
+broker groups may already have stored the secret.
 """
 
 import secrets
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from dledger_py.admin import User
 
 SECRET_BYTES: Final = 20
-"""The size of a generated secret. It is the same as the size of a SHA-1 digest."""
+"""The size of a generated secret, which matches the size of a SHA-1 digest."""
 
 STDIN_BYTES_MAX: Final = 4096
 """The maximum size of a secret on standard input. This is enough for any valid secret in any
@@ -82,8 +82,7 @@ def init(
     """
     if not target.has_cluster_key:
         raise click.UsageError(
-            "--key-file is required; pass the file specified by the servers' access.key_file "
-            "setting"
+            "--key-file is required; pass the file named in the servers' access.key_file setting"
         )
     _check_existing_user(target, name, replace=replace)
     with _new_secret(name, _read_secret() if secret_stdin else None, save) as secret:
@@ -193,7 +192,7 @@ def _check_existing_user(target: AccessTarget, name: str, *, replace: bool) -> "
 
 @contextmanager
 def _new_secret(name: str, supplied_secret: str | None, save: Path | None) -> Iterator[str]:
-    """Yield a new secret to a `with` block that stores it in the cluster.
+    """Yield a new secret, which the `with` block must store in the cluster.
 
     The credentials file is written first, so that an invalid path leaves the cluster unchanged.
     """
