@@ -78,7 +78,7 @@ REQUEST_TIMEOUT_S: Final = 60
 async def open_app(
     name_servers: str, tls: Tls, host_names: Sequence[str]
 ) -> AsyncIterator[Starlette]:
-    """Provide the ASGI application, and run its background tasks for connections and sampling."""
+    """Yield the ASGI application, and run its connection and sampling tasks in the background."""
     templates = await trio.to_thread.run_sync(assets.load_templates)
     async with trio.open_nursery() as nursery:
         dispatcher = _Dispatcher(

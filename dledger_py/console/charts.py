@@ -61,9 +61,8 @@ def periods(
 ) -> list[Period]:
     """Return the timeline of one broker group, given its events in chronological order.
 
-    A member's event history is lost when the member fails, so the event that ends a period may be
-    missing. Such a period extends to the present only if the member is still the *leader* or is
-    still *down*.
+    A failed member loses its event history, so the end of a period may be unknown. Such a period
+    extends to the present only if the member is still the *leader* or is still *down*.
     """
     spans = [("leader", *span) for span in _terms(events, leader, end_ms)]
     spans += [("down", *span) for span in _outages(events, down, end_ms)]

@@ -29,7 +29,7 @@ _HOST: Final = re.compile(r"(\[[0-9a-f:.]+\]|[a-z0-9._-]+)(:[0-9]{1,5})?")
 
 
 class Rejected(Exception):
-    """The console itself rejected the request. The message is shown to the user."""
+    """Raised when the console itself rejects a request. The message is shown to the user."""
 
     def __init__(self, message: str, status: int = 400) -> None:
         super().__init__(message)
@@ -74,7 +74,7 @@ async def _body_of(request: Request) -> bytearray:
     body = bytearray()
     try:
         with trio.fail_after(FORM_TIMEOUT_S):
-            # Read the entire body, because the browser would otherwise miss the response.
+            # Read the entire body. Otherwise, the browser would never see the response.
             async for chunk in request.stream():
                 if len(body) <= FORM_BYTES_MAX:
                     body += chunk

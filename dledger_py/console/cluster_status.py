@@ -97,4 +97,4 @@ class ClusterStatus:
         for group in self.groups:
             if group.name == name:
                 return group
-        raise UnknownName(f"there is no broker group {name!r}")
+        raise UnknownName(f"broker group {name!r} does not exist")

@@ -1,7 +1,8 @@
 """An `Admin` for the console's pages, which reuses connections and skips unresponsive servers.
 
-A server that misses a deadline is marked as unresponsive. Until it responds to a background probe,
-requests to that server fail immediately and routes omit it.
+A server that misses a deadline is marked as unresponsive. Requests to that server then fail
+immediately, and it is omitted from routes. The mark is cleared when the server responds to a
+background probe.
 """
 
 from collections.abc import Iterable, Sequence
@@ -47,7 +48,7 @@ class ConsoleConnections:
         if address not in self._unresponsive:
             self._unresponsive.add(address)
             self._nursery.start_soon(self._probe, address)
-        raise Unreachable(address, "it is not responding")
+        raise Unreachable(address, "the server is not responding")
 
     def responsive_members(self, groups: Iterable[BrokerData]) -> tuple[BrokerData, ...]:
         """Return the groups without their unresponsive members.
@@ -86,8 +87,8 @@ class ConsoleConnections:
     async def _is_unresponsive(self, address: str) -> bool:
         """Probe a server, and return True if it still does not respond.
 
-        A timeout also closes the connection. At a stable address, the next connection may then
-        reach another member.
+        A timeout also closes the connection. If the address is a stable address, the next
+        connection may then reach another member.
         """
         try:
             connection = await self._pool.get(address)

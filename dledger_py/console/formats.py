@@ -72,7 +72,7 @@ def visible(text: str) -> str:
 
 
 def reason(error: Exception) -> str:
-    """Format an error as a sentence, omitting the hint that is meant for programmers."""
+    """Format an error as a sentence, without the hint for programmers."""
     if isinstance(error, NoRoute) and "does not exist" in str(error):
         return f"There is no topic “{error.topic}”."
     text = str(error.args[0]) if error.args else ""

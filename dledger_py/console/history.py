@@ -12,7 +12,7 @@ RETENTION_S: Final = 900
 SAMPLE_INTERVAL_S: Final = 5
 # Each sample of a consumer group requires two requests to every broker group.
 GROUPS_MAX: Final = 8
-QUEUES_MAX: Final = 50  # The number of a consumer group's queues that fit on one page.
+QUEUES_MAX: Final = 50  # This many queues fit on one page.
 
 
 class Series:
@@ -36,7 +36,7 @@ class Series:
 
 
 def largest_first(progress: GroupProgress) -> list[QueueLag]:
-    """Return the queues. If they do not fit on one page, sort them by descending lag."""
+    """Return the queues, sorted by descending lag if they do not fit on one page."""
     queues = sorted(progress.queues, key=lambda queue: queue.topic.startswith("%"))
     return queues if len(queues) <= QUEUES_MAX else sorted(queues, key=lambda queue: -queue.lag)
 

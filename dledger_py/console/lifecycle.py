@@ -91,8 +91,8 @@ class _Search:
 
     async def _add_failures(self, group: str) -> None:
         retry_topic, original_topic = RETRY_PREFIX + group, self.message.topic
-        # The second name is ambiguous, because it is also the pull retry topic of a consumer group
-        # that is named `<group>_<topic>`.
+        # This name is ambiguous. It could also be the pull retry topic of a consumer group named
+        # `<group>_<topic>`.
         ambiguous_topic = f"{retry_topic}_{original_topic}"
         for topic in (retry_topic, ambiguous_topic, f"{retry_topic}+{original_topic}"):
             for copy in await self._copies(topic):

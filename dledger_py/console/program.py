@@ -118,7 +118,7 @@ def _load_https(certificate: str, key: str | None) -> _Https:
         context.load_cert_chain(certificate, key, password="")
     except OSError as error:
         raise ValueError(
-            f"--certificate {certificate}: expected a PEM certificate and a key without a "
-            f"passphrase ({error.strerror})"
+            f"cannot load certificate {certificate}: expected a PEM certificate and a key "
+            f"without a passphrase ({error.strerror})"
         ) from error
     return _Https(context, first_expiry(certificate, ""))

@@ -3,8 +3,8 @@
 Invariants:
 - Each request is signed with this user's keys. Viewers do not share connections, responses or
   samples.
-- Before showing stored samples, a page confirms that the user still has permission by repeating the
-  request that produced them.
+- Before showing stored samples, a page repeats the original request to confirm that the user still
+  has permission.
 """
 
 import secrets
@@ -30,7 +30,7 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 
 T = TypeVar("T")
 
-STATUS_TIMEOUT_S: Final = 1.0  # How long a page waits before it marks a server as unresponsive.
+STATUS_TIMEOUT_S: Final = 1.0  # After this timeout, a server is marked as unresponsive.
 STATUS_CACHE_S: Final = 1.0
 READ_TIMEOUT_S: Final = 5.0
 CHANGE_TIMEOUT_S: Final = 15.0
@@ -38,8 +38,8 @@ CHANGE_TIMEOUT_S: Final = 15.0
 ANONYMOUS: Final = Credentials("console-guest", secrets.token_urlsafe())
 """The credentials for users who have not signed in. They are not valid in any cluster.
 
-Without explicit credentials, the client would read credentials from the environment, and every
-visitor would get the corresponding permissions.
+Without these placeholders, the client would read credentials from the environment, and every
+visitor would get that user's permissions.
 """
 
 

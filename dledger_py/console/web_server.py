@@ -25,9 +25,9 @@ from dledger_py.runtime.system import TCP_USER_TIMEOUT
 log = structlog.get_logger()
 
 SEND_TIMEOUT_MS: Final = 10_000
-"""How long data may remain unread before the kernel drops a browser's connection.
+"""The kernel drops a browser's connection if sent data remains unread for this long.
 
-This is needed because Hypercorn's writes cannot be cancelled.
+The timeout is needed because Hypercorn's writes cannot be cancelled.
 """
 
 ACCEPT_PAUSE_S: Final = 0.1  # How long to pause when file descriptors run out.
@@ -37,7 +37,7 @@ class _Settings(Config):
     include_server_header = False
     keep_alive_timeout = 15  # This is longer than the slowest refresh interval.
     ssl_handshake_timeout = 10  # The other ports use the same timeout.
-    # Hypercorn does not reconfigure a logger that is passed to it.
+    # Passing a logger object stops Hypercorn from reconfiguring it.
     errorlog = logging.getLogger("dledger_py.console")
 
 

@@ -74,8 +74,8 @@ async def preview_addition(ctx: PageRequest) -> Response:
         title=f"Add {node} to {group.name}",
         effects=effects,
         obstacle=_leader_problem(group),
-        warning="An even number of voters tolerates no more failures than a group with one "
-        "voter fewer."
+        warning="An even number of voters tolerates no more failures than the next lower odd "
+        "number."
         if is_even
         else "",
         button=f"Add {node}",
@@ -175,7 +175,9 @@ def _new_member_problem(group: BrokerGroupStatus, node: str, address: str) -> st
 def _leader_problem(group: BrokerGroupStatus) -> str:
     if group.health.is_seen_from_outside:
         return f"The console can reach only the stable address of {group.name}, not its members."
-    return "" if group.leader else f"{group.name} has no leader, and this operation requires one."
+    return (
+        "" if group.leader else (f"{group.name} has no leader. This operation requires a leader.")
+    )
 
 
 def _is_voter(member: RaftState) -> bool:

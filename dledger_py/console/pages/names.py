@@ -1,4 +1,4 @@
-"""The filter, tabs and pagination that the topic list and the consumer group list share."""
+"""Filtering, tabs and pagination for the topic and consumer group lists."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
