@@ -69,8 +69,8 @@ async def _serve_console_and_metrics(
     cluster: Cluster, options: Options, arguments: Arguments
 ) -> None:
     config = cluster.name_server.config
-    # With access control or enforced TLS, the console and metrics servers listen only on loopback,
-    # because the metrics reveal topic and group names, and the console's sign-in uses plain HTTP.
+    # If access control or TLS is enforced, the console and metrics listen only on loopback. The
+    # metrics reveal topic and group names, and the sign-in page uses plain HTTP.
     protected = config.access.enforces or config.tls.mode == "enforcing"
     tls = config.tls.mode == "enforcing" and (config.tls.ca or True)
     host, local = (LOOPBACK,) * 2 if protected else (options.host, options.local_host)

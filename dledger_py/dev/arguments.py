@@ -23,7 +23,7 @@ class Arguments:
     """The command's options. A port is None if the user did not specify it."""
 
     program: str
-    """The command with which the user invoked `dledger`."""
+    """The command that the user typed to run `dledger`."""
     nodes: int
     data: Path | None
     host: str
