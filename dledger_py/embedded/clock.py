@@ -31,14 +31,14 @@ from dledger_py.embedded.virtual_time import ClockOffset, time_controls
 from dledger_py.storage.formats import End
 
 CALLER: Final[ContextVar[Caller]] = ContextVar("caller")
-"""The external task or thread that the current task is serving."""
+"""The application task or thread that made the current call."""
 
 REACTION_TIMEOUT_S: Final = 2.0
-CERTAIN_TIMEOUT_S: Final = 10.0  # Long enough for a client to find a new topic or leader.
+CERTAIN_TIMEOUT_S: Final = 10.0  # Long enough for a client to discover a new topic or leader.
 ROUND_MAX_S: Final = 0.05  # A longer polling round means that the whole process stalled.
 SHORTEST_PAUSE_MS: Final = 1_000  # The delay of level 1.
-EXTRA_WAITS_MAX: Final = 3  # Per step, so that a stream of delayed messages cannot stop the clock.
-SPAN_MAX: Final = timedelta(days=3660)  # Each day costs two steps per delayed message.
+EXTRA_WAITS_MAX: Final = 3  # Per step. Keeps a stream of delayed messages from stalling the clock.
+SPAN_MAX: Final = timedelta(days=3660)  # Each day takes two steps per delayed message.
 MILLISECOND: Final = timedelta(milliseconds=1)
 
 
@@ -53,7 +53,7 @@ class Clock:
         self._group = group
         self._offset = offset
         self._marks: dict[End, int] = {}
-        """Timestamps of earlier log end positions, which let retention trim part of a segment."""
+        """The times of earlier log end positions. Retention uses them to trim part of a segment."""
         self._awaited_work = 0  # The value of `_finished_work` at the last wait for reactions.
         self._lock = trio.Lock()
 
@@ -83,7 +83,7 @@ class Clock:
         extra_span = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
         left_ms = span_ms(span + extra_span if isinstance(span, timedelta) else span)
         if not patience_s >= 0:
-            raise ValueError(f"patience_s must be 0 or greater, not {patience_s}")
+            raise ValueError(f"patience_s must not be negative, got {patience_s}")
         async with self._advancing():
             await self._wait_reactions(patience_s)
             while left_ms:
@@ -222,8 +222,8 @@ def span_ms(span: object) -> int:
         )
     if not timedelta(0) <= span <= SPAN_MAX:
         raise ValueError(
-            f"cannot advance the clock by {span.total_seconds():g} s; it moves only forwards, by "
-            "at most 10 years"
+            f"cannot advance the clock by {span.total_seconds():g} s; the duration must be "
+            "between 0 and 10 years"
         )
     return -(-span // MILLISECOND)
 

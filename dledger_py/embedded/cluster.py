@@ -104,7 +104,7 @@ class Cluster:
     async def partition(self, a: str, b: str) -> None:
         """Block traffic between members *a* and *b* until `heal`. Clients can still reach both."""
         if self.group.member(a) is self.group.member(b):
-            raise ValueError(f"partition({a!r}, {b!r}) needs two different nodes")
+            raise ValueError(f"partition() requires two different nodes, got {a!r} and {b!r}")
         self._network.partition(a, b)
         await trio.lowlevel.checkpoint()
 

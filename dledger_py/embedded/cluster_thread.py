@@ -80,7 +80,7 @@ class ClusterThread(Generic[T]):
         """Run *function* in the cluster thread, and await its result on Trio or asyncio."""
         __tracebackhide__ = True
         self.unawaited.remove(name)
-        await anyio.lowlevel.checkpoint()  # Let a newly started worker task take its first step.
+        await anyio.lowlevel.checkpoint()  # Give a newly started worker task a chance to run.
         scope = trio.CancelScope()
         result = self._submit(function, anyio.get_current_task(), scope)
         try:
@@ -103,8 +103,8 @@ class ClusterThread(Generic[T]):
     ) -> Future[R]:
         if os.getpid() != self._pid:
             raise ClusterError(
-                "the cluster runs in the parent process; a forked child can only connect to its "
-                "addresses"
+                "the cluster runs in the parent process; a forked child can connect to the "
+                "cluster but cannot control it"
             )
         result: Future[R] = Future()
 

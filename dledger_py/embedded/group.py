@@ -32,7 +32,7 @@ class Group:
     def member(self, name: str) -> Member:
         """Return the member called *name*. **Raises** ValueError if there is none."""
         if name not in self.members:
-            raise ValueError(f"there is no node {name!r}; the nodes are {', '.join(self.members)}")
+            raise ValueError(f"node {name!r} does not exist (available: {', '.join(self.members)})")
         return self.members[name]
 
     def reachable_from(self, member: Member) -> list[Member]:
@@ -72,8 +72,8 @@ class Group:
             while (leader := self.leader()) is None:
                 if not any(map(self._has_majority, self.members.values())):
                     raise ClusterError(
-                        "no leader can be elected, because no majority is available; call "
-                        "heal() to restart and reconnect the members"
+                        "cannot elect a leader: no majority is available; call heal() to "
+                        "restart and reconnect the members"
                     )
                 await trio.sleep(POLL_INTERVAL_S)
             return leader
@@ -102,7 +102,7 @@ class Group:
         """Wait until a new broker group has enabled all features."""
         context = next(iter(self.members.values())).broker.context
         if len(self.members) == 1:
-            with trio.move_on_after(1):  # The timeout applies if a repair replaces the ledger.
+            with trio.move_on_after(1):  # This times out if a repair replaces the ledger.
                 await context.ledger.wait_replayed()
                 for _ in range(2):  # Tick manually, so that the member elects itself immediately.
                     context.ledger.parts.driver.tick()

@@ -1,8 +1,7 @@
 """The `Host` of an embedded server, with an adjustable clock and sockets that can be blocked.
 
-The sockets are real. As with TCP, blocked data is not lost, but is delivered when the fault ends.
-Partitions are enforced by the side that opens the connection, because only that side knows both
-server names.
+The sockets are real. As with TCP, blocked data is delivered when the fault ends. The connecting
+side enforces partitions, because only that side knows the names of both servers.
 """
 
 import contextvars
@@ -126,7 +125,7 @@ class EmbeddedHost(RealHost):
 
 
 class _Worker(RealWorker[Any]):
-    """A worker that logs in its cluster's context and can be joined."""
+    """A joinable worker that logs in its cluster's context."""
 
     _thread: threading.Thread | None = None
 

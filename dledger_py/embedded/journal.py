@@ -1,4 +1,4 @@
-"""Records every stored copy of a message. Delays, retries and commits each create a copy."""
+"""Records every stored copy of each message. Delays, retries and commits each create a copy."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -21,7 +21,7 @@ HIDDEN_TOPICS: Final = DELAY_TOPICS | {names.HALF_TOPIC, names.CHECKS_EXHAUSTED_
 
 @define(eq=False)
 class Journal:
-    """The stored copies, including any that retention has since deleted.
+    """All copies that were ever stored, including any that retention has since deleted.
 
     The journal is updated lazily, when the test advances the clock or makes an assertion.
     """
@@ -58,7 +58,7 @@ def is_stored(broker: BrokerContext, copy: Message) -> bool:
 
 
 def destination(copy: Message) -> str:
-    """Return the topic from which consumers receive, or will receive, this copy."""
+    """Return the topic in which this copy is, or will become, visible to consumers."""
     stored_in = copy.queue.topic
     return copy.properties.get(props.REAL_TOPIC, "") if stored_in in HIDDEN_TOPICS else stored_in
 

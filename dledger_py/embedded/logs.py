@@ -17,7 +17,7 @@ from structlog.typing import EventDict
 
 @define(eq=False)
 class LogSource:
-    """Identifies a server in log lines. A killed server is silenced while its tasks exit."""
+    """Identifies a server in log lines. A killed server's logs are dropped while it shuts down."""
 
     name: str
     silent: bool = False

@@ -7,7 +7,7 @@ from typing import Final
 from attrs import define, field, frozen
 
 CAPACITY_BYTES: Final = 1 << 30
-"""The capacity per member. Near this limit, the member rejects sends as it would on a full disk."""
+"""The capacity per member. Near this limit, the member rejects sends as if its disk were full."""
 
 
 @frozen(eq=False)

@@ -13,8 +13,9 @@ from dledger_py.runtime.port_checks import ListenAddress, listen_at
 ATTEMPTS_MAX: Final = 20
 
 _recent_ports: Final[deque[int]] = deque(maxlen=2_000)
-"""Recently used ports. They are not reused, because clients left over from earlier tests may still
-connect to them.
+"""Recently used ports.
+
+These ports are not reused, because leftover clients from earlier tests may still connect to them.
 """
 
 
@@ -54,8 +55,8 @@ class Network:
         return self._reservations.pop(port, None)
 
     def hold(self, family: int, address: Any) -> None:
-        """Reserve the port of a listener that has just closed. Connections to it are refused."""
-        with suppress(OSError), ExitStack() as stack:  # A restart reports any failure.
+        """Reserve the port of a listener that has just closed, and refuse connections to it."""
+        with suppress(OSError), ExitStack() as stack:  # The next restart reports any failure.
             reservation = stack.enter_context(socket.socket(family))
             reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             reservation.bind(address)

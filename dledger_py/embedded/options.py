@@ -67,12 +67,10 @@ class Options:
             )
         for port in (self.namesrv_port, self.grpc_port, *self.broker_ports):
             if not 0 <= port <= 65_535:
-                raise ValueError(f"port {port} is not between 0 and 65535")
+                raise ValueError(f"invalid port {port} (expected 0 to 65535)")
         for name in (*self.settings, *self.namesrv_settings):
             if any(f"{name}.".startswith(f"{fixed}.") for fixed in _FIXED_SETTINGS):
-                raise ValueError(
-                    f"setting {name} cannot be changed, because the embedded cluster sets it"
-                )
+                raise ValueError(f"setting {name} cannot be changed in an embedded cluster")
 
     @property
     def local_host(self) -> str:

@@ -11,8 +11,8 @@ from dledger_py.remoting.commands.heartbeats import SubscriptionData
 class ConsumerProgress:
     """A view of one consumer group's progress, valid until the next Trio checkpoint.
 
-    The broker does not learn about an acknowledgement until the next offset commit, so in-process
-    consumers are inspected directly.
+    In-process consumers are inspected directly, because the broker learns of acknowledgements only
+    at the next offset commit.
     """
 
     def __init__(self, group: str, broker: BrokerContext, watch: Watch) -> None:

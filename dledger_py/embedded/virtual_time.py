@@ -33,7 +33,7 @@ class ClockOffset:
 
 @define(eq=False)
 class ShiftingEncoder(MessageEncoder):
-    """Adds the clock offset to delivery times, which clients compute from the machine's clock."""
+    """Adds the clock offset to delivery times, because clients use the machine's clock."""
 
     offset: ClockOffset = field(kw_only=True)
 
@@ -116,7 +116,7 @@ class MarkedRetention(Retention):
     """A `Retention` that can trim part of a segment, because tests never fill a whole segment."""
 
     async def trim_with_marks(self, marks: dict[End, int]) -> End | None:
-        """Apply the retention limits, and return the position up to which the log was trimmed.
+        """Apply the retention limits, and return the new start position of the log.
 
         `marks` maps earlier log end positions to their timestamps.
         """
