@@ -156,7 +156,7 @@ class Assertions:
         left_ms, cluster = span_ms(within), self.backend.cluster
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         if not timeout_s >= 0:
-            raise ValueError(f"timeout_s must be 0 or greater, not {timeout_s}")
+            raise ValueError(f"timeout_s must not be negative, got {timeout_s}")
         deadline = trio.current_time() + timeout_s
         while True:
             is_last = trio.current_time() >= deadline

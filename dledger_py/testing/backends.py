@@ -205,7 +205,7 @@ class ExternalBackend(Backend):
 
 @asynccontextmanager
 async def open_embedded(options: Options) -> AsyncIterator[Backend]:
-    with diverted_logs():  # This applies even if the program under test configures structlog.
+    with diverted_logs():  # Redirect logs even if the program under test configures structlog.
         async with open_cluster(options) as cluster:
             yield EmbeddedBackend(cluster.address, cluster.grpc_address, cluster)
 
@@ -214,5 +214,6 @@ async def open_embedded(options: Options) -> AsyncIterator[Backend]:
 async def open_external(address: str, grpc_address: str | None) -> AsyncIterator[Backend]:
     """Connect to an external cluster, with credentials and TLS settings from the environment."""
     async with connect(address, timeout_s=TIMEOUT_S) as client:
-        await trio.sleep(0.001)  # Do not share a timestamp with the previous test's messages.
+        # Ensure that messages from the previous test have earlier timestamps.
+        await trio.sleep(0.001)
         yield ExternalBackend(address, grpc_address, client)

@@ -43,12 +43,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--rocketmq",
         metavar="HOST:PORT",
-        help="test against the external cluster with this name server",
+        help="run tests against the external cluster at this name server address",
     )
     group.addoption(
         "--rocketmq-grpc", metavar="HOST:PORT", help="the external cluster's gRPC endpoint"
     )
-    parser.addini("rocketmq_timeout", "seconds that an assertion waits", type="float", default=10.0)
+    parser.addini("rocketmq_timeout", "assertion timeout in seconds", type="float", default=10.0)
 
 
 def pytest_configure(config: pytest.Config) -> None:
