@@ -51,13 +51,13 @@ _json = click.option(
 )
 @click.option(
     "--whole-log",
-    "whole",
+    "whole_log",
     is_flag=True,
     help="Include entries that are not known to be committed. Use this on a stopped member to "
     "recover a lost broker group.",
 )
 @_json
-def backup(directory: str, to: str, patience_s: float, whole: bool, as_json: bool) -> None:
+def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json: bool) -> None:
     """Back up a member's committed log from the data directory DIR to TO.
 
     The member may be running or stopped. The backup covers the entries that were on the member's
@@ -74,10 +74,10 @@ def backup(directory: str, to: str, patience_s: float, whole: bool, as_json: boo
             _without_trailing_slash(to),
             taken=datetime.now(UTC).isoformat(timespec="seconds"),
             members_of=members_of,
-            keep_waiting=_waiter(0 if whole else patience_s),
+            keep_waiting=_waiter(0 if whole_log else patience_s),
             on_file=_file_reporter("copied", as_json=as_json),
             progress=progress,
-            whole=whole,
+            whole=whole_log,
         )
     if as_json:
         print_json(_as_document(to, result.manifest, ()) | {"leftOut": result.left_out})
@@ -145,7 +145,7 @@ def restore(
 
     names = [name.strip() for name in members.split(",")]
     with _reported_errors(source), progress_reporter(as_json=as_json) as progress:
-        restored = restore_member(
+        result = restore_member(
             RealFiles(),
             _without_trailing_slash(source),
             _without_trailing_slash(directory),
@@ -157,26 +157,26 @@ def restore(
             on_file=_file_reporter("checked", as_json=as_json),
             progress=progress,
         )
-    end = restored.end
+    end = result.end
     if as_json:
         print_json(
             {
                 "directory": directory,
                 "member": member,
-                "members": list(restored.voters),
-                "cluster": restored.identity.cluster,
-                "group": restored.identity.group,
+                "members": list(result.voters),
+                "cluster": result.identity.cluster,
+                "group": result.identity.group,
                 "lastIndex": end.index,
                 "lastTerm": end.term,
             }
         )
         return
     say(
-        f"restored: {directory} belongs to {restored.identity}; members "
-        f"{', '.join(restored.voters)}; {end.index} entries, term {end.term}",
+        f"restored: {directory} belongs to {result.identity}; members "
+        f"{', '.join(result.voters)}; {end.index} entries, term {end.term}",
         style="green",
     )
-    for other in restored.voters:
+    for other in result.voters:
         if other != member:
             say(f"  restore {other} from the same backup, with the same --members")
 
@@ -185,12 +185,12 @@ def restore(
 @click.argument("directories", metavar="DIR…", nargs=-1, required=True, type=click.Path())
 @click.option(
     "--accept-data-loss",
-    "accepted",
+    "accept_data_loss",
     is_flag=True,
     help="Perform the rescue. Requires exactly one DIR. Without this option, nothing is changed.",
 )
 @_json
-def rescue(directories: tuple[str, ...], accepted: bool, as_json: bool) -> None:
+def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) -> None:
     """Recover a broker group from one stopped member.
 
     Use this when a majority of the group is permanently lost. The rescued member becomes the only
@@ -200,7 +200,7 @@ def rescue(directories: tuple[str, ...], accepted: bool, as_json: bool) -> None:
     from dledger_py.ledger.group_recovery import log_extent
     from dledger_py.storage import RealFiles
 
-    if accepted and len(directories) != 1:
+    if accept_data_loss and len(directories) != 1:
         fail(
             "--accept-data-loss requires exactly one DIR; specify the one with the most "
             "up-to-date log",
@@ -217,14 +217,14 @@ def rescue(directories: tuple[str, ...], accepted: bool, as_json: bool) -> None:
             f"these directories belong to {len(groups)} different broker groups: "
             f"{', '.join(map(str, sorted(groups)))}"
         )
-    if not accepted:
+    if not accept_data_loss:
         _show_extents(extents, as_json=as_json)
         return
     _rescue(extents[0], as_json=as_json)
 
 
 def _show_extents(extents: "list[LogExtent]", *, as_json: bool) -> None:
-    best = extents[0]
+    survivor = extents[0]
     if as_json:
         print_json({"reach": [_extent_document(log) for log in extents], "rescued": False})
         return
@@ -243,24 +243,24 @@ def _show_extents(extents: "list[LogExtent]", *, as_json: bool) -> None:
         for log in extents
     ]
     print_table(table_columns, rows)
-    _warn(best)
+    _warn(survivor)
     say(
         f"Nothing was changed. To perform the rescue, run: {program()} log rescue "
-        f"--accept-data-loss {best.directory}"
+        f"--accept-data-loss {survivor.directory}"
     )
 
 
-def _warn(best: "LogExtent") -> None:
-    member = best.identity.member
-    others = ", ".join(best.others) or "the other members"
+def _warn(survivor: "LogExtent") -> None:
+    member = survivor.identity.member
+    others = ", ".join(survivor.others) or "the other members"
     say(
         f"WARNING: {member} would continue as the only member, with entries up to "
-        f"{best.last_index}.\n  Acknowledged entries that were stored only on {others} are lost. "
-        f"At least {best.committed} entries were committed; this log does not show how many more "
-        f"there were.\n  All entries of {member} are kept, including those that were never "
-        f"acknowledged.\n  Never restart {others} with the old data directories; delete those "
-        f"first. {member} ignores the old members, but a majority of them would continue as the "
-        "old broker group.",
+        f"{survivor.last_index}.\n  Acknowledged entries that were stored only on {others} are "
+        f"lost. At least {survivor.committed} entries were committed; this log does not show how "
+        f"many more there were.\n  All entries of {member} are kept, including those that were "
+        f"never acknowledged.\n  Never restart {others} with the old data directories; delete "
+        f"those first. {member} ignores the old members, but a majority of them would continue as "
+        "the old broker group.",
         style="bold red",
     )
 
@@ -272,15 +272,13 @@ def _rescue(extent: "LogExtent", *, as_json: bool) -> None:
     if not as_json:
         _warn(extent)
     with _reported_errors(extent.directory), progress_reporter(as_json=as_json) as progress:
-        restored = rescue_member(RealFiles(), extent.directory, randbits, progress)
+        result = rescue_member(RealFiles(), extent.directory, randbits, progress)
     if as_json:
-        print_json(
-            {"reach": [_extent_document(extent)], "rescued": True, "term": restored.end.term}
-        )
+        print_json({"reach": [_extent_document(extent)], "rescued": True, "term": result.end.term})
         return
-    member = restored.identity.member
+    member = result.identity.member
     say(
-        f"rescued: {member} is the only member, starting with term {restored.end.term}",
+        f"rescued: {member} is the only member, starting with term {result.end.term}",
         style="green",
     )
     say(

@@ -30,33 +30,33 @@ async def wait_caught_up(
     commit index. If *voting* is true, the members must also be voters. Return False if *timeout_s*
     expires first.
     """
-    committed: dict[str, int] = {}
-    missing_max = 0
+    previous_commits: dict[str, int] = {}
+    lag_max = 0
     with trio.move_on_after(timeout_s):
         while True:
             states = raft_states(await admin.cluster_list(cluster=cluster))
             selected_states = [
                 state for state in states if member in (None, (state.broker_name, state.node))
             ]
-            newest = _committed(states)
-            goals, committed = newest | committed, newest
-            missing = sum(
-                max(0, goals.get(state.broker_name, 0) - (state.applied_index or 0))
+            current_commits = _commit_indexes(states)
+            target_indexes, previous_commits = current_commits | previous_commits, current_commits
+            lag = sum(
+                max(0, target_indexes.get(state.broker_name, 0) - (state.applied_index or 0))
                 for state in selected_states
             )
-            if missing and not missing_max:
-                progress.begin("catching up", missing, "entries")
-            if missing_max := max(missing_max, missing):
-                progress.update(missing_max - missing, missing_max)
-            have_leaders = all(state.broker_name in newest for state in selected_states)
+            if lag and not lag_max:
+                progress.begin("catching up", lag, "entries")
+            if lag_max := max(lag_max, lag):
+                progress.update(lag_max - lag, lag_max)
+            have_leaders = all(state.broker_name in current_commits for state in selected_states)
             are_voters = not voting or all(state.membership == "voter" for state in selected_states)
-            if selected_states and have_leaders and are_voters and not missing:
+            if selected_states and have_leaders and are_voters and not lag:
                 return True
             await trio.sleep(POLL_INTERVAL_S)
     return False
 
 
-def _committed(states: Sequence[RaftState]) -> dict[str, int]:
+def _commit_indexes(states: Sequence[RaftState]) -> dict[str, int]:
     leaders = sorted(
         (state for state in states if state.role == "leader"), key=lambda s: s.term or 0
     )

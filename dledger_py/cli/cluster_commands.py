@@ -269,14 +269,14 @@ def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float
         state.name for state in _query_groups(attached) if state.leader == leader
     ) or (group,)
     started_s = time.monotonic()
-    took_s: dict[str, float] = {}
+    elapsed_s: dict[str, float] = {}
     pid = attached.kill(leader)
     successors = _wait_leaders(
         attached,
         wait_s,
         led_groups,
         other_than=leader,
-        on_leader=lambda name: took_s.setdefault(name, time.monotonic() - started_s),
+        on_leader=lambda name: elapsed_s.setdefault(name, time.monotonic() - started_s),
     )
     if as_json:
         print_json(
@@ -284,9 +284,9 @@ def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float
                 "killed": leader,
                 "pid": pid,
                 "leader": successors.get(group),
-                "seconds": took_s.get(group),
+                "seconds": elapsed_s.get(group),
                 "groups": [
-                    {"name": name, "leader": successors.get(name), "seconds": took_s.get(name)}
+                    {"name": name, "leader": successors.get(name), "seconds": elapsed_s.get(name)}
                     for name in led_groups
                 ],
             }
@@ -297,7 +297,7 @@ def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float
         for name, successor in successors.items():
             suffix = "" if len(group_names) == 1 else f" of {name}"
             say(
-                f"{successor} became the leader{suffix} after {took_s[name]:.2f} s",
+                f"{successor} became the leader{suffix} after {elapsed_s[name]:.2f} s",
                 style="bold green",
             )
         say(f"to restart {leader}, run: {program()} cluster start {leader} --data {directory}")
@@ -363,7 +363,7 @@ def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
         admin = attached.state.security.admin(attached.state.namesrv.address, 1.0)
         with suppress(ClientError):  # Without a response, no leader is known.
             members = trio.run(admin.cluster_list)
-    running = {server.name for server in attached.servers() if server.state == "running"}
+    running_nodes = {server.name for server in attached.servers() if server.state == "running"}
     groups = []
     for name in attached.state.broker_names:
         leader = None
@@ -373,7 +373,7 @@ def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
             if member.broker_name != name or node is None or member.failure is not None:
                 continue
             roles[node] = (member.role, "" if member.term is None else str(member.term))
-            if member.broker_id == 0 and node in running:
+            if member.broker_id == 0 and node in running_nodes:
                 leader = node
         addresses = {broker.name: broker.groups[name] for broker in attached.state.brokers}
         groups.append(GroupStatus(name=name, addresses=addresses, leader=leader, roles=roles))

@@ -66,13 +66,13 @@ class _Report:
     def headline(self) -> str:
         count = len(self.cluster.members)
         brokers = "1 broker" if count == 1 else f"{count} brokers"
-        ready = f"and a name server started in {self.took_s:.1f} s"
+        startup_text = f"and a name server started in {self.took_s:.1f} s"
         if len(self.leaders) == 1:
-            return f"{brokers} {ready}; {self.leader} is the leader."
+            return f"{brokers} {startup_text}; {self.leader} is the leader."
         leaders = ", ".join(
             f"{node} is the leader of {group}" for group, node in self.leaders.items()
         )
-        return f"{brokers} ({len(self.leaders)} broker groups) {ready};\n{leaders}."
+        return f"{brokers} ({len(self.leaders)} broker groups) {startup_text};\n{leaders}."
 
     def header(self) -> tuple[str, ...]:
         if len(self.leaders) == 1:

@@ -75,15 +75,15 @@ def security_options() -> SecurityOptions:
     }
 
 
-def run_client(name_servers: str, use: "Callable[[Client], Awaitable[T]]") -> T:
-    """Connect a client, pass it to *use*, and return the result."""
+def run_client(name_servers: str, action: "Callable[[Client], Awaitable[T]]") -> T:
+    """Connect a client, pass it to *action*, and return the result."""
     import trio
 
     from dledger_py.client import connect
 
     async def run() -> T:
         async with connect(name_servers, **security_options()) as client:
-            return await use(client)
+            return await action(client)
 
     return trio.run(run)
 

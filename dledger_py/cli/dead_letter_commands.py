@@ -69,7 +69,7 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
     multiple=True,
     help="Resend the dead letter at this offset; repeatable.",
 )
-@click.option("--all", "every", is_flag=True, help="Resend all current dead letters.")
+@click.option("--all", "resend_all", is_flag=True, help="Resend all current dead letters.")
 @click.option(
     "--to",
     help="Topic to send to. By default, the messages are redelivered only to this consumer group.",
@@ -79,7 +79,7 @@ def resend_dead_letters(
     as_json: bool,
     group: str,
     offsets: tuple[int, ...],
-    every: bool,
+    resend_all: bool,
     to: str | None,
 ) -> None:
     """Resend a consumer group's dead letters.
@@ -88,27 +88,27 @@ def resend_dead_letters(
     """
     from dledger_py.admin import dead_letters as letters
 
-    if every == bool(offsets):
+    if resend_all == bool(offsets):
         raise click.UsageError("specify either --offset or --all")
-    sent: list[dict[str, object]] = []
+    results: list[dict[str, object]] = []
 
     async def send(client: "Client") -> None:
         messages = [
             message
             async for message in letters.dead_letters(client, group)
-            if every or message.queue_offset in offsets
+            if resend_all or message.queue_offset in offsets
         ]
-        missing = set(offsets) - {dead_letter.queue_offset for dead_letter in messages}
-        if missing:
+        unknown_offsets = set(offsets) - {dead_letter.queue_offset for dead_letter in messages}
+        if unknown_offsets:
             raise click.UsageError(
-                f"consumer group {group} has no dead letter at offset {min(missing)}; nothing "
-                "was sent"
+                f"consumer group {group} has no dead letter at offset {min(unknown_offsets)}; "
+                "nothing was sent"
             )
         progress.begin("sending", len(messages), "messages")
         for dead_letter in messages:
             receipt = await letters.resend_dead_letter(client, dead_letter, group, to)
             progress.advance(1)
-            sent.append(
+            results.append(
                 {
                     "offset": dead_letter.queue_offset,
                     "topic": receipt.topic,
@@ -124,11 +124,11 @@ def resend_dead_letters(
     with progress_reporter(as_json=as_json) as progress:
         run_client(name_servers, send)
     if as_json:
-        print_json(sent)
-    if not sent:
+        print_json(results)
+    if not results:
         _warn_if_unknown(name_servers, group)
     if not as_json:
-        say(f"{len(sent)} sent")
+        say(f"{len(results)} sent")
 
 
 def _warn_if_unknown(name_servers: str, group: str) -> None:

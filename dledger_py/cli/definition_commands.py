@@ -47,16 +47,16 @@ def export_definitions(name_servers: str, cluster: str | None, file: Path | None
     from dledger_py.admin import definitions
 
     with progress_reporter() as progress:
-        exported = run_admin(
+        cluster_definitions = run_admin(
             name_servers, lambda admin: definitions.read_cluster(admin, cluster, progress)
         )
     if file is None or file == STDIO_PATH:
-        click.echo(exported.as_text(), nl=False)
+        click.echo(cluster_definitions.as_text(), nl=False)
         return
-    file.write_text(exported.as_text(), encoding="utf-8")
+    file.write_text(cluster_definitions.as_text(), encoding="utf-8")
     say(
-        f"exported to {file} (topics: {len(exported.topics)}, consumer groups: "
-        f"{len(exported.groups)})"
+        f"exported to {file} (topics: {len(cluster_definitions.topics)}, consumer groups: "
+        f"{len(cluster_definitions.groups)})"
     )
 
 

@@ -248,7 +248,7 @@ def consumer_progress(
 ) -> None:
     """Show the offsets and lag of consumer groups."""
 
-    async def progress_of(admin: "Admin") -> "tuple[GroupProgress, ...]":
+    async def fetch_progress(admin: "Admin") -> "tuple[GroupProgress, ...]":
         from dledger_py.admin import UnknownName, groups
 
         if group is not None:
@@ -266,12 +266,12 @@ def consumer_progress(
     ) -> "tuple[tuple[GroupProgress, ...], tuple[UnreadQueues, ...]]":
         from dledger_py.admin.topics import unread_lagging_queues
 
-        groups = await progress_of(admin)
+        groups = await fetch_progress(admin)
         queues = [queue for progress in groups for queue in progress.queues]
         return groups, await unread_lagging_queues(admin, queues)
 
-    groups, unread = run_admin(name_servers, request)
-    warn_about_unread(unread)
+    groups, unread_queues = run_admin(name_servers, request)
+    warn_about_unread(unread_queues)
     if as_json:
         print_json([_progress(entry) for entry in groups])
     elif group is None:
@@ -348,10 +348,10 @@ def consumer_status(
     async def request(admin: "Admin") -> "tuple[ConsumerConnections, dict[str, Any]]":
         from dledger_py.admin import groups
 
-        online = await groups.consumers(admin, group)
+        group_connections = await groups.consumers(admin, group)
         ids = [client_id]
         if client_id is None:
-            ids = [client.client_id for client in online.connection_set]
+            ids = [client.client_id for client in group_connections.connection_set]
         states = {
             consumer_id: await groups.consumer_running_info(
                 admin, group, consumer_id, stacks=stacks
@@ -359,10 +359,10 @@ def consumer_status(
             for consumer_id in ids
             if consumer_id is not None
         }
-        return online, states
+        return group_connections, states
 
-    online, consumer_states = run_admin(name_servers, request)
-    _warn_about_differences(group, online)
+    group_connections, consumer_states = run_admin(name_servers, request)
+    _warn_about_differences(group, group_connections)
     if as_json:
         print_json(consumer_states)
         return

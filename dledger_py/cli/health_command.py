@@ -90,7 +90,7 @@ def health(
     def is_acceptable(report: "Health") -> bool:
         return report.serves if serving else report.healthy
 
-    async def ask() -> "Health":
+    async def poll_health() -> "Health":
         deadline = trio.current_time() + wait_s
         report = await admin.health(groups=groups, try_stable_addresses=try_stable_addresses)
         with trio.move_on_at(deadline):
@@ -101,7 +101,7 @@ def health(
                 )
         return report
 
-    report = trio.run(ask)
+    report = trio.run(poll_health)
     if as_json:
         print_json(_as_json(report))
     else:

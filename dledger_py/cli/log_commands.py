@@ -98,11 +98,11 @@ def dump(
     If an entry cannot be read, the command shows the entries before it and exits with code 1.
     """
     from dledger_py.storage import Corrupt, RealFiles
-    from dledger_py.storage.inspection import dump as entries_of
+    from dledger_py.storage.inspection import dump as read_entries
 
     printer = _DumpPrinter(as_json=as_json, preview_bytes=preview_bytes)
     with _reported_errors(directory):
-        entries = entries_of(
+        entries = read_entries(
             RealFiles(), directory.rstrip("/") or "/", first, preview_bytes=preview_bytes
         )
         try:

@@ -65,9 +65,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
             raise
         sys.exit(INTERRUPTED)
     except Exception as error:
-        described = describe(error)
-        if described is None:
+        description = describe(error)
+        if description is None:
             raise
-        code, message = described
+        code, message = description
         fail(message, code)
     sys.exit(code if isinstance(code, int) else DONE)

@@ -73,18 +73,18 @@ _wait = click.option(
 @click.option(
     "-m",
     "--moreStats",
-    "more",
+    "show_totals",
     is_flag=True,
     help="Show the total numbers of stored and delivered messages instead of the usual columns.",
 )
-def cluster_list(name_servers: str, as_json: bool, cluster: str | None, more: bool) -> None:
+def cluster_list(name_servers: str, as_json: bool, cluster: str | None, show_totals: bool) -> None:
     """List the members of all broker groups.
 
     The exit code is 1 if a group has no leader or no majority, or if a registered member does not
     respond.
     """
     members = run_admin(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
-    if as_json or not more:
+    if as_json or not show_totals:
         print_records(members, MEMBER, as_json=as_json)
     else:
         table_columns = columns("Cluster Name", "Broker Name", ">BID", ">In Total", ">Out Total")

@@ -192,7 +192,7 @@ def query_by_offset(
         _exit_not_found(f"queue {queue_id} of topic {topic} has no message at offset {offset}")
 
 
-RECEIPT = (
+RECEIPT_FIELDS = (
     Field("brokerName", "Broker Name", "broker"),
     Field("queueId", ">QID", "queue_id"),
     Field("offset", ">Offset", "queue_offset"),
@@ -237,9 +237,9 @@ def send_message(
 
     receipt = run_sender(name_servers, send)
     if as_json:
-        print_json(as_document(receipt, RECEIPT))
+        print_json(as_document(receipt, RECEIPT_FIELDS))
     else:
-        print_records([receipt], RECEIPT, as_json=False)
+        print_records([receipt], RECEIPT_FIELDS, as_json=False)
 
 
 @admin.command("printMsg")
@@ -437,7 +437,7 @@ def _track_as_json(track: "Track") -> dict[str, str]:
     return {"group": track.group, "status": track.status.name, "detail": track.detail}
 
 
-SENT = (
+SEND_FIELDS = (
     Field("timestamp", "Time", "at_ms", lambda sent: format_timestamp(sent.at_ms)),
     Field("group", "Group", "group"),
     Field("clientHost", "Client", "client_host"),
@@ -453,7 +453,7 @@ SENT = (
     Field("success", "Status", "success", lambda sent: _status(sent.success)),
 )
 
-CONSUMED = (
+DELIVERY_FIELDS = (
     Field("group", "", "group"),
     Field("timestamp", "", "started_ms"),
     Field("clientHost", "", "client_host"),
@@ -464,7 +464,7 @@ CONSUMED = (
     Field("costMs", "", "cost_ms"),
 )
 
-TRANSACTION = (
+TRANSACTION_FIELDS = (
     Field("timestamp", "", "at_ms"),
     Field("group", "", "group"),
     Field("state", "", "state"),
@@ -472,7 +472,7 @@ TRANSACTION = (
     Field("afterCheck", "", "after_check"),
 )
 
-RECALLED = (
+RECALL_FIELDS = (
     Field("timestamp", "", "at_ms"),
     Field("group", "", "group"),
     Field("success", "", "success"),
@@ -482,14 +482,14 @@ RECALLED = (
 def _print_trace(trace: "Trace") -> None:
     if trace.sent:
         say("Sent", style="bold")
-        print_records(trace.sent, SENT, as_json=False)
+        print_records(trace.sent, SEND_FIELDS, as_json=False)
     for transaction in trace.transactions:
         cause = " after a check-back" if transaction.after_check else ""
         text = printable(f"transaction ended by {transaction.group}{cause}: {transaction.state}")
         say(f"{format_timestamp(transaction.at_ms)}  {text}")
-    for recalled in trace.recalled:
-        text = printable(f"recalled by {recalled.group}: {_status(recalled.success)}")
-        say(f"{format_timestamp(recalled.at_ms)}  {text}")
+    for recall in trace.recalled:
+        text = printable(f"recalled by {recall.group}: {_status(recall.success)}")
+        say(f"{format_timestamp(recall.at_ms)}  {text}")
     if trace.consumed:
         say("\nConsumed", style="bold")
         print_table(
@@ -528,10 +528,10 @@ def _delivery_status(success: bool, outcome: str) -> str:
 def _trace_as_json(trace: "Trace") -> dict[str, Any]:
     return {
         "messageId": trace.message_id,
-        "sent": [as_document(record, SENT) for record in trace.sent],
-        "consumed": [as_document(record, CONSUMED) for record in trace.consumed],
-        "transactions": [as_document(record, TRANSACTION) for record in trace.transactions],
-        "recalled": [as_document(record, RECALLED) for record in trace.recalled],
+        "sent": [as_document(record, SEND_FIELDS) for record in trace.sent],
+        "consumed": [as_document(record, DELIVERY_FIELDS) for record in trace.consumed],
+        "transactions": [as_document(record, TRANSACTION_FIELDS) for record in trace.transactions],
+        "recalled": [as_document(record, RECALL_FIELDS) for record in trace.recalled],
         "unreadable": trace.unreadable,
     }
 

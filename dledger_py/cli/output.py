@@ -59,14 +59,14 @@ class Field:
     name: str
     column: str
     """The column heading (see `columns`), or an empty string if the value appears only in JSON."""
-    of: str | Callable[[Any], object]
+    getter: str | Callable[[Any], object]
     """The name of the record's attribute, or a function that computes the value from the record."""
     text: Callable[[Any], object] | None = None
     """An optional function that computes the table cell, if it differs from the JSON value."""
 
     def value(self, record: object) -> object:
         """Return the value for JSON output."""
-        return getattr(record, self.of) if isinstance(self.of, str) else self.of(record)
+        return getattr(record, self.getter) if isinstance(self.getter, str) else self.getter(record)
 
     def cell(self, record: object) -> object:
         """Return the value for a table cell."""
@@ -128,11 +128,11 @@ def _print_plain(table_columns: Sequence[Column], cells: list[list[str]]) -> Non
     header = [f"#{column.name}" for column in table_columns]
     widths = [max(map(len, column_cells)) for column_cells in zip(header, *cells, strict=True)]
     for row in (header, *cells):
-        padded = [
+        padded_cells = [
             cell.rjust(width) if column.right else cell.ljust(width)
             for cell, width, column in zip(row, widths, table_columns, strict=True)
         ]
-        print("  ".join(padded).rstrip())
+        print("  ".join(padded_cells).rstrip())
 
 
 def _print_rich(table_columns: Sequence[Column], cells: list[list[str]]) -> None:
@@ -147,7 +147,7 @@ def _print_rich(table_columns: Sequence[Column], cells: list[list[str]]) -> None
     console = Console(highlight=False)
     rows = [[column.name for column in table_columns], *cells]
     widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
-    lines = _lines_of(widths, console.width)
+    lines = _wrap_columns(widths, console.width)
     for number, row in enumerate(rows):
         for first, last in lines:
             line = Text(" " * INDENT if first else "")
@@ -163,13 +163,13 @@ def _print_rich(table_columns: Sequence[Column], cells: list[list[str]]) -> None
             console.print(line, soft_wrap=True)
 
 
-def _lines_of(widths: Sequence[int], width_max: int) -> list[tuple[int, int]]:
+def _wrap_columns(widths: Sequence[int], width_max: int) -> list[tuple[int, int]]:
     """Return the range of columns on each terminal line, as (start, exclusive end) pairs."""
     lines = []
-    first = used = 0
+    first = used_width = 0
     for column, width in enumerate(widths):
-        if column > first and used + width > width_max:
+        if column > first and used_width + width > width_max:
             lines.append((first, column))
-            first, used = column, INDENT
-        used += width + len(GAP)
+            first, used_width = column, INDENT
+        used_width += width + len(GAP)
     return [*lines, (first, len(widths))]

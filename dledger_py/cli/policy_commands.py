@@ -226,6 +226,6 @@ def _words(options: Sequence[str]) -> list[str]:
 
 
 def _describe_entry(entry: "PolicyEntry") -> str:
-    may = "may" if entry.allows else "may not"
+    permission = "may" if entry.allows else "may not"
     sources = f" from {','.join(entry.source_ips)}" if entry.source_ips else ""
-    return f"{entry.user} {may} {','.join(entry.actions)} on {entry.resource}{sources}"
+    return f"{entry.user} {permission} {','.join(entry.actions)} on {entry.resource}{sources}"

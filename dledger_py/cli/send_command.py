@@ -175,15 +175,15 @@ async def _send_lines(send_body: "Callable[[bytes], Awaitable[Receipt]]", in_fli
     from dledger_py.client import ClientError
     from dledger_py.runtime.text_files import NotText
 
-    sent = 0
+    sent_count = 0
     failures: list[ClientError | ValueError] = []
     slots = trio.Semaphore(in_flight)
 
     async def send_line(content: bytes) -> None:
-        nonlocal sent
+        nonlocal sent_count
         try:
             await send_body(content)
-            sent += 1
+            sent_count += 1
         except (ClientError, ValueError) as error:
             failures.append(error)
             read_scope.cancel()
@@ -200,9 +200,9 @@ async def _send_lines(send_body: "Callable[[bytes], Awaitable[Receipt]]", in_fli
             except NotText as error:
                 failures.append(error)
     if failures:
-        click.echo(f"dledger: {sent} lines were sent before this error:", err=True)
+        click.echo(f"dledger: {sent_count} lines were sent before this error:", err=True)
         raise failures[0]
-    return sent
+    return sent_count
 
 
 def _parse_property(text: str) -> tuple[str, str]:

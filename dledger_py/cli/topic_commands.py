@@ -166,12 +166,12 @@ def update_topic(
     Unlike in mqadmin, settings that you do not specify keep their current values.
     """
     check_single_target(broker, cluster)
-    existing: set[str] = set()
+    brokers_with_topic: set[str] = set()
 
     async def request(admin: "Admin") -> "tuple[tuple[str, ...], tuple[UnreadQueues, ...]]":
         for address in await admin.masters(cluster, broker):
             if await admin.topic_config(address, topic) is not None:
-                existing.add(address)
+                brokers_with_topic.add(address)
         addresses = await admin.update_topic(
             topic,
             cluster=cluster,
@@ -190,7 +190,7 @@ def update_topic(
         print_json({"topic": topic, "brokers": list(addresses)})
         return
     for address in addresses:
-        change = "update topic on" if address in existing else "create topic to"
+        change = "update topic on" if address in brokers_with_topic else "create topic to"
         say(f"{change} {address} success.")
 
 

@@ -113,12 +113,12 @@ class Client:
         self._tracer: Tracer | None = None
         transport = (pool, routes, members)
         if trace:
-            untraced = Producer(*transport, TRACE_GROUP, self._now_s)
-            self._tracer = Tracer(untraced, producer_group, self._ids.make, self._now_s)
+            untraced_producer = Producer(*transport, TRACE_GROUP, self._now_s)
+            self._tracer = Tracer(untraced_producer, producer_group, self._ids.make, self._now_s)
             tasks.start_soon(self._tracer.run, name="message trace")
-            traced = TracedProducer(*transport, producer_group, self._now_s)
-            traced.tracer = self._tracer
-            self._producer: Sender = traced
+            traced_producer = TracedProducer(*transport, producer_group, self._now_s)
+            traced_producer.tracer = self._tracer
+            self._producer: Sender = traced_producer
         else:
             self._producer = Producer(*transport, producer_group, self._now_s)
         self._metrics = metrics
@@ -209,10 +209,10 @@ class Client:
             group,
             queue,
         )
-        frame, stored_in = await self._producer.send(
+        frame, stored_queue = await self._producer.send(
             encoded, timeout_or_default(timeout_s, self._timeout_s)
         )
-        return parse_receipt(encoded, frame, stored_in)
+        return parse_receipt(encoded, frame, stored_queue)
 
     async def recall(self, receipt: Receipt) -> None:
         """Cancel a delayed message that is not due yet.
@@ -277,10 +277,10 @@ class Client:
             group,
             queue,
         )
-        frame, stored_in = await self._producer.send(
+        frame, stored_queue = await self._producer.send(
             encoded, timeout_or_default(timeout_s, self._timeout_s)
         )
-        first = parse_receipt(encoded, frame, stored_in)
+        first = parse_receipt(encoded, frame, stored_queue)
         offset_ids = first.offset_message_id.split(",")
         if len(offset_ids) != len(ids):
             raise SendUncertain(
@@ -343,19 +343,19 @@ class Client:
         **Raises** NoReply if the request was stored but no reply arrived in time; the request may
         still have been handled. Also raises the same errors as `send`.
         """
-        left_s = timeout_or_default(timeout_s, self._timeout_s)
-        due = anyio.current_time() + left_s
-        request_properties = self._requests.properties(left_s)
-        merged = {**(properties or {}), **request_properties}
-        encoded = self._encode(topic, body, tag, keys, group, merged, queue)
-        with anyio.move_on_after(left_s):
+        remaining_s = timeout_or_default(timeout_s, self._timeout_s)
+        deadline = anyio.current_time() + remaining_s
+        request_properties = self._requests.properties(remaining_s)
+        all_properties = {**(properties or {}), **request_properties}
+        encoded = self._encode(topic, body, tag, keys, group, all_properties, queue)
+        with anyio.move_on_after(remaining_s):
             with suppress(NoRoute, *NOT_ADMITTED):  # the send raises a better error
                 await self._requests.register_for_replies(topic)
-        async with self._requests.expecting(request_properties[CORRELATION_ID]) as reply:
-            await self._producer.send(encoded, due - anyio.current_time())
-            with anyio.move_on_after(due - anyio.current_time()):
+        async with self._requests.expect_reply(request_properties[CORRELATION_ID]) as reply:
+            await self._producer.send(encoded, deadline - anyio.current_time())
+            with anyio.move_on_after(deadline - anyio.current_time()):
                 return await reply.wait()
-        raise NoReply(topic, encoded.unique_id, left_s)
+        raise NoReply(topic, encoded.unique_id, remaining_s)
 
     def transaction(
         self,
@@ -389,10 +389,10 @@ class Client:
         confirmed in time. The message will be committed at the broker's next transaction check, so
         do not undo the local transaction.
         """
-        merged = {**(properties or {}), **self._transactions.properties()}
+        all_properties = {**(properties or {}), **self._transactions.properties()}
         if delay is not None:
-            merged |= delay_properties(delay)
-        encoded = self._encode(topic, body, tag, keys, group, merged, queue)
+            all_properties |= delay_properties(delay)
+        encoded = self._encode(topic, body, tag, keys, group, all_properties, queue)
         context = self._transactions.open(encoded, timeout_or_default(timeout_s, self._timeout_s))
         return async_context(context, "mq.transaction(...) as transaction")
 

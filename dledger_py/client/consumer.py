@@ -99,7 +99,9 @@ class Consumer:
     ) -> None:
         options = manner  # The parameter name is part of the released API.
         self.group = group
-        self._delivering: dict[Queue, QueueReader] = {}  # Populated only if a probe is attached.
+        self._readers_by_queue: dict[
+            Queue, QueueReader
+        ] = {}  # Populated only if a probe is attached.
         self._probe: Probe | None = None
         self._services = services
         self._tasks = tasks
@@ -114,7 +116,7 @@ class Consumer:
         self._by_queue: OrderedBuffer[QueueReader, Message] | None = (
             OrderedBuffer() if options.ordered else None
         )
-        self._deferred: list[tuple[float, int, Message, QueueReader]] = []
+        self._redeliveries: list[tuple[float, int, Message, QueueReader]] = []
         self._sequence = count()
         self._changed = anyio.Event()
         self._redelivery_added = anyio.Event()
@@ -164,7 +166,7 @@ class Consumer:
             if len(self._in_progress) + len(self._sending_back) < self._options.concurrency:
                 while self._ready:
                     message, reader = self._ready.popleft()
-                    if reader.delivers(message):
+                    if reader.can_deliver(message):
                         self._in_progress[id(message)] = (message, reader)
                         if self._tracer is not None:
                             self._tracer.record_delivery(message, self.group)
@@ -173,7 +175,7 @@ class Consumer:
                         return message
             if self._changed.is_set():
                 self._changed = anyio.Event()
-            held_back = self._by_queue is not None and self._by_queue.holds_back
+            held_back = self._by_queue is not None and self._by_queue.has_waiting
             await self._stall.wait(self._changed, len(self._in_progress), held_back=held_back)
 
     def stop(self) -> None:
@@ -211,7 +213,7 @@ class Consumer:
             return
         if self._by_queue is None and not self._options.broadcast:
             level = 0 if after_s is None else retry.delay_level(after_s)
-            self._return(*delivery, level, after_s)
+            self._start_send_back(*delivery, level, after_s)
             return
         retries_max = self._options.max_reconsume_times
         if retries_max is None or message.delivery_attempt <= retries_max:
@@ -249,19 +251,19 @@ class Consumer:
         timeout_s: float | None,
     ) -> None:
         """Send a reply to the request *message*."""
-        left_s = timeout_or_default(timeout_s, self._services.timeout_s)
-        await self._services.replier.reply(message, body, properties, left_s)
+        remaining_s = timeout_or_default(timeout_s, self._services.timeout_s)
+        await self._services.replier.reply(message, body, properties, remaining_s)
 
     def _complete(self, message: Message, reader: QueueReader) -> None:
         if reader.complete(message) and self._by_queue is not None:
-            following = self._by_queue.done(reader)
-            if following is not None:
-                self._ready.append((following, reader))
+            next_message = self._by_queue.done(reader)
+            if next_message is not None:
+                self._ready.append((next_message, reader))
         self._changed.set()
 
     def _dead_letter(self, message: Message, reader: QueueReader, after_s: float | None) -> None:
         if not self._options.broadcast:
-            self._return(message, reader, DEAD_LETTER_LEVEL, after_s)
+            self._start_send_back(message, reader, DEAD_LETTER_LEVEL, after_s)
             return
         logger.error(
             "consumer group %s dropped failed message %s from %s",
@@ -271,7 +273,7 @@ class Consumer:
         )
         self._complete(message, reader)
 
-    def _return(
+    def _start_send_back(
         self, message: Message, reader: QueueReader, level: int, after_s: float | None
     ) -> None:
         if self._ended:
@@ -310,7 +312,7 @@ class Consumer:
             max_reconsume_times=times_max,
             broker_name=message.queue.broker,
         )
-        await self._services.requester.ask(message.queue, request, SEND_BACK_TIMEOUT_S)
+        await self._services.requester.request(message.queue, request, SEND_BACK_TIMEOUT_S)
 
     async def return_stragglers(self, reader: QueueReader) -> None:
         """Send back the unfinished messages that precede acknowledged ones in their queue.
@@ -349,15 +351,15 @@ class Consumer:
             failures = message.delivery_attempt
             after_s = retry.REDELIVERY_BACK_OFF.pause_s(failures, random.random())
         due = anyio.current_time() + after_s
-        heapq.heappush(self._deferred, (due, next(self._sequence), redelivery, reader))
+        heapq.heappush(self._redeliveries, (due, next(self._sequence), redelivery, reader))
         self._redelivery_added.set()
 
     def deliver(self, reader: QueueReader, messages: Sequence[Message]) -> None:
         """Accept the *messages* that *reader* has fetched."""
         if self._probe is not None:
-            self._delivering[reader.queue] = reader
+            self._readers_by_queue[reader.queue] = reader
         if self._metrics is not None:
-            self._metrics.received(messages, self.group)
+            self._metrics.record_received(messages, self.group)
         if self._by_queue is not None:
             first = self._by_queue.add(reader, messages)
             messages = () if first is None else (first,)
@@ -387,10 +389,10 @@ class Consumer:
 
     def _activity(self) -> Activity:
         return Activity(
-            handling=bool(self._ready or self._in_progress or self._deferred),
+            handling=bool(self._ready or self._in_progress or self._redeliveries),
             reporting=bool(self._sending_back),
             positions={
-                reader.queue: reader.position for reader in tuple(self._delivering.values())
+                reader.queue: reader.position for reader in tuple(self._readers_by_queue.values())
             },
         )
 
@@ -408,16 +410,16 @@ class Consumer:
 
     async def _redeliver(self) -> None:
         while True:
-            if not self._deferred:
+            if not self._redeliveries:
                 self._redelivery_added = anyio.Event()
                 await self._redelivery_added.wait()
-            left_s = self._deferred[0][0] - anyio.current_time()
-            if left_s > 0:
-                with anyio.move_on_after(left_s):
+            remaining_s = self._redeliveries[0][0] - anyio.current_time()
+            if remaining_s > 0:
+                with anyio.move_on_after(remaining_s):
                     self._redelivery_added = anyio.Event()
                     await self._redelivery_added.wait()
                 continue
-            _, _, message, reader = heapq.heappop(self._deferred)
+            _, _, message, reader = heapq.heappop(self._redeliveries)
             self._ready.append((message, reader))
             self._changed.set()
 

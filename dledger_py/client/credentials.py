@@ -35,9 +35,9 @@ class Credentials:
 
     def signed(self, fields: dict[str, str], body: bytes) -> dict[str, str]:
         """Return the request's fields with the access key and signature added."""
-        signed = {**fields, ACCESS_KEY: self.access_key}
-        signed[SIGNATURE] = compute_signature(self.secret_key.encode(), signed, body)
-        return signed
+        signed_fields = {**fields, ACCESS_KEY: self.access_key}
+        signed_fields[SIGNATURE] = compute_signature(self.secret_key.encode(), signed_fields, body)
+        return signed_fields
 
     @classmethod
     def read(cls, path: FilePath) -> "Credentials":

@@ -61,9 +61,9 @@ _CODE_NAMES = {code.value: code.name for code in ResponseCode}
 
 def format_response(code: int, remark: str | None) -> str:
     """Format a response code, its name and the remark, as in `17 (TOPIC_NOT_EXIST): no topic`."""
-    named = f"{code} ({_CODE_NAMES[code]})" if code in _CODE_NAMES else f"{code}"
+    code_text = f"{code} ({_CODE_NAMES[code]})" if code in _CODE_NAMES else f"{code}"
     text = (remark or "").strip()  # RocketMQ's remarks may start with a space.
-    return f"{named}: {text}" if text else named
+    return f"{code_text}: {text}" if text else code_text
 
 
 worded = format_response
@@ -318,8 +318,8 @@ def no_such_queue(topic: str, queue: object, count: int) -> NoQueue:
     """Return the error for a queue id that does not exist in a topic with *count* queues."""
     if not isinstance(queue, int):
         return NoQueue(f"the queue id must be an int, not {type(queue).__name__} ({queue!r})")
-    available = f"expected 0 to {count - 1}" if count else "no queues are usable"
-    return NoQueue(f"topic {topic!r} has no queue {queue!r} ({available})")
+    valid_range = f"expected 0 to {count - 1}" if count else "no queues are usable"
+    return NoQueue(f"topic {topic!r} has no queue {queue!r} ({valid_range})")
 
 
 def ambiguous_queue(topic: str, queue_id: int, found: list[Queue]) -> NoQueue:

@@ -84,20 +84,20 @@ async def connect(
 
     async with AsyncExitStack() as stack, open_tasks() as tasks:
         pool = Pool(tasks, on_request, environment, credentials=credentials, tls=context)
-        first = await find_name_server(pool, addresses, timeout_s, startup_wait_s)
+        name_server = await find_name_server(pool, addresses, timeout_s, startup_wait_s)
         routes = RouteCache(pool, addresses)
-        client_id = client_id or _new_client_id(first.local_host, environment)
-        measured = stack.enter_context(open_metrics(metrics, client_id, environment.now_s))
+        client_id = client_id or _new_client_id(name_server.local_host, environment)
+        client_metrics = stack.enter_context(open_metrics(metrics, client_id, environment.now_s))
         client = Client(
             tasks,
             pool,
             routes,
             client_id=client_id,
-            address=first.local_host,
+            address=name_server.local_host,
             producer_group=producer_group,
             check=check,
             trace=trace,
-            metrics=measured,
+            metrics=client_metrics,
             timeout_s=timeout_s,
             surroundings=environment,
         )

@@ -86,15 +86,15 @@ def as_keys(keys: Iterable[str]) -> tuple[str, ...]:
         iterator = iter(keys)
     except TypeError:
         raise TypeError(f"keys must be a str or a list of str, not {keys!r}") from None
-    found = tuple(iterator)
-    for key in found:
+    key_tuple = tuple(iterator)
+    for key in key_tuple:
         if not isinstance(key, str):
             raise not_a_string("key", key)
         if not key or key.split() != [key]:
             raise ValueError(
                 f"key {key!r} must not be empty or contain whitespace; pass several keys as a list"
             )
-    return found
+    return key_tuple
 
 
 @frozen(kw_only=True)
@@ -602,6 +602,8 @@ def _inflate(body: bytes, kind: int) -> bytes:
     except zlib.error as error:
         raise UnsupportedCompression(f"corrupt zlib data: {error}") from error
     if not inflater.eof:
-        why = f"more than {INFLATED_BYTES_MAX} bytes" if inflater.unconsumed_tail else "truncated"
-        raise UnsupportedCompression(f"zlib data, {why}")
+        reason = (
+            f"more than {INFLATED_BYTES_MAX} bytes" if inflater.unconsumed_tail else "truncated"
+        )
+        raise UnsupportedCompression(f"zlib data, {reason}")
     return inflated

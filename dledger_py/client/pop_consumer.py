@@ -75,7 +75,7 @@ from dledger_py.remoting.wire.schema import Malformed
 
 logger = logging.getLogger(__name__)
 
-POP_MESSAGES = 32
+POP_BATCH_SIZE = 32
 """The maximum number of messages that brokers return for one pop."""
 
 POLL_TIMEOUT_S = 15.0
@@ -151,8 +151,8 @@ class PopConsumer:
         self._missing_topics: set[str] = set()
         self._receivers = 0  # The number of tasks waiting for a message.
         self._in_progress: dict[int, PoppedMessage] = {}
-        self._completing = 0
-        self._popping: set[Queue] = set()
+        self._pending_reports = 0
+        self._polled_queues: set[Queue] = set()
         self._requested_at: dict[Queue, float] = {}  # The start times of the pops in flight.
         self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
@@ -194,11 +194,14 @@ class PopConsumer:
             raise self._failure
         if self._stopping:
             raise StopAsyncIteration
-        if len(self._in_progress) + self._completing >= self._concurrency or not self._prefetch:
+        if (
+            len(self._in_progress) + self._pending_reports >= self._concurrency
+            or not self._prefetch
+        ):
             return None
-        waiting = len(self._prefetch)
+        prefetched_count = len(self._prefetch)
         popped = self._prefetch.take(self._probe.watch.advanced_to_ms if self._probe else 0)
-        if len(self._prefetch) < waiting:
+        if len(self._prefetch) < prefetched_count:
             self._notify()
         if popped is None:
             return None
@@ -258,13 +261,13 @@ class PopConsumer:
         timeout_s: float | None,
     ) -> None:
         """Send a reply to the request *message*."""
-        left_s = timeout_or_default(timeout_s, self._services.timeout_s)
-        await self._services.replier.reply(message, body, properties, left_s)
+        remaining_s = timeout_or_default(timeout_s, self._services.timeout_s)
+        await self._services.replier.reply(message, body, properties, remaining_s)
 
     def _activity(self) -> Activity:
         return Activity(
             handling=self._prefetch.has_ready or bool(self._in_progress),
-            reporting=self._completing + self._prefetch.renewing > 0,
+            reporting=self._pending_reports + self._prefetch.renewing > 0,
         )
 
     def _notify(self) -> None:
@@ -315,7 +318,7 @@ class PopConsumer:
     def _complete(
         self, popped: PoppedMessage, report: Callable[..., Awaitable[None]], *arguments: object
     ) -> None:
-        self._completing += 1
+        self._pending_reports += 1
         self._tasks.start_soon(self._complete_now, popped, report, arguments)
 
     async def _complete_now(
@@ -337,7 +340,7 @@ class PopConsumer:
                 error,
             )
         finally:
-            self._completing -= 1
+            self._pending_reports -= 1
             self._notify()
 
     async def _ack(self, popped: PoppedMessage) -> None:
@@ -361,7 +364,7 @@ class PopConsumer:
             origin_topic=message.topic,
             broker_name=message.queue.broker,
         )
-        await self._services.requester.ask(message.queue, request, REPORT_TIMEOUT_S)
+        await self._services.requester.request(message.queue, request, REPORT_TIMEOUT_S)
         await self._ack(popped)
 
     # --- popping ---------------------------------------------------------------------------------
@@ -373,17 +376,17 @@ class PopConsumer:
 
     async def _run(self) -> None:
         async with anyio.create_task_group() as loops:
-            loops.start_soon(self._keep_waiting_messages)
+            loops.start_soon(self._maintain_prefetched)
             while True:
                 for subscription in self._subscriptions.values():
                     for queue in await self._brokers(subscription.topic):
-                        if queue not in self._popping:
-                            self._popping.add(queue)
+                        if queue not in self._polled_queues:
+                            self._polled_queues.add(queue)
                             self._services.tasks.start_soon(self._pop_loop, queue, subscription)
-                with anyio.move_on_after(ROUTE_CHECK_INTERVAL_S if self._popping else 1.0):
+                with anyio.move_on_after(ROUTE_CHECK_INTERVAL_S if self._polled_queues else 1.0):
                     await anyio.sleep_forever()
 
-    async def _keep_waiting_messages(self) -> None:
+    async def _maintain_prefetched(self) -> None:
         while True:
             await anyio.sleep(self._invisible_ms / 1000 * CHECK_FRACTION)
             for popped in self._prefetch.overdue():
@@ -407,7 +410,7 @@ class PopConsumer:
                 level, "consumer group %s is waiting for topic %r: %s", self.group, topic, error
             )
             return []
-        if any(queue.topic == topic for queue in self._popping):
+        if any(queue.topic == topic for queue in self._polled_queues):
             await self._services.membership.register_with(route.addresses)
         else:  # The client may be registered with the brokers, but not yet in this group.
             await self._services.membership.heartbeat(route.addresses)
@@ -462,7 +465,7 @@ class PopConsumer:
 
     def _capacity(self) -> int:
         """Return how many more messages may be popped."""
-        unfinished = len(self._in_progress) + len(self._prefetch) + self._completing
+        unfinished = len(self._in_progress) + len(self._prefetch) + self._pending_reports
         return max(0, min(self._concurrency - unfinished, self._prefetch.demand(self._receivers)))
 
     async def _pop(self, queue: Queue, subscription: Subscription, attempt_id: str | None) -> None:
@@ -471,7 +474,7 @@ class PopConsumer:
             consumer_group=self.group,
             topic=queue.topic,
             queue_id=ANY_QUEUE,
-            max_msg_nums=min(POP_MESSAGES, self._capacity()),
+            max_msg_nums=min(POP_BATCH_SIZE, self._capacity()),
             invisible_time=self._invisible_ms,
             poll_time=int(POLL_TIMEOUT_S * 1000),
             # A timestamp of 0 makes the broker use its own clock. Early RocketMQ 5 brokers
@@ -529,13 +532,15 @@ class PopConsumer:
     def _accept(self, subscription: Subscription, popped_messages: Sequence[PoppedMessage]) -> None:
         by_queue: dict[StoredQueue, list[PoppedMessage]] = {}
         for popped in popped_messages:
-            if subscription.wants(popped.message.tag):
+            if subscription.matches_tag(popped.message.tag):
                 by_queue.setdefault(popped.stored_queue, []).append(popped)
             else:  # The tag matched only because of a hash collision.
                 self._complete(popped, self._ack)
         for queue, queue_messages in by_queue.items():
             if self._metrics is not None:
-                self._metrics.received((popped.message for popped in queue_messages), self.group)
+                self._metrics.record_received(
+                    (popped.message for popped in queue_messages), self.group
+                )
             self._prefetch.add(queue, queue_messages)
         self._notify()
 
@@ -554,27 +559,27 @@ class PopConsumer:
         """
         self.stop()
         self._loops.cancel()
-        parked: Sequence[PoppedMessage] = ()
+        withheld_messages: Sequence[PoppedMessage] = ()
         with anyio.move_on_after(CLOSE_TIMEOUT_S / 2, shield=True):
             await self._wait_for_pops(
                 max(self._requested_at.values(), default=0.0) + RESPONSE_WAIT_S
             )
             self._is_leaving = True
             ready, later = self._prefetch.remove_all()
-            parked = ready if self._requested_at else ()
+            withheld_messages = ready if self._requested_at else ()
             for popped in later:
                 self._complete(popped, self._suspend, 0.0)
             for popped in ready:
-                self._complete(popped, self._suspend, POLL_TIMEOUT_S if parked else 0.0)
-            while self._completing:
+                self._complete(popped, self._suspend, POLL_TIMEOUT_S if withheld_messages else 0.0)
+            while self._pending_reports:
                 await self._wait()
         self._ended = True
         with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
             await self._services.membership.leave(self.group)
-            if parked:
+            if withheld_messages:
                 await self._wait_for_pops(anyio.current_time() + RESPONSE_WAIT_S)
                 if not self._requested_at:
-                    await self._return_now(parked)
+                    await self._return_now(withheld_messages)
 
     async def _wait_for_pops(self, deadline: float) -> None:
         with anyio.CancelScope(deadline=deadline):
@@ -583,7 +588,7 @@ class PopConsumer:
 
     async def _return_now(self, undelivered: Sequence[PoppedMessage]) -> None:
         """Make undelivered messages visible immediately, and wait for the broker to confirm."""
-        self._completing += len(undelivered)
+        self._pending_reports += len(undelivered)
         async with anyio.create_task_group() as calls:
             for popped in undelivered:
                 calls.start_soon(self._complete_now, popped, self._suspend, (0.0,))

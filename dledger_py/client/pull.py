@@ -137,7 +137,7 @@ class Puller:
                 queue, request, wait_s + LONG_POLL_MARGIN_S, PULL_CODES
             )
         else:
-            reply = await self._requester.ask(queue, request, timeout_s, PULL_CODES)
+            reply = await self._requester.request(queue, request, timeout_s, PULL_CODES)
         return PullResult(
             status=_STATUSES[ResponseCode(reply.code)],
             messages=tuple(as_message(record, queue) for record in records(queue, reply.body)),
@@ -149,19 +149,19 @@ class Puller:
     async def min_offset(self, queue: Queue, timeout_s: float) -> int:
         """Return the offset of the oldest message that the queue still stores."""
         request = GetMinOffset(topic=queue.topic, queue_id=queue.queue_id)
-        return (await self._requester.ask(queue, request, timeout_s)).header.offset
+        return (await self._requester.request(queue, request, timeout_s)).header.offset
 
     async def max_offset(self, queue: Queue, timeout_s: float) -> int:
         """Return the offset at which the next message will be stored."""
         request = GetMaxOffset(topic=queue.topic, queue_id=queue.queue_id)
-        return (await self._requester.ask(queue, request, timeout_s)).header.offset
+        return (await self._requester.request(queue, request, timeout_s)).header.offset
 
     async def search_offset(self, queue: Queue, at: datetime, timeout_s: float) -> int:
         """Return the offset of the first message stored at or after *at*, or the end offset."""
         request = SearchOffset(
             topic=queue.topic, queue_id=queue.queue_id, timestamp=as_timestamp_ms(at)
         )
-        return (await self._requester.ask(queue, request, timeout_s)).header.offset
+        return (await self._requester.request(queue, request, timeout_s)).header.offset
 
     async def committed_offset(self, queue: Queue, group: str, timeout_s: float) -> int | None:
         """Return the offset that *group* has committed for *queue*, or None."""
@@ -172,7 +172,7 @@ class Puller:
             set_zero_if_not_found=False,
         )
         try:
-            return (await self._requester.ask(queue, request, timeout_s)).header.offset
+            return (await self._requester.request(queue, request, timeout_s)).header.offset
         except ResponseError as error:
             if error.code == ResponseCode.QUERY_NOT_FOUND:
                 return None
@@ -186,7 +186,7 @@ class Puller:
             queue_id=queue.queue_id,
             commit_offset=offset,
         )
-        await self._requester.ask(queue, request, timeout_s)
+        await self._requester.request(queue, request, timeout_s)
 
     async def reset_offset(
         self, group: str, topic: str, to: From, timeout_s: float
@@ -197,7 +197,7 @@ class Puller:
         new_offsets: dict[Queue, int] = {}
         for queue in {queue.broker: queue for queue in route.read_queues}.values():
             request = ResetOffsets(group=group, topic=topic, timestamp=at_ms, is_force=True)
-            reply = await self._requester.ask(queue, request, timeout_s)
+            reply = await self._requester.request(queue, request, timeout_s)
             try:
                 table = decode_body(OffsetsByQueue, reply.body).offset_table
             except MalformedBody as error:

@@ -85,19 +85,19 @@ class SharedClient(Client):
     def _reset(self) -> None:
         """Reset to the unconnected state. After a fork, the connection belongs to the parent."""
         self._lock = threading.Lock()
-        self._connected: Client | None = None
+        self._connected_client: Client | None = None
         self._stack = ExitStack()
 
     def _connection(self) -> Client:
-        connected = self._connected
-        if connected is not None:
-            return connected
+        client = self._connected_client
+        if client is not None:
+            return client
         with self._lock:
             if self._closed:
                 raise ClientClosed
-            if self._connected is None:
-                self._connected = self._stack.enter_context(self._open_client())
-            return self._connected
+            if self._connected_client is None:
+                self._connected_client = self._stack.enter_context(self._open_client())
+            return self._connected_client
 
     def __getattr__(self, name: str) -> Any:
         if name in _DELEGATED_ATTRIBUTES:
@@ -114,7 +114,7 @@ class SharedClient(Client):
 _clients: WeakSet[SharedClient] = WeakSet()
 
 
-def _forked() -> None:
+def _after_fork() -> None:
     for client in list(_clients):
         client._reset()
 
@@ -126,4 +126,4 @@ def _close_all() -> None:
 
 atexit.register(_close_all)
 if hasattr(os, "register_at_fork"):  # Platforms without this function cannot fork.
-    os.register_at_fork(after_in_child=_forked)
+    os.register_at_fork(after_in_child=_after_fork)

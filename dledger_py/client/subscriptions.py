@@ -82,7 +82,7 @@ class Subscription:
             expression_type=self.expression_type,
         )
 
-    def wants(self, tag: str | None) -> bool:
+    def matches_tag(self, tag: str | None) -> bool:
         """Check whether a message with *tag* matches the subscription."""
         return not self.tags or tag in self.tags
 
@@ -115,16 +115,18 @@ def checked_group(group: str) -> str:
     return group
 
 
-def checked_position(where: From) -> From:
-    """Return *where*, or raise ValueError if it is not a valid start position."""
-    if isinstance(where, datetime):
-        if where.tzinfo is None:
+def checked_position(position: From) -> From:
+    """Return *position*, or raise ValueError if it is not a valid start position."""
+    if isinstance(position, datetime):
+        if position.tzinfo is None:
             raise ValueError(
-                f"the time {where} has no time zone; use .astimezone() or datetime.now(UTC)"
+                f"the time {position} has no time zone; use .astimezone() or datetime.now(UTC)"
             )
-    elif where not in ("last", "first"):
-        raise ValueError(f"the start position must be 'last', 'first' or a datetime, not {where!r}")
-    return where
+    elif position not in ("last", "first"):
+        raise ValueError(
+            f"the start position must be 'last', 'first' or a datetime, not {position!r}"
+        )
+    return position
 
 
 def retry_subscription(group: str) -> Subscription:
@@ -163,10 +165,14 @@ def parse_subscriptions(
                 "such as 'paid || shipped', or Sql(...)"
             )
         else:
-            parsed = tag_subscription(topic, checked_text("tag filter", selection or "*"))
-            check_tag_filter(topic, parsed.sub_string)
+            subscription_data = tag_subscription(
+                topic, checked_text("tag filter", selection or "*")
+            )
+            check_tag_filter(topic, subscription_data.sub_string)
             by_topic[topic] = Subscription(
-                topic=topic, expression=parsed.sub_string, tags=frozenset(parsed.tags_set)
+                topic=topic,
+                expression=subscription_data.sub_string,
+                tags=frozenset(subscription_data.tags_set),
             )
     return by_topic
 

@@ -42,7 +42,7 @@ from attrs import field, fields, frozen
 from dledger_py.client import consumer as async_consumer
 from dledger_py.client import factory
 from dledger_py.client import messages as async_messages
-from dledger_py.client import pop_consumer as async_popping
+from dledger_py.client import pop_consumer as async_pop_consumer
 from dledger_py.client.client import PRODUCER_GROUP
 from dledger_py.client.client import Client as AsyncClient
 from dledger_py.client.credentials import FilePath
@@ -183,7 +183,7 @@ _FIELDS = tuple(
 )
 
 
-def _wrapped(
+def _to_sync_message(
     message: async_messages.Message, thread: LoopThread, *, from_consumer: bool
 ) -> Message:
     values = {alias: getattr(message, name) for name, alias in _FIELDS}
@@ -195,7 +195,7 @@ class _Messages:
     """An iterator over a consumer's messages."""
 
     def __init__(
-        self, thread: LoopThread, consumer: async_consumer.Consumer | async_popping.PopConsumer
+        self, thread: LoopThread, consumer: async_consumer.Consumer | async_pop_consumer.PopConsumer
     ) -> None:
         self._thread = thread
         self._messages = consumer
@@ -223,7 +223,9 @@ class _Messages:
         if self._probe is not None:
             self._probe.record_receiver(current_thread())
         message = self._thread.call(self._receive, timeout_s)
-        return None if message is None else _wrapped(message, self._thread, from_consumer=True)
+        return (
+            None if message is None else _to_sync_message(message, self._thread, from_consumer=True)
+        )
 
     def stop(self) -> None:
         """Stop delivering messages. Each loop over this consumer ends after its current message.
@@ -300,7 +302,7 @@ class Client:
     def request(self, *arguments: Any, **options: Any) -> Message:
         """Send a request message, and return a consumer's reply."""
         reply = self._call(AsyncClient.request, *arguments, **options)
-        return _wrapped(reply, self._thread, from_consumer=False)
+        return _to_sync_message(reply, self._thread, from_consumer=False)
 
     @_same_signature_as(AsyncClient.transaction)
     def transaction(self, *arguments: Any, **options: Any) -> AbstractContextManager[Transaction]:
@@ -313,17 +315,17 @@ class Client:
     @_same_signature_as(AsyncClient.consumer)
     def consumer(self, *arguments: Any, **options: Any) -> AbstractContextManager[Consumer]:
         """Return a context manager that joins a consumer group and yields a `Consumer`."""
-        context = self._consuming(self._client.consumer(*arguments, **options), Consumer)
+        context = self._open_consumer(self._client.consumer(*arguments, **options), Consumer)
         return sync_context(context, "mq.consumer(...) as messages")
 
     @_same_signature_as(AsyncClient.pop_consumer)
     def pop_consumer(self, *arguments: Any, **options: Any) -> AbstractContextManager[PopConsumer]:
         """Return a context manager that joins a consumer group and yields a `PopConsumer`."""
-        context = self._consuming(self._client.pop_consumer(*arguments, **options), PopConsumer)
+        context = self._open_consumer(self._client.pop_consumer(*arguments, **options), PopConsumer)
         return sync_context(context, "mq.pop_consumer(...) as messages")
 
     @contextmanager
-    def _consuming(
+    def _open_consumer(
         self, manager: AbstractAsyncContextManager[Any], kind: Callable[[LoopThread, Any], T]
     ) -> Iterator[T]:
         with self._thread.open(manager) as consumer:
@@ -399,14 +401,14 @@ def connect(
     `dledger_py.client.connect`.
     """
 
-    async def checked(message: Received) -> TransactionState:
+    async def check_in_thread(message: Received) -> TransactionState:
         assert check is not None
         return await anyio.to_thread.run_sync(check, message)
 
-    opening = factory.connect(
+    client_context = factory.connect(
         name_servers,
         producer_group=producer_group,
-        check=checked if callable(check) else check,  # `connect` rejects other values.
+        check=check_in_thread if callable(check) else check,  # `connect` rejects other values.
         trace=trace,
         metrics=metrics,
         client_id=client_id,
@@ -417,21 +419,23 @@ def connect(
         credentials_file=credentials_file,
         tls=tls,
     )
-    return sync_context(_ClientContext(opening, backend), "connect(...) as mq")
+    return sync_context(_ClientContext(client_context, backend), "connect(...) as mq")
 
 
 class _ClientContext:
     """Starts and stops the event loop thread and the async client that runs in it."""
 
-    def __init__(self, connecting: AbstractAsyncContextManager[AsyncClient], backend: str) -> None:
-        self._connecting = connecting
+    def __init__(
+        self, client_context: AbstractAsyncContextManager[AsyncClient], backend: str
+    ) -> None:
+        self._client_context = client_context
         self._backend = backend
 
     def __enter__(self) -> Client:
         with ExitStack() as stack:
             self._thread = LoopThread(self._backend)
             stack.callback(self._thread.end)
-            client = stack.enter_context(self._thread.open(self._connecting))
+            client = stack.enter_context(self._thread.open(self._client_context))
             self._stack = stack.pop_all()
         return Client(self._thread, client)
 

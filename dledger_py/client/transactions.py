@@ -160,7 +160,7 @@ class TransactionProducer:
         self._tracer = tracer
         self._open: set[str] = set()
         self._ended: OrderedDict[str, TransactionState] = OrderedDict()
-        self._checking: set[str] = set()
+        self._ids_being_checked: set[str] = set()
         self._warned = False
 
     def properties(self) -> dict[str, str]:
@@ -226,19 +226,19 @@ class TransactionProducer:
         if receipt.status:
             # The half message may be lost, so skip the block, as the Java and Go clients do.
             await self._roll_back(half)
-            why = (
+            reason = (
                 f"the broker stored it with less durability than required (status {receipt.status})"
             )
-            raise SendUncertain(encoded.topic, encoded.unique_id, why)
+            raise SendUncertain(encoded.topic, encoded.unique_id, reason)
         return receipt, half
 
     async def _commit(self, half: _HalfMessage, timeout_s: float) -> None:
-        due = anyio.current_time() + timeout_s
+        deadline = anyio.current_time() + timeout_s
         try:
             await self._end(half, TransactionState.COMMIT, timeout_s)
         except ClientError as error:
-            refused = isinstance(error, ResponseError)
-            if refused and await self._is_committed(half, due - anyio.current_time()):
+            was_rejected = isinstance(error, ResponseError)
+            if was_rejected and await self._is_committed(half, deadline - anyio.current_time()):
                 self._trace(half, TransactionState.COMMIT)
                 return
             raise CommitUncertain(half.queue.topic, half.unique_id, str(error)) from error
@@ -259,7 +259,7 @@ class TransactionProducer:
             by_unique_key=True,
         )
         try:
-            reply = await self._requester.ask(
+            reply = await self._requester.request(
                 half.queue, request, min(timeout_s, RESPONSE_TIMEOUT_S)
             )
         except ClientError:
@@ -280,15 +280,17 @@ class TransactionProducer:
 
     async def _end(self, half: _HalfMessage, state: TransactionState, timeout_s: float) -> None:
         self._record_outcome(half.unique_id, state)
-        refusals = 0
+        rejections = 0
 
         def classify(code: int) -> RetryDecision:
-            nonlocal refusals
-            refusals += code == ResponseCode.SYSTEM_ERROR
-            return RetryDecision.GIVE_UP if refusals >= REFUSALS_MAX else retry.classify_read(code)
+            nonlocal rejections
+            rejections += code == ResponseCode.SYSTEM_ERROR
+            return (
+                RetryDecision.GIVE_UP if rejections >= REFUSALS_MAX else retry.classify_read(code)
+            )
 
         request = evolve(half.end, commit_or_rollback=state.value)
-        await self._requester.ask(half.queue, request, timeout_s, classify=classify)
+        await self._requester.request(half.queue, request, timeout_s, classify=classify)
         self._trace(half, state)
 
     def _trace(self, half: _HalfMessage, state: TransactionState) -> None:
@@ -308,7 +310,7 @@ class TransactionProducer:
 
     def handle_check(self, connection: Connection, frame: Frame) -> None:
         """Handle a broker's request for the outcome of a transaction."""
-        if len(self._checking) >= CHECKS_MAX:
+        if len(self._ids_being_checked) >= CHECKS_MAX:
             logger.warning("ignoring a transaction check, because too many are in progress")
             return
         try:
@@ -323,9 +325,9 @@ class TransactionProducer:
         message = as_message(record, Queue(record.topic, broker, record.queue_id))
         unique_id = message.message_id
         group = message.properties.get(property_text.PRODUCER_GROUP)
-        if group != self._group or unique_id in self._checking:
+        if group != self._group or unique_id in self._ids_being_checked:
             return
-        self._checking.add(unique_id)
+        self._ids_being_checked.add(unique_id)
         self._tasks.start_soon(
             self._respond, connection, request, message, name=f"check transaction {unique_id}"
         )
@@ -359,7 +361,7 @@ class TransactionProducer:
         except ClientError as error:
             logger.info("could not report the outcome of transaction %s: %s", unique_id, error)
         finally:
-            self._checking.discard(unique_id)
+            self._ids_being_checked.discard(unique_id)
             if (watch := self._requester.watch) is not None:
                 number = message.properties.get(property_text.TRANSACTION_CHECK_TIMES, "")
                 watch.checks[request.commit_log_offset] = int(number) if number.isdecimal() else 0

@@ -38,9 +38,9 @@ def format_body(message: Message, view: str) -> Body:
             "The body is shown as stored, because it is corrupt or its compression is not zlib."
         )
     if view in ("auto", "json"):
-        indented = _indent_json(start)
-        if indented is not None:
-            return Body("json", visible(indented), ())
+        json_text = _indent_json(start)
+        if json_text is not None:
+            return Body("json", visible(json_text), ())
         if view == "json":
             remarks.append("The body is not JSON, or is too large or too deeply nested to format.")
         view = "text" if _is_text(start) else "bytes"
@@ -89,12 +89,12 @@ def _indent_json(body: bytes) -> str | None:
     try:
         level = [msgspec.json.decode(body)]
         for _ in range(JSON_DEPTH_MAX):
-            nested = (
+            children = (
                 item.values() if isinstance(item, dict) else item
                 for item in level
                 if isinstance(item, dict | list)
             )
-            level = [value for values in nested for value in values]
+            level = [value for values in children for value in values]
         text = "" if level else msgspec.json.format(body).decode()
     except (msgspec.DecodeError, ValueError, RecursionError):
         return None

@@ -26,9 +26,9 @@ class Plot:
 
 
 def plot(series: Series) -> Plot:
-    highest = max(2.0, max(series.values, default=0))
-    unit = 10 ** floor(log10(highest))
-    top = next(step * unit for step in (1, 2, 3, 4, 6, 8, 10) if step * unit >= highest)
+    max_value = max(2.0, max(series.values, default=0))
+    unit = 10 ** floor(log10(max_value))
+    top = next(step * unit for step in (1, 2, 3, 4, 6, 8, 10) if step * unit >= max_value)
     times_s = series.times_s or [0.0]
     span_s = max(SPAN_S_MIN, times_s[-1] - times_s[0])
     runs: list[list[tuple[float, float]]] = []
@@ -84,19 +84,22 @@ def periods(
 
 def _terms(events: Sequence[Event], leader: str, end_ms: float) -> Iterator[tuple[Event, float]]:
     """Yield each election, and the time at which the elected leader's term ended."""
-    elected: Event | None = None
+    election: Event | None = None
     lost_ms = 0
     for event in events:
-        if event.key == "leader.elected" and (elected is None or event.term > elected.term):
-            if elected is not None:
-                yield elected, lost_ms or event.at_ms
-            elected, lost_ms = event, 0
-        elif elected is not None and (event.subject, event.term) == (elected.subject, elected.term):
+        if event.key == "leader.elected" and (election is None or event.term > election.term):
+            if election is not None:
+                yield election, lost_ms or event.at_ms
+            election, lost_ms = event, 0
+        elif election is not None and (event.subject, event.term) == (
+            election.subject,
+            election.term,
+        ):
             # A single follower may temporarily lose contact with the leader while the other members
             # continue to follow it.
             lost_ms = event.at_ms if event.key == "leader.lost" else 0
-    if elected is not None:
-        yield elected, end_ms if elected.subject == leader else lost_ms or events[-1].at_ms
+    if election is not None:
+        yield election, end_ms if election.subject == leader else lost_ms or events[-1].at_ms
 
 
 def _outages(

@@ -53,7 +53,7 @@ async def read_form(request: Request, token: str) -> QueryParams:
 
     **Raises** Rejected if the form is invalid, has expired or came from another site.
     """
-    body = await _body_of(request)
+    body = await _read_body(request)
     origin = request.headers.get("origin")
     if origin is not None and origin.partition("://")[2] != request.headers["host"]:
         raise Rejected("The form came from another site. Nothing was changed.", 403)
@@ -70,7 +70,7 @@ async def read_form(request: Request, token: str) -> QueryParams:
     return fields
 
 
-async def _body_of(request: Request) -> bytearray:
+async def _read_body(request: Request) -> bytearray:
     body = bytearray()
     try:
         with trio.fail_after(FORM_TIMEOUT_S):

@@ -72,12 +72,12 @@ class ClusterStatus:
 
     @classmethod
     def of(cls, health: Health, members: Sequence[MemberState]) -> "ClusterStatus":
-        ordered = sorted(
+        sorted_members = sorted(
             members, key=lambda member: (len(member.node), member.node, member.address)
         )
         groups = (
             BrokerGroupStatus(
-                group, tuple(m for m in ordered if m.broker_name == group.broker_name)
+                group, tuple(m for m in sorted_members if m.broker_name == group.broker_name)
             )
             for group in health.groups
         )

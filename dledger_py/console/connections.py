@@ -33,7 +33,7 @@ class ConsoleConnections:
     _nursery: trio.Nursery
     _unresponsive: set[str] = field(factory=set, init=False)
 
-    async def ask(
+    async def request(
         self, address: str, request: Request[HeaderT], body: bytes, timeout_s: float
     ) -> Reply[HeaderT]:
         """Send a read-only request.
@@ -112,7 +112,7 @@ class Reader(Admin):
     async def ask(
         self, address: str, request: Request[HeaderT], body: bytes = b""
     ) -> Reply[HeaderT]:
-        return await self.connections.ask(address, request, body, self.timeout_s)
+        return await self.connections.request(address, request, body, self.timeout_s)
 
     async def cluster_routes(self) -> ClusterInfo:
         info = await super().cluster_routes()

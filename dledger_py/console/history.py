@@ -29,8 +29,8 @@ class Series:
     def add(self, at_s: float, value: float) -> None:
         if len(self.times_s) > 1 and self.times_s[-1] - self.times_s[-2] < SAMPLE_INTERVAL_S - 1:
             del self.times_s[-1], self.values[-1]
-        expired = bisect_left(self.times_s, at_s - RETENTION_S)
-        del self.times_s[:expired], self.values[:expired]
+        expired_count = bisect_left(self.times_s, at_s - RETENTION_S)
+        del self.times_s[:expired_count], self.values[:expired_count]
         self.times_s.append(at_s)
         self.values.append(value)
 

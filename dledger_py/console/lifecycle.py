@@ -56,7 +56,7 @@ async def follow(admin: Admin, message: Message) -> Lifecycle:
     search = _Search(admin, message)
     with trio.move_on_after(TIMEOUT_S) as deadline:
         await search.run()
-    lifecycle = search.found
+    lifecycle = search.lifecycle
     if deadline.cancelled_caught:
         lifecycle.gaps.add(f"The search was stopped after {TIMEOUT_S:.0f} s.")
     lifecycle.steps.sort(key=lambda step: step.at_ms)
@@ -70,10 +70,10 @@ async def follow(admin: Admin, message: Message) -> Lifecycle:
 class _Search:
     admin: Admin
     message: Message
-    found: Lifecycle = field(factory=Lifecycle)
+    lifecycle: Lifecycle = field(factory=Lifecycle)
 
     async def run(self) -> None:
-        message, lifecycle = self.message, self.found
+        message, lifecycle = self.message, self.lifecycle
         is_copy = message.queue.topic != message.topic
         original = (*await self._copies(message.topic), message)[0] if is_copy else message
         self._add_copy(original, "Stored", "good")
@@ -105,10 +105,10 @@ class _Search:
 
     async def _add_traces(self) -> None:
         trace = await messages.trace(self.admin, self.message.message_id)
-        self.found.is_traced = bool(trace.consumed)
+        self.lifecycle.is_traced = bool(trace.consumed)
         for delivery in trace.consumed:
             outcome = "Handled in" if delivery.success else "Failed after"
-            self.found.steps.append(
+            self.lifecycle.steps.append(
                 Step(
                     at_ms=delivery.started_ms
                     + 0.5,  # Sort this after a copy with the same timestamp.
@@ -120,14 +120,16 @@ class _Search:
                     else "No outcome yet",
                 )
             )
-        self.found.steps += [
+        self.lifecycle.steps += [
             Step(at_ms=transaction.at_ms, title="Transaction ended", detail=transaction.state)
             for transaction in trace.transactions
         ]
 
     def _add_copy(self, copy: Message, title: str, tone: str, group: str = "") -> None:
         at_ms = round(copy.stored_at.timestamp() * 1000)
-        self.found.steps.append(Step(at_ms=at_ms, title=title, tone=tone, group=group, copy=copy))
+        self.lifecycle.steps.append(
+            Step(at_ms=at_ms, title=title, tone=tone, group=group, copy=copy)
+        )
 
     async def _copies(self, topic: str) -> tuple[Message, ...]:
         copies: tuple[Message, ...] = ()
@@ -143,6 +145,8 @@ class _Search:
         except NoRoute:
             pass  # The topic does not exist until it receives its first message.
         except AccessDenied:
-            self.found.gaps.add("Steps in topics that you are not permitted to read are omitted.")
+            self.lifecycle.gaps.add(
+                "Steps in topics that you are not permitted to read are omitted."
+            )
         except ClientError as error:
-            self.found.gaps.add(reason(error))
+            self.lifecycle.gaps.add(reason(error))

@@ -102,13 +102,13 @@ class PageRequest:
             rows=rows[first : first + ROWS_MAX],
             first=first + 1,
             total=len(rows),
-            previous=self.here(**{field: page - 1}) if page > 1 else None,
-            next=self.here(**{field: page + 1}) if page < last else None,
+            previous=self.current_url(**{field: page - 1}) if page > 1 else None,
+            next=self.current_url(**{field: page + 1}) if page < last else None,
         )
 
-    def here(self, **changed: object) -> str:
+    def current_url(self, **changes: object) -> str:
         """Return the URL of this page with some fields changed."""
-        return link(self.request.scope["path"], **{**self.request.query_params, **changed})
+        return link(self.request.scope["path"], **{**self.request.query_params, **changes})
 
     def show(self, template: str, status: int = 200, **values: object) -> Response:
         html = self.templates.get_template(f"{template}.html").render(
@@ -127,7 +127,7 @@ class PageRequest:
         return RedirectResponse(address, 303)
 
     @contextmanager
-    def changing(self, action: str, **log_fields: object) -> Iterator[dict[str, object]]:
+    def audit_change(self, action: str, **log_fields: object) -> Iterator[dict[str, object]]:
         """Log the change made in the `with` block, whether or not the change succeeds.
 
         The block may add log fields to the yielded dictionary.

@@ -130,8 +130,8 @@ async def groups_of_topic(admin: Admin, topic: str) -> list[str]:
 async def topic_summary(admin: Admin, topic: str) -> TopicSummary:
     """Return the summary of a topic. **Raises** NoRoute if the topic does not exist."""
     queues, per_s = await admin.topic_status_and_rate(topic)
-    ordered = sorted(queues, key=lambda queue: (queue.broker_name, queue.queue_id))
-    return TopicSummary(topic, tuple(ordered), per_s)
+    sorted_queues = sorted(queues, key=lambda queue: (queue.broker_name, queue.queue_id))
+    return TopicSummary(topic, tuple(sorted_queues), per_s)
 
 
 async def group_summary(admin: Admin, group: str, topic: str | None = None) -> GroupSummary:

@@ -71,11 +71,11 @@ class Viewer:
         """The time of the user's last page request."""
         self._responses: dict[str, tuple[float, Hashable, object]] = {}
         self._last_name_servers: tuple[NameServerState, ...] = ()
-        self._sampling = trio.CancelScope()
+        self._sampling_scope = trio.CancelScope()
         nursery.start_soon(self._sample)
 
     def close(self) -> None:
-        self._sampling.cancel()
+        self._sampling_scope.cancel()
 
     def open_client(self) -> AbstractAsyncContextManager[Client]:
         return connect(self.admin.name_servers, timeout_s=CHANGE_TIMEOUT_S, **self._security)
@@ -98,14 +98,18 @@ class Viewer:
             return False
         return True
 
-    async def recent(
-        self, name: str, age_s_max: float, ask: Callable[[], Awaitable[T]], version: Hashable = None
+    async def get_cached(
+        self,
+        name: str,
+        age_s_max: float,
+        fetch: Callable[[], Awaitable[T]],
+        version: Hashable = None,
     ) -> T:
         """Return the cached response for this name and *version*, refreshing it if it is stale."""
         at_s, known_version, response = self._responses.get(name, (-inf, None, None))
         if trio.current_time() - at_s > age_s_max or known_version != version:
             self._responses.pop(name, None)
-            response = await ask()
+            response = await fetch()
             self._responses[name] = trio.current_time(), version, response
         return cast(T, response)
 
@@ -117,7 +121,7 @@ class Viewer:
 
         **Raises** AccessDenied if the user is not permitted to see the status.
         """
-        return await self.recent("cluster_status", STATUS_CACHE_S, self._query_status)
+        return await self.get_cached("cluster_status", STATUS_CACHE_S, self._query_status)
 
     async def _query_status(self) -> ClusterStatus:
         name_servers = await self.short_timeout_reader.name_server_states()
@@ -136,11 +140,11 @@ class Viewer:
             if self._last_name_servers
             else ()
         )
-        stable = await self.short_timeout_reader.stable_address_states(
+        stable_states = await self.short_timeout_reader.stable_address_states(
             self._last_name_servers, members
         )
         cluster_status = ClusterStatus.of(
-            evaluate_health(name_servers, members, stable=stable), members
+            evaluate_health(name_servers, members, stable=stable_states), members
         )
         if any(member.failure is None for member in members):
             now_s = trio.current_time()
@@ -153,7 +157,7 @@ class Viewer:
         return cluster_status
 
     async def _sample(self) -> None:
-        with self._sampling:
+        with self._sampling_scope:
             while True:
                 await trio.sleep(SAMPLE_INTERVAL_S)
                 if trio.current_time() - self.last_request_s < RETENTION_S:
@@ -165,7 +169,7 @@ class Viewer:
             "cluster_status" in self._responses
         ):  # If there is no cached status, the last request was denied.
             with suppress(ClientError):
-                await self.recent("cluster_status", SAMPLE_INTERVAL_S / 2, self._query_status)
+                await self.get_cached("cluster_status", SAMPLE_INTERVAL_S / 2, self._query_status)
         for group, lags in list(self.history.lags.items()):
             try:
                 progress = await self.reader.consumer_progress(group)

@@ -71,9 +71,9 @@ async def _serve_console_and_metrics(
     config = cluster.name_server.config
     # If access control or TLS is enforced, the console and metrics listen only on loopback. The
     # metrics reveal topic and group names, and the sign-in page uses plain HTTP.
-    protected = config.access.enforces or config.tls.mode == "enforcing"
+    is_protected = config.access.enforces or config.tls.mode == "enforcing"
     tls = config.tls.mode == "enforcing" and (config.tls.ca or True)
-    host, local = (LOOPBACK,) * 2 if protected else (options.host, options.local_host)
+    host, local_host = (LOOPBACK,) * 2 if is_protected else (options.host, options.local_host)
 
     def listen(option: str, requested_port: int | None, default: int) -> socket.socket:
         port = arguments.choose_port(option, requested_port, default)
@@ -89,8 +89,8 @@ async def _serve_console_and_metrics(
             namesrv=cluster.address,
             brokers=tuple(member.config.members[member.name] for member in members),
             grpc=cluster.grpc_address,
-            console=f"http://{address(local, pages.getsockname()[1])}/",
-            metrics=f"http://{address(local, metrics.getsockname()[1])}/metrics",
+            console=f"http://{address(local_host, pages.getsockname()[1])}/",
+            metrics=f"http://{address(local_host, metrics.getsockname()[1])}/metrics",
             external_address=_external_address(
                 options, arguments.advertise, config.listen_address[1]
             ),

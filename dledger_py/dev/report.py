@@ -41,11 +41,11 @@ class Report:
         return json.dumps({name: getattr(self, name) for name in names} | {"pid": os.getpid()})
 
     def as_text(self) -> str:
-        data, several = self.arguments.data, len(self.brokers) > 1
+        data, has_several_brokers = self.arguments.data, len(self.brokers) > 1
         rows = {
             "name server": self.namesrv,
             "from outside": self.external_address,
-            "Raft group" if several else "broker": ", ".join(self.brokers),
+            "Raft group" if has_several_brokers else "broker": ", ".join(self.brokers),
             "gRPC": self.grpc,
             "console": self.console,
             "metrics": self.metrics,

@@ -81,24 +81,24 @@ class Clock:
         exceeds 10 years, and ClusterError if a majority of the members is not available.
         """
         extra_span = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
-        left_ms = span_ms(span + extra_span if isinstance(span, timedelta) else span)
+        remaining_ms = span_ms(span + extra_span if isinstance(span, timedelta) else span)
         if not patience_s >= 0:
             raise ValueError(f"patience_s must not be negative, got {patience_s}")
         async with self._advancing():
             await self._wait_reactions(patience_s)
-            while left_ms:
+            while remaining_ms:
                 broker = await self._run_due()
                 # Real time also passes, so more work can become due between two steps.
                 for _ in range(EXTRA_WAITS_MAX):
                     if (
                         _finished_work(broker) != self._awaited_work
-                        and left_ms >= SHORTEST_PAUSE_MS
+                        and remaining_ms >= SHORTEST_PAUSE_MS
                     ):
                         await self._wait_reactions(patience_s)
                         broker = await self._run_due()
-                step_ms = _next_due_in_ms(broker, left_ms)
-                left_ms -= step_ms
-                if await self._step(broker, step_ms) and left_ms >= SHORTEST_PAUSE_MS:
+                step_ms = _next_due_in_ms(broker, remaining_ms)
+                remaining_ms -= step_ms
+                if await self._step(broker, step_ms) and remaining_ms >= SHORTEST_PAUSE_MS:
                     await self._wait_reactions(patience_s)
 
     async def wait_for_step(self, limit_ms: int) -> bool:
@@ -242,6 +242,8 @@ def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:
     ]
     if (check_ms := time_controls(broker).check_back.next_check_ms()) is not None:
         times_ms.append(check_ms)
-    blocked = (queue.order.blocked_until_ms() for _key, queue in broker.context.state.pops.queues())
-    times_ms += [until_ms for until_ms in blocked if until_ms > now_ms]
+    unblock_times_ms = (
+        queue.order.blocked_until_ms() for _key, queue in broker.context.state.pops.queues()
+    )
+    times_ms += [until_ms for until_ms in unblock_times_ms if until_ms > now_ms]
     return max(1, min([limit_ms, *(due_ms - now_ms for due_ms in times_ms)]))

@@ -162,8 +162,8 @@ class _Listener(socket.socket):
         self._address = address
 
     def accept(self) -> tuple[socket.socket, Any]:
-        accepted, address = super().accept()
-        return _Connection(self._host, accepted.detach(), None), address
+        client_socket, address = super().accept()
+        return _Connection(self._host, client_socket.detach(), None), address
 
     def close(self) -> None:
         address, self._address = self._address, None
@@ -173,12 +173,12 @@ class _Listener(socket.socket):
 
 
 def _unless_blocked(call: Callable[..., T]) -> Callable[..., T]:
-    def checked(connection: "_Connection", *arguments: Any) -> T:
+    def wrapper(connection: "_Connection", *arguments: Any) -> T:
         if connection.host.blocks(connection.peer):
             raise BlockingIOError
         return call(connection, *arguments)
 
-    return checked
+    return wrapper
 
 
 class _Connection(socket.socket):
@@ -220,9 +220,9 @@ class _Stream(ByteStream):
         return self._stream.extra_attributes
 
     async def receive(self, max_bytes: int = 65536) -> bytes:
-        received = await self._stream.receive(max_bytes)
+        data = await self._stream.receive(max_bytes)
         await self._host.wait_unblocked(self._peer)
-        return received
+        return data
 
     async def send(self, item: bytes) -> None:
         await self._host.wait_unblocked(self._peer)

@@ -14,7 +14,7 @@ from dledger_py.client.queues import Queue
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
 
-READ_MESSAGES: Final = 512
+READ_BATCH_SIZE: Final = 512
 HIDDEN_TOPICS: Final = DELAY_TOPICS | {names.HALF_TOPIC, names.CHECKS_EXHAUSTED_TOPIC}
 """The internal topics that hold messages until they are moved to another topic."""
 
@@ -28,7 +28,7 @@ class Journal:
 
     copies: list[Message] = field(factory=list, init=False)
     """The copies in log order. Each copy's `queue.topic` is the topic that stores it."""
-    _read_to: dict[tuple[str, int], int] = field(factory=dict, init=False)
+    _next_offsets: dict[tuple[str, int], int] = field(factory=dict, init=False)
     _index: int = field(default=0, init=False)
 
     def catch_up(self, broker: BrokerContext) -> None:
@@ -38,14 +38,14 @@ class Journal:
         self._index = broker.ledger.applied_index
         records = []
         for key in broker.state.queues.all():
-            offset = max(self._read_to.get(key, 0), broker.queues.min_offset(*key))
-            while units := broker.queues.range(*key, offset, READ_MESSAGES):
+            offset = max(self._next_offsets.get(key, 0), broker.queues.min_offset(*key))
+            while units := broker.queues.range(*key, offset, READ_BATCH_SIZE):
                 count = len(units) // UNIT.size
-                fetched = broker.reader.read(
+                batch = broker.reader.read(
                     units, offset, range(count), messages_max=count, bytes_max=1 << 62, nowait=False
                 )
-                records += decode_records(fetched.body)
-                offset = self._read_to[key] = offset + count
+                records += decode_records(batch.body)
+                offset = self._next_offsets[key] = offset + count
         name = broker.config.broker_name
         for record in sorted(records, key=lambda record: record.physical_offset):
             self.copies.append(as_message(record, Queue(record.topic, name, record.queue_id)))
@@ -59,8 +59,10 @@ def is_stored(broker: BrokerContext, copy: Message) -> bool:
 
 def destination(copy: Message) -> str:
     """Return the topic in which this copy is, or will become, visible to consumers."""
-    stored_in = copy.queue.topic
-    return copy.properties.get(props.REAL_TOPIC, "") if stored_in in HIDDEN_TOPICS else stored_in
+    stored_topic = copy.queue.topic
+    return (
+        copy.properties.get(props.REAL_TOPIC, "") if stored_topic in HIDDEN_TOPICS else stored_topic
+    )
 
 
 def retry_topics(group: str, topic: str) -> tuple[str, ...]:
@@ -71,9 +73,11 @@ def retry_topics(group: str, topic: str) -> tuple[str, ...]:
     return names.retry_topic_name(group), *names.pop_retry_topic_names(group, topic)
 
 
-def _is_retry_of(group: str, copy: Message, stored_in: str) -> bool:
-    *own, shared = retry_topics(group, copy.topic)
-    return stored_in in own or (stored_in == shared and props.FIRST_POP_TIME in copy.properties)
+def _is_retry_of(group: str, copy: Message, stored_topic: str) -> bool:
+    *own_topics, shared_topic = retry_topics(group, copy.topic)
+    return stored_topic in own_topics or (
+        stored_topic == shared_topic and props.FIRST_POP_TIME in copy.properties
+    )
 
 
 def is_readable_by(group: str, copy: Message) -> bool:

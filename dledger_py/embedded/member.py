@@ -40,7 +40,7 @@ class Member:
         self._files: FileSystem = MemoryFiles() if in_memory else RealFiles()
         self._host: EmbeddedHost | None = None
         self._scope = trio.CancelScope()
-        self._running = trio.Lock()
+        self._run_lock = trio.Lock()
         try:
             config.data_dir.mkdir(parents=True, exist_ok=True)
             if not in_memory:
@@ -62,7 +62,7 @@ class Member:
 
         **Raises** ClusterError on a failure that would terminate a standalone broker.
         """
-        async with self._running:
+        async with self._run_lock:
             self._source = LogSource(self.name)
             SOURCE.set(self._source)
             host = EmbeddedHost(self.name, self._network, self._offset, in_memory=self._in_memory)
@@ -93,7 +93,7 @@ class Member:
         self._scope.cancel()
 
     async def wait_ended(self) -> None:
-        async with self._running:
+        async with self._run_lock:
             pass
 
     def _make_node(self) -> Node:
@@ -107,11 +107,11 @@ class Member:
         self.is_serving = False
         self.node = Node(
             self.config,
-            on_ready=self._ready,
+            on_ready=self._on_ready,
             environment=environment,
             components=components(self._offset),
         )
         return self.node
 
-    def _ready(self) -> None:
+    def _on_ready(self) -> None:
         self.is_serving = self.alive

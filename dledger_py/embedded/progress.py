@@ -20,8 +20,10 @@ class ConsumerProgress:
         self.probes = [probe for probe in tuple(watch.probes) if probe.group == group]
         self.activities = [probe.activity() for probe in self.probes]
         self.connected = broker.client_table.consumer_group(group)
-        local = watch.subscriptions.get(group, {})
-        self.subscriptions = {topic: subscription.data() for topic, subscription in local.items()}
+        local_subscriptions = watch.subscriptions.get(group, {})
+        self.subscriptions = {
+            topic: subscription.data() for topic, subscription in local_subscriptions.items()
+        }
         if self.connected is not None:
             self.subscriptions |= self.connected.subscriptions
         self._state = broker.state
@@ -38,7 +40,7 @@ class ConsumerProgress:
 
     def has_passed(self, copy: Message) -> bool:
         """Check whether the group has acknowledged, sent back or skipped *copy*."""
-        if (pop_queue := self._popped(copy)) is not None:
+        if (pop_queue := self._pop_queue(copy)) is not None:
             return copy.queue_offset < pop_queue.next_offset and self.in_flight(copy) is None
         offsets = [activity.positions.get(copy.queue) for activity in self.activities]
         offsets.append(self._state.offsets.get(self.group, copy.queue.topic, copy.queue.queue_id))
@@ -46,7 +48,7 @@ class ConsumerProgress:
 
     def in_flight(self, copy: Message) -> Checkpoint | OrderedMessage | None:
         """Return the pop record that keeps *copy* invisible, if any."""
-        if (pop_queue := self._popped(copy)) is None:
+        if (pop_queue := self._pop_queue(copy)) is None:
             return None
         checkpoints = (
             checkpoint
@@ -57,8 +59,8 @@ class ConsumerProgress:
 
     def is_blocked(self, copy: Message, now_ms: int) -> bool:
         """Check whether the queue of *copy* is blocked by an unfinished ordered pop."""
-        pop_queue = self._popped(copy)
+        pop_queue = self._pop_queue(copy)
         return pop_queue is not None and pop_queue.order.blocked_until_ms() > now_ms
 
-    def _popped(self, copy: Message) -> PopQueue | None:
+    def _pop_queue(self, copy: Message) -> PopQueue | None:
         return self._state.pops.get((self.group, copy.queue.topic, copy.queue.queue_id))

@@ -76,12 +76,12 @@ class Reactions:
     def _consumer_reactions(self, group: ConsumerProgress) -> Iterator[Reaction]:
         if group.connected and group.connected.message_model is MessageModel.BROADCASTING:
             return  # The broker never redelivers to a broadcasting group.
-        ready = (
+        is_ready = (
             _is_local(group)
             and all(probe.has_other_receiver(self.caller) for probe in group.probes)
             and not any(activity.handling for activity in group.activities)
         )
-        failed, now_ms = failures(group.group, self.journal.copies), self.broker.now_ms()
+        failed_deliveries, now_ms = failures(group.group, self.journal.copies), self.broker.now_ms()
         for copy in self.journal.copies:
             subscription, pop = group.subscription_for(copy), group.in_flight(copy)
             if pop is not None and pop.until_ms > now_ms:
@@ -90,14 +90,14 @@ class Reactions:
                 is_open = (
                     subscription is not None
                     and not group.has_passed(copy)
-                    and (copy.message_id, copy.reconsume_times) not in failed
+                    and (copy.message_id, copy.reconsume_times) not in failed_deliveries
                     and not group.is_blocked(copy, now_ms)
                     and is_stored(self.broker, copy)
                 )
             if is_open:
                 by_tag = subscription is not None and subscription.expression_type == TAG_EXPRESSION
                 text = f"group {group.group} to acknowledge or nack message {copy.message_id}"
-                yield Reaction(text, copy.offset_message_id, certain=ready and by_tag)
+                yield Reaction(text, copy.offset_message_id, certain=is_ready and by_tag)
 
     def _producer_reactions(self) -> Iterator[Reaction]:
         broker = self.broker
@@ -111,5 +111,5 @@ class Reactions:
 
 def _is_local(group: ConsumerProgress) -> bool:
     """Check whether all consumers of *group* run in this process and are watched."""
-    connected = len(group.connected.clients) if group.connected else 0
-    return len(group.probes) >= max(1, connected)
+    consumer_count = len(group.connected.clients) if group.connected else 0
+    return len(group.probes) >= max(1, consumer_count)

@@ -153,7 +153,7 @@ class Assertions:
         within: timedelta,
         timeout_s: float | None,
     ) -> Message:
-        left_ms, cluster = span_ms(within), self.backend.cluster
+        remaining_ms, cluster = span_ms(within), self.backend.cluster
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         if not timeout_s >= 0:
             raise ValueError(f"timeout_s must not be negative, got {timeout_s}")
@@ -163,10 +163,10 @@ class Assertions:
             snapshot = await self.backend.read(message_filter.topic, message_filter.group)
             if matches := find(snapshot):
                 return matches[0]
-            if left_ms and cluster and await cluster.clock.wait_for_step(left_ms):
+            if remaining_ms and cluster and await cluster.clock.wait_for_step(remaining_ms):
                 # Do not advance the clock if a client produced the message in the meantime.
                 if not find(await self.backend.read(message_filter.topic, message_filter.group)):
-                    left_ms -= await cluster.clock.advance_to_next(left_ms)
+                    remaining_ms -= await cluster.clock.advance_to_next(remaining_ms)
                 deadline = trio.current_time() + timeout_s
             elif is_last:
                 raise self._failure(
@@ -193,13 +193,13 @@ def _delivered(message_filter: _MessageFilter, snapshot: ClusterSnapshot) -> lis
     matches = filter(message_filter.matches, snapshot.copies)
     if not (group := message_filter.group):
         return [copy for copy in matches if copy.queue.topic == message_filter.topic]
-    failed = failures(group, snapshot.copies)
+    failed_deliveries = failures(group, snapshot.copies)
     return [
         copy
         for copy in matches
         if copy.queue.topic == message_filter.topic or is_readable_by(group, copy)
         if copy.offset_message_id in snapshot.passed[group]
-        if (copy.message_id, copy.reconsume_times) not in failed
+        if (copy.message_id, copy.reconsume_times) not in failed_deliveries
     ]
 
 

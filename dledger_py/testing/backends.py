@@ -123,7 +123,7 @@ class EmbeddedBackend(Backend):
 
 def _add_progress(snapshot: ClusterSnapshot, progress: ConsumerProgress) -> None:
     group = progress.group
-    passed = snapshot.passed[group] = set()
+    passed_ids = snapshot.passed[group] = set()
     for copy in snapshot.copies:
         is_subscribed = progress.subscription_for(copy) is not None
         if (
@@ -133,7 +133,7 @@ def _add_progress(snapshot: ClusterSnapshot, progress: ConsumerProgress) -> None
         ):
             remark = f"{group} subscribes to {progress.subscriptions[copy.topic].sub_string!r} only"
         elif progress.has_passed(copy):
-            passed.add(copy.offset_message_id)
+            passed_ids.add(copy.offset_message_id)
             continue
         elif progress.in_flight(copy) is not None:
             remark = f"popped by {group} and still invisible"
@@ -155,26 +155,26 @@ class ExternalBackend(Backend):
         self._admin = Admin(address, TIMEOUT_S)
 
     async def read(self, topic: str | None, group: str | None) -> ClusterSnapshot:
-        existing = await self._admin.topic_list()
-        topics = [topic] if topic else list(filter(names.is_dead_letter_topic, existing))
+        existing_topics = await self._admin.topic_list()
+        topics = [topic] if topic else list(filter(names.is_dead_letter_topic, existing_topics))
         offsets = {}
         if topic and group:
             topics += retry_topics(group, topic)
             # Read the offsets first, because a consumer sends a message back for retry before it
             # commits a later offset.
-            for name in set(topics).intersection(existing):
+            for name in set(topics).intersection(existing_topics):
                 for queue in await self._client.queues(name):
                     offsets[queue] = await self._client.committed_offset(
                         group, name, queue.queue_id, broker=queue.broker
                     )
             topics += [names.SCHEDULE_TOPIC, names.TIMER_TOPIC, names.dead_letter_topic_name(group)]
-            existing = await self._admin.topic_list()
+            existing_topics = await self._admin.topic_list()
         copies = []
-        for name in set(topics).intersection(existing):
+        for name in set(topics).intersection(existing_topics):
             with suppress(NoRoute):
                 copies += await self._stored_in(name)
         copies.sort(key=lambda copy: (copy.stored_at, copy.offset_message_id))
-        passed = {
+        passed_ids = {
             copy.offset_message_id
             for copy in copies
             if copy.queue_offset < (offsets.get(copy.queue) or 0)
@@ -183,7 +183,7 @@ class ExternalBackend(Backend):
             copies=copies,
             started_at=self.started_at,
             now=datetime.now(UTC),
-            passed={group: passed} if group else {},
+            passed={group: passed_ids} if group else {},
         )
 
     async def _stored_in(self, topic: str) -> list[Message]:

@@ -82,9 +82,9 @@ class AsyncRocketMQ(_Fixture, AsyncCluster):
 def running(backend: AbstractAsyncContextManager[Backend], timeout_s: float) -> Iterator[RocketMQ]:
     """Run *backend* for one test, and fail the test if an async call was not awaited."""
     thread = ClusterThread(backend)
-    opened = thread.wait_opened()
+    open_backend = thread.wait_opened()
     try:
-        yield RocketMQ(thread, Assertions(opened, timeout_s))
+        yield RocketMQ(thread, Assertions(open_backend, timeout_s))
     finally:
         thread.stop()
     if thread.unawaited:

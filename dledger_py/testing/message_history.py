@@ -36,21 +36,21 @@ def describe(messages: Sequence[Message], snapshot: ClusterSnapshot) -> str:
 
 def _history_lines(copies: Sequence[Message], snapshot: ClusterSnapshot) -> Iterator[str]:
     yield _heading(copies[0])
-    last: list[str] = []
+    previous_parts: list[str] = []
     for copy in copies:
         offset_id = copy.offset_message_id
         parts = [_step(copy, snapshot), *snapshot.remarks.get(offset_id, ())]
         if copy.queue.topic == names.HALF_TOPIC and len(parts) == len(copies) == 1:
             parts.append("rolled back")
-        for group, passed in snapshot.passed.items():
-            if offset_id in passed:
+        for group, passed_ids in snapshot.passed.items():
+            if offset_id in passed_ids:
                 failed = (copy.message_id, copy.reconsume_times) in failures(group, copies)
                 parts.append(f"failed in {group}" if failed else f"acknowledged by {group}")
         if offset_id in snapshot.deleted and copy.queue.topic not in DELAY_TOPICS:
             parts.append("later deleted")
-        if parts != last:  # A long delay moves the message through several delay queues.
+        if parts != previous_parts:  # A long delay moves the message through several delay queues.
             yield f"  {_time(copy.stored_at, snapshot)}  {'; '.join(parts)}"
-        last = parts
+        previous_parts = parts
 
 
 def _heading(message: Message) -> str:
@@ -67,8 +67,8 @@ def _heading(message: Message) -> str:
 def _step(copy: Message, snapshot: ClusterSnapshot) -> str:
     topic, target = copy.queue.topic, destination(copy)
     if topic in DELAY_TOPICS:
-        what = f"retry {copy.reconsume_times}" if names.is_retry_topic(target) else "delayed,"
-        return f"{what} scheduled for {_time(_due(copy), snapshot)} in {target}"
+        label = f"retry {copy.reconsume_times}" if names.is_retry_topic(target) else "delayed,"
+        return f"{label} scheduled for {_time(_due(copy), snapshot)} in {target}"
     if topic == names.HALF_TOPIC:
         return f"half message for {target} of group {copy.properties.get(props.PRODUCER_GROUP)}"
     if topic == names.CHECKS_EXHAUSTED_TOPIC:

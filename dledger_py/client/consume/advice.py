@@ -46,7 +46,7 @@ class StallDetector:
         self._group = group
         self._concurrency = concurrency
         self._last_completed = -1
-        self._since = 0.0
+        self._stalled_since = 0.0
         self._warned = False
 
     async def wait(
@@ -60,8 +60,8 @@ class StallDetector:
         if not self._warned and (unacknowledged >= self._concurrency or held_back):
             now = anyio.current_time()
             if self._last_completed != self.completed:
-                self._last_completed, self._since = self.completed, now
-            with anyio.move_on_after(self._since + STALL_WARNING_S - now):
+                self._last_completed, self._stalled_since = self.completed, now
+            with anyio.move_on_after(self._stalled_since + STALL_WARNING_S - now):
                 await changed.wait()
                 return
             self._warned = True
@@ -115,9 +115,9 @@ class LoopLag:
 
     async def sleep(self, seconds: float) -> None:
         """Sleep, and warn if the wake-up is very late."""
-        due = anyio.current_time() + seconds
+        wake_at = anyio.current_time() + seconds
         await anyio.sleep(seconds)
-        late_s = anyio.current_time() - due
+        late_s = anyio.current_time() - wake_at
         if late_s >= LOOP_LAG_WARNING_S and not self._warned:
             self._warned = True
             logger.warning(

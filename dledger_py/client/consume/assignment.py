@@ -121,7 +121,7 @@ class QueueAssignment:
         self._options = options
         self._consumer = consumer
         self._readers: dict[Queue, QueueReader] = {}
-        self._retiring: dict[Queue, QueueReader] = {}
+        self._retiring_readers: dict[Queue, QueueReader] = {}
         self._filter_monitors = {
             topic: FilterMonitor(group, topic, subscription.expression)
             for topic, subscription in subscriptions.items()
@@ -186,7 +186,7 @@ class QueueAssignment:
     async def close(self) -> None:
         """Stop reading, commit the offsets, and release the queues."""
         self._loops.cancel()
-        readers = [*self._readers.values(), *self._retiring.values()]
+        readers = [*self._readers.values(), *self._retiring_readers.values()]
         for reader in readers:
             reader.retire()
         if self._handover is not None:
@@ -212,8 +212,10 @@ class QueueAssignment:
             await self._services.membership.heartbeat(group=self.group)
             while True:
                 self._rebalance_needed = anyio.Event()
-                balanced = await self._rebalance()
-                with anyio.move_on_after(REBALANCE_INTERVAL_S if balanced else REBALANCE_RETRY_S):
+                is_balanced = await self._rebalance()
+                with anyio.move_on_after(
+                    REBALANCE_INTERVAL_S if is_balanced else REBALANCE_RETRY_S
+                ):
                     await self._rebalance_needed.wait()
         except ClientClosed:
             self._consumer.fail(ConsumerFailed("the client was closed before its consumer"))
@@ -300,15 +302,15 @@ class QueueAssignment:
 
     async def _rebalance(self) -> bool:
         """Assign and revoke queues, and return whether every topic was fully rebalanced."""
-        balanced = True
+        is_balanced = True
         for subscription in self._subscriptions.values():
             try:
-                balanced &= await self._rebalance_topic(subscription)
+                is_balanced &= await self._rebalance_topic(subscription)
             except NoRoute as error:
                 # The topic may not exist yet. Retry topics are created by the first heartbeat, and
                 # other topics are created by the first send.
                 logger.debug("%s: %s", self.group, error)
-                balanced = False
+                is_balanced = False
             except (ClientClosed, *NOT_ADMITTED):
                 raise
             except ClientError as error:
@@ -317,8 +319,8 @@ class QueueAssignment:
                     self.group,
                     error,
                 )
-                balanced = False
-        return balanced
+                is_balanced = False
+        return is_balanced
 
     async def _rebalance_topic(self, subscription: Subscription) -> bool:
         cached_route = self._services.routes.known(subscription.topic)
@@ -345,13 +347,13 @@ class QueueAssignment:
                 subscription.topic,
             )
         self._revoke(difference.lost)
-        completed = True
+        is_complete = True
         for queue in difference.gained:
-            if queue in self._retiring:
-                completed = False  # An earlier reader is still finishing.
+            if queue in self._retiring_readers:
+                is_complete = False  # An earlier reader is still finishing.
             else:
                 self._assign(queue, subscription)
-        return completed
+        return is_complete
 
     async def _members(self, route: TopicRoute) -> tuple[str, ...]:
         """Return the client ids of the group's consumers.
@@ -359,20 +361,24 @@ class QueueAssignment:
         A broker that has just restarted lists only the consumers that have reconnected, so this
         method queries the other brokers for any missing consumers.
         """
-        first_address, listed = await self._first_consumer_list(route)
-        members = set(listed)
-        missing = self._known_members.get(route.topic, set()) - members
-        missing.discard(self._services.membership.client_id)  # This client must register itself.
+        first_address, first_members = await self._first_consumer_list(route)
+        members = set(first_members)
+        missing_members = self._known_members.get(route.topic, set()) - members
+        missing_members.discard(
+            self._services.membership.client_id
+        )  # This client must register itself.
 
-        async def keep_listed_by(address: str) -> None:
+        async def add_members_listed_by(address: str) -> None:
             with suppress(ClientError, MalformedBody):
-                members.update(missing.intersection(await self._query_consumer_ids(address)))
+                members.update(
+                    missing_members.intersection(await self._query_consumer_ids(address))
+                )
 
-        if missing:
+        if missing_members:
             with anyio.move_on_after(MEMBERS_TIMEOUT_S):
                 async with anyio.create_task_group() as tasks:
                     for address in route.addresses[route.addresses.index(first_address) + 1 :]:
-                        tasks.start_soon(keep_listed_by, address)
+                        tasks.start_soon(add_members_listed_by, address)
         self._known_members[route.topic] = members
         return tuple(sorted(members))
 
@@ -404,7 +410,7 @@ class QueueAssignment:
         **Raises** AccessDenied if a broker denies the heartbeat.
         """
         await self._services.membership.heartbeat(route.addresses, group=self.group)
-        self._services.membership.check_admitted(self.group, route.addresses)
+        self._services.membership.raise_if_denied(self.group, route.addresses)
 
     def _assign(self, queue: Queue, subscription: Subscription) -> None:
         reader = self._readers[queue] = QueueReader(
@@ -429,7 +435,7 @@ class QueueAssignment:
                 self._stopped_at[reader.queue] = reader.position
                 continue
             reader.retire()
-            self._retiring[reader.queue] = reader
+            self._retiring_readers[reader.queue] = reader
             name = f"{self.group} gives up {reader.queue}"
             self._tasks.start_soon(self._retire, reader, name=name)
 
@@ -442,7 +448,7 @@ class QueueAssignment:
             await self._hand_over(reader)
         self._consumer.forget(reader)
         await self._release([reader.queue])
-        del self._retiring[reader.queue]
+        del self._retiring_readers[reader.queue]
         self.rebalance_soon()
 
     async def _hand_over(self, reader: QueueReader) -> None:

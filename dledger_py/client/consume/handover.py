@@ -59,18 +59,18 @@ class Handover:
         self._client_id = client_id
         self._group = group
         self._locks = QueueLocks(requester, client_id, lock_group(group))
-        self._reading: set[Queue] = set()
+        self._active_queues: set[Queue] = set()
         self._members: dict[str, tuple[str, ...]] = {}
 
-    async def wait_free(self, queue: Queue) -> None:
+    async def wait_released(self, queue: Queue) -> None:
         """Wait up to `HANDOVER_TIMEOUT_S` for other consumers to stop reading *queue*."""
-        self._reading.add(queue)
-        due = anyio.current_time() + HANDOVER_TIMEOUT_S
+        self._active_queues.add(queue)
+        deadline = anyio.current_time() + HANDOVER_TIMEOUT_S
         pause_s = FIRST_PAUSE_S
         while not await self._lock([queue]):
             if self._is_only_consumer(queue.topic):
                 return  # The lock belongs to a consumer that has disappeared.
-            if anyio.current_time() >= due:
+            if anyio.current_time() >= deadline:
                 logger.warning(
                     "consumer group %s: another consumer did not release %s within %g s. "
                     "Reading starts at the last committed offset, so some messages may be "
@@ -86,7 +86,7 @@ class Handover:
     async def _lock(self, queues: Sequence[Queue]) -> bool:
         """Try to lock *queues*, and return False only if another consumer holds one of them."""
         try:
-            return (await self._locks.ask(queues)).issuperset(queues)
+            return (await self._locks.try_lock(queues)).issuperset(queues)
         except ClientClosed:
             raise
         except ClientError as error:
@@ -98,15 +98,15 @@ class Handover:
 
     async def release(self, queues: Iterable[Queue]) -> None:
         """Release *queues* to other consumers. Their offsets must already be committed."""
-        released = list(queues)
-        self._reading.difference_update(released)
-        await self._locks.release(released)
+        released_queues = list(queues)
+        self._active_queues.difference_update(released_queues)
+        await self._locks.release(released_queues)
 
     async def renew_periodically(self) -> None:
         """Renew the locks periodically, until cancelled."""
         while True:
             await anyio.sleep(RENEW_INTERVAL_S)
-            for queues in self._locks.by_broker(self._reading):
+            for queues in self._locks.group_by_broker(self._active_queues):
                 try:
                     await self._lock(queues)
                 except ClientClosed:
@@ -124,15 +124,19 @@ class Handover:
 
         When consumers leave, the remaining consumer with the lowest client id releases their locks.
         """
-        ranked = tuple(sorted(set(members)))
-        before = self._members.get(topic, ())
-        self._members[topic] = ranked
-        left = [client_id for client_id in before if client_id not in ranked]
-        stayed = [client_id for client_id in before if client_id in ranked]
-        if not left or stayed[:1] != [self._client_id]:
+        sorted_members = tuple(sorted(set(members)))
+        previous_members = self._members.get(topic, ())
+        self._members[topic] = sorted_members
+        departed_members = [
+            client_id for client_id in previous_members if client_id not in sorted_members
+        ]
+        remaining_members = [
+            client_id for client_id in previous_members if client_id in sorted_members
+        ]
+        if not departed_members or remaining_members[:1] != [self._client_id]:
             return
-        for member in left:
-            abandoned = allocate_evenly(queues, before, member)
-            if abandoned:
+        for member in departed_members:
+            abandoned_queues = allocate_evenly(queues, previous_members, member)
+            if abandoned_queues:
                 locks = QueueLocks(self._requester, member, lock_group(self._group))
-                await locks.release(abandoned)
+                await locks.release(abandoned_queues)

@@ -21,24 +21,24 @@ class OrderedBuffer(Generic[QueueT, ItemT]):
     _by_queue: dict[QueueT, deque[ItemT]] = field(factory=dict)
 
     @property
-    def holds_back(self) -> bool:
+    def has_waiting(self) -> bool:
         """Whether any message is waiting for an earlier one to complete."""
-        return any(len(waiting) > 1 for waiting in self._by_queue.values())
+        return any(len(backlog) > 1 for backlog in self._by_queue.values())
 
     def add(self, queue: QueueT, items: Iterable[ItemT]) -> ItemT | None:
         """Append *items*. Return the message to deliver, or None if *queue* is busy."""
-        waiting = self._by_queue.setdefault(queue, deque())
-        idle = not waiting
-        waiting.extend(items)
-        return waiting[0] if idle and waiting else None
+        backlog = self._by_queue.setdefault(queue, deque())
+        was_idle = not backlog
+        backlog.extend(items)
+        return backlog[0] if was_idle and backlog else None
 
     def done(self, queue: QueueT) -> ItemT | None:
         """Complete the current message of *queue*, and return the next one to deliver, if any."""
-        waiting = self._by_queue.get(queue)
-        if not waiting:
+        backlog = self._by_queue.get(queue)
+        if not backlog:
             return None
-        waiting.popleft()
-        return waiting[0] if waiting else None
+        backlog.popleft()
+        return backlog[0] if backlog else None
 
     def forget(self, queue: QueueT) -> None:
         """Drop all messages of *queue*."""

@@ -17,26 +17,29 @@ class OffsetTracker:
     next_offset: int
     """The next offset to pull."""
 
-    _open: deque[int] = field(factory=deque)
-    _completed: set[int] = field(factory=set)
+    _pending_offsets: deque[int] = field(factory=deque)
+    _completed_offsets: set[int] = field(factory=set)
 
     def record_read(self, offsets: list[int], next_offset: int) -> None:
         """Record the *offsets* that were read, in ascending order, and the next offset to pull."""
         for offset in offsets:
-            assert not self._open or offset > self._open[-1], (offset, self._open[-1])
-            self._open.append(offset)
+            assert not self._pending_offsets or offset > self._pending_offsets[-1], (
+                offset,
+                self._pending_offsets[-1],
+            )
+            self._pending_offsets.append(offset)
         self.next_offset = next_offset
 
     def complete(self, offset: int) -> None:
         """Mark the message at *offset* as complete."""
-        self._completed.add(offset)
-        while self._open and self._open[0] in self._completed:
-            self._completed.remove(self._open.popleft())
+        self._completed_offsets.add(offset)
+        while self._pending_offsets and self._pending_offsets[0] in self._completed_offsets:
+            self._completed_offsets.remove(self._pending_offsets.popleft())
 
     @property
     def commit_offset(self) -> int:
         """The offset at which a new reader would resume."""
-        return self._open[0] if self._open else self.next_offset
+        return self._pending_offsets[0] if self._pending_offsets else self.next_offset
 
     @property
     def stragglers(self) -> list[int]:
@@ -45,8 +48,12 @@ class OffsetTracker:
         The committed offset cannot move past these offsets, so another reader would receive the
         completed messages again.
         """
-        last = max(self._completed, default=-1)
-        return [offset for offset in self._open if offset < last and offset not in self._completed]
+        last = max(self._completed_offsets, default=-1)
+        return [
+            offset
+            for offset in self._pending_offsets
+            if offset < last and offset not in self._completed_offsets
+        ]
 
     @property
     def span(self) -> int:
@@ -56,4 +63,4 @@ class OffsetTracker:
     @property
     def unfinished(self) -> int:
         """The number of messages that have been read but not completed."""
-        return len(self._open) - len(self._completed)
+        return len(self._pending_offsets) - len(self._completed_offsets)

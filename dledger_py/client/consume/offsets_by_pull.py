@@ -18,25 +18,25 @@ OFFSET_PAST_END: Final = 2**53
 
 
 async def find_by_pulls(
-    requester: QueueRequester, queue: Queue, group: str, where: From, timeout_s: float
+    requester: QueueRequester, queue: Queue, group: str, position: From, timeout_s: float
 ) -> int:
-    """Return the offset for the position *where*. *timeout_s* applies to each pull.
+    """Return the offset for the position *position*. *timeout_s* applies to each pull.
 
     **Raises** ClientError if a pull fails.
     """
 
     async def pull(offset: int) -> Reply[PullReply]:
         request = pull_request(queue, offset, group=group, max_messages=1, selection="*", wait_s=0)
-        return await requester.ask(queue, request, timeout_s, PULL_CODES)
+        return await requester.request(queue, request, timeout_s, PULL_CODES)
 
     bounds = (await pull(OFFSET_PAST_END)).header
     low, high = bounds.min_offset, bounds.max_offset
-    if not isinstance(where, datetime):
-        return low if where == "first" else high
+    if not isinstance(position, datetime):
+        return low if position == "first" else high
     while low < high:
         middle = (low + high) // 2
-        found = records(queue, (await pull(middle)).body)
-        if found and found[0].store_timestamp_ms < as_timestamp_ms(where):
+        pulled_records = records(queue, (await pull(middle)).body)
+        if pulled_records and pulled_records[0].store_timestamp_ms < as_timestamp_ms(position):
             low = middle + 1
         else:  # If the result is empty, search earlier offsets. Starting early is harmless.
             high = middle

@@ -64,7 +64,7 @@ class _BrokerAcks:
     """The pending acknowledgements for one broker group."""
 
     request_lock: anyio.Lock = field(factory=anyio.Lock)
-    waiting: deque[_PendingAck] = field(factory=deque)
+    pending_acks: deque[_PendingAck] = field(factory=deque)
     supports_batches: bool = True
 
 
@@ -83,32 +83,34 @@ class Acknowledger:
         """
         ack = _PendingAck(queue, handle)
         broker = self._brokers.setdefault(queue.broker, _BrokerAcks())
-        broker.waiting.append(ack)
+        broker.pending_acks.append(ack)
         async with broker.request_lock:
             if not ack.is_complete:
-                await self._send(broker, list(islice(broker.waiting, BATCH_MAX)))
+                await self._send(broker, list(islice(broker.pending_acks, BATCH_MAX)))
         if ack.error is not None:
             raise ack.error
 
     async def _send(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> None:
-        compact = [pending for pending in batch if _span(pending.handle) < SPAN_MAX]
-        single = [pending for pending in batch if _span(pending.handle) >= SPAN_MAX]
-        batches = len(compact) > 1 and broker.supports_batches
-        if not batches or not await self._send_batch(broker, compact):
-            single += compact
+        batchable_acks = [pending for pending in batch if _span(pending.handle) < SPAN_MAX]
+        individual_acks = [pending for pending in batch if _span(pending.handle) >= SPAN_MAX]
+        use_batch = len(batchable_acks) > 1 and broker.supports_batches
+        if not use_batch or not await self._send_batch(broker, batchable_acks):
+            individual_acks += batchable_acks
         async with anyio.create_task_group() as calls:
-            for ack in single:
+            for ack in individual_acks:
                 calls.start_soon(self._send_one, ack)
         for ack in batch:
             ack.is_complete = True
-            broker.waiting.popleft()
+            broker.pending_acks.popleft()
 
     async def _send_batch(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> bool:
         """Send *batch* in one request. Return False if the broker does not support batches."""
         queue = batch[0].queue
         body = BatchAcks(broker_name=queue.broker, acks=tuple(_rows(self.group, batch)))
         try:
-            await self.requester.ask(queue, AckMessages(), REPORT_TIMEOUT_S, body=encode_body(body))
+            await self.requester.request(
+                queue, AckMessages(), REPORT_TIMEOUT_S, body=encode_body(body)
+            )
         except ClientError as error:
             if isinstance(error, ResponseError) and (
                 error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
@@ -129,7 +131,7 @@ class Acknowledger:
             offset=handle.offset,
         )
         try:
-            await self.requester.ask(ack.queue, request, REPORT_TIMEOUT_S)
+            await self.requester.request(ack.queue, request, REPORT_TIMEOUT_S)
         except ClientError as error:
             ack.error = error
 
@@ -145,8 +147,8 @@ def _rows(group: str, batch: Iterable[_PendingAck]) -> Iterable[BatchAck]:
         handle = ack.handle
         key = (ack.queue.topic, handle.origin, handle.queue_id, handle.first_offset, handle.pop_ms)
         pops.setdefault(key, []).append(ack)
-    for same_pop in pops.values():
-        first = same_pop[0]
+    for pop_acks in pops.values():
+        first = pop_acks[0]
         handle = first.handle
         yield BatchAck(
             group=group,
@@ -157,5 +159,5 @@ def _rows(group: str, batch: Iterable[_PendingAck]) -> Iterable[BatchAck]:
             revive_qid=handle.revive_qid,
             pop_ms=handle.pop_ms,
             invisible_ms=handle.invisible_ms,
-            bits=ack_bits(handle.first_offset, {pending.handle.offset for pending in same_pop}),
+            bits=ack_bits(handle.first_offset, {pending.handle.offset for pending in pop_acks}),
         )

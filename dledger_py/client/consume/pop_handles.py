@@ -71,7 +71,7 @@ class PoppedMessage:
         )
         requested_at = anyio.current_time()
         try:
-            changed = (await requester.ask(queue, request, REPORT_TIMEOUT_S)).header
+            reply_header = (await requester.request(queue, request, REPORT_TIMEOUT_S)).header
         except ResponseError as error:
             if error.code == ResponseCode.NO_MESSAGE:  # The handle is outdated.
                 self.until = -math.inf
@@ -79,13 +79,13 @@ class PoppedMessage:
         self.handle = evolve(
             handle,
             first_offset=handle.offset,
-            pop_ms=changed.pop_time,
-            invisible_ms=changed.invisible_time,
-            revive_qid=changed.revive_qid,
+            pop_ms=reply_header.pop_time,
+            invisible_ms=reply_header.invisible_time,
+            revive_qid=reply_header.revive_qid,
         )
         # In ordered mode, the broker keeps the time of the original pop.
         self.since_ms = max(
-            changed.pop_time, self.since_ms + int((requested_at - self.since) * 1000)
+            reply_header.pop_time, self.since_ms + int((requested_at - self.since) * 1000)
         )
         self.since, self.until = requested_at, anyio.current_time() + invisible_s
 
@@ -98,7 +98,7 @@ def parse_handles(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, in
     **Raises** Malformed if a handle is missing or invalid.
     """
     header = reply.header
-    listed = parse_popped(header)
+    queue_infos = parse_popped(header)
     indexes: dict[tuple[Origin, int], int] = {}
     handles = []
     for record in records(queue, reply.body):
@@ -108,7 +108,7 @@ def parse_handles(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, in
             continue
         key = (_origin(record.topic, queue.topic), record.queue_id)
         index = indexes[key] = indexes.get(key, -1) + 1
-        queue_info = listed.get(key)
+        queue_info = queue_infos.get(key)
         if queue_info is None or index >= len(queue_info.offsets):
             raise Malformed(f"a message from queue {record.queue_id} has no handle")
         handle = Handle(
@@ -125,7 +125,7 @@ def parse_handles(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, in
     return handles
 
 
-def _origin(stored_in: str, popped_from: str) -> Origin:
-    if stored_in == popped_from:
+def _origin(stored_topic: str, popped_topic: str) -> Origin:
+    if stored_topic == popped_topic:
         return Origin.TOPIC
-    return Origin.RETRY_V2 if "+" in stored_in else Origin.RETRY
+    return Origin.RETRY_V2 if "+" in stored_topic else Origin.RETRY

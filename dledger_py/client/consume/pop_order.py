@@ -32,29 +32,29 @@ class PopOrder(Generic[ItemT]):
 
     def put(self, queue: Hashable, items: Iterable[ItemT]) -> ItemT | None:
         """Store the *items* of one pop, and return the first one for delivery."""
-        waiting = deque(items)
-        if not waiting:
+        backlog = deque(items)
+        if not backlog:
             self._by_queue.pop(queue, None)
             return None
-        self._by_queue[queue] = waiting
-        return waiting[0]
+        self._by_queue[queue] = backlog
+        return backlog[0]
 
     def done(self, queue: Hashable, item: ItemT) -> ItemT | None:
         """Complete *item*. If it was first in its queue, return the next message to deliver."""
-        waiting = self._by_queue.get(queue)
-        if waiting is None or waiting[0] is not item:
+        backlog = self._by_queue.get(queue)
+        if backlog is None or backlog[0] is not item:
             return None
-        waiting.popleft()
-        if not waiting:
+        backlog.popleft()
+        if not backlog:
             del self._by_queue[queue]
             return None
-        return waiting[0]
+        return backlog[0]
 
     def release(self, queue: Hashable, item: ItemT) -> list[ItemT]:
         """Drop the unhandled *item* and its successors, and return the successors."""
-        waiting = self._by_queue.get(queue)
-        if waiting is None or waiting[0] is not item:
+        backlog = self._by_queue.get(queue)
+        if backlog is None or backlog[0] is not item:
             return []
         del self._by_queue[queue]
-        waiting.popleft()
-        return list(waiting)
+        backlog.popleft()
+        return list(backlog)

@@ -65,7 +65,7 @@ class Prefetch:
     _waiting: dict[PoppedMessage, None] = field(factory=dict, init=False)
     """All undelivered messages, including those that ordered mode is holding back."""
     _delivered_by_queue: dict[StoredQueue, PoppedMessage] = field(factory=dict, init=False)
-    _awaited: PoppedMessage | None = field(default=None, init=False)
+    _renewed_for_delivery: PoppedMessage | None = field(default=None, init=False)
     """The most recent message that had to be renewed just before delivery."""
     _progress_at: float = field(default=0.0, init=False)
     """The last time that a message was either delivered or added to an empty buffer."""
@@ -118,7 +118,7 @@ class Prefetch:
                 self.release(popped)  # The messages after it also become visible.
                 continue
             # Allow more time after a renewal. Otherwise, slow renewals would repeat forever.
-            fraction = RENEW_FRACTION if popped is self._awaited else FRESH_FRACTION
+            fraction = RENEW_FRACTION if popped is self._renewed_for_delivery else FRESH_FRACTION
             if age_s > self.invisible_s * fraction and self._renew(
                 FRESH_FRACTION, advanced_to_ms, popped
             ):
@@ -141,19 +141,19 @@ class Prefetch:
         """Complete *popped*. In ordered mode, this makes the queue's next message ready."""
         if self.order is not None:
             self._forget_delivered(popped)
-            following = self.order.done(popped.stored_queue, popped)
-            if following is not None:
-                self._ready.append(following)
+            next_message = self.order.done(popped.stored_queue, popped)
+            if next_message is not None:
+                self._ready.append(next_message)
 
     def release(self, popped: PoppedMessage) -> list[PoppedMessage]:
         """Remove and return the messages queued behind *popped*, which was not handled."""
         if self.order is None:
             return []
         self._forget_delivered(popped)
-        later = self.order.release(popped.stored_queue, popped)
-        for waiting in later:
+        successors = self.order.release(popped.stored_queue, popped)
+        for waiting in successors:
             del self._waiting[waiting]
-        return later
+        return successors
 
     def _forget_delivered(self, popped: PoppedMessage) -> None:
         if self._delivered_by_queue.get(popped.stored_queue) is popped:
@@ -163,22 +163,22 @@ class Prefetch:
         """Remove all messages, and return the ready ones and the queued ones separately."""
         ready = list(self._ready)
         self._ready.clear()
-        firsts = (*ready, *self._delivered_by_queue.values())
-        later = [waiting for first in firsts for waiting in self.release(first)]
+        queue_heads = (*ready, *self._delivered_by_queue.values())
+        successors = [waiting for first in queue_heads for waiting in self.release(first)]
         self._waiting.clear()
-        return ready, later
+        return ready, successors
 
     def overdue(self) -> list[PoppedMessage]:
         """Remove and return the messages that the application will not receive soon."""
         now = anyio.current_time()
         if self._waiting and now - self._progress_at > self.invisible_s:
             self._window = 0
-            ready, later = self.remove_all()
-            return ready + later
-        late = [
+            ready, successors = self.remove_all()
+            return ready + successors
+        late_messages = [
             delivered for delivered in self._delivered_by_queue.values() if delivered.until <= now
         ]
-        return [waiting for delivered in late for waiting in self.release(delivered)]
+        return [waiting for delivered in late_messages for waiting in self.release(delivered)]
 
     def keep_invisible(self) -> None:
         """Renew the messages that have waited too long.
@@ -188,12 +188,12 @@ class Prefetch:
         self._renew(RENEW_FRACTION, 0)
 
     def _renew(
-        self, fraction: float, advanced_to_ms: int, awaited: PoppedMessage | None = None
+        self, fraction: float, advanced_to_ms: int, next_message: PoppedMessage | None = None
     ) -> bool:
         """Renew all messages that have used more than *fraction* of their invisible time.
 
-        Renewals that are sent together can share a log entry. Return whether *awaited* is being
-        renewed.
+        Renewals that are sent together can share a log entry. Return whether *next_message* is
+        being renewed.
         """
         now = anyio.current_time()
         for popped in self._waiting:
@@ -206,10 +206,10 @@ class Prefetch:
                 popped.is_renewing = True
                 self.renewing += 1
                 self.tasks.start_soon(self._renew_one, popped, advanced_to_ms)
-        if awaited is None:
+        if next_message is None:
             return False
-        self._awaited = awaited
-        return awaited.is_renewing
+        self._renewed_for_delivery = next_message
+        return next_message.is_renewing
 
     async def _renew_one(self, popped: PoppedMessage, advanced_to_ms: int) -> None:
         try:

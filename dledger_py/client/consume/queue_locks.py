@@ -51,10 +51,10 @@ class QueueLocks:
 
     def owns(self, queue: Queue) -> bool:
         """Check whether this consumer currently owns *queue*."""
-        until = self._until.get(queue)
-        if until is None:
+        expires_at = self._until.get(queue)
+        if expires_at is None:
             return False
-        if until <= anyio.current_time():
+        if expires_at <= anyio.current_time():
             del self._until[queue]
             logger.warning("consumer group %s: the lock on %s has expired", self._group, queue)
             return False
@@ -66,7 +66,7 @@ class QueueLocks:
         **Raises** ClientError if the request fails.
         """
         requested_at = anyio.current_time()
-        if queue not in await self.ask([queue]):
+        if queue not in await self.try_lock([queue]):
             return False
         self._until[queue] = requested_at + LEASE_S
         return True
@@ -80,13 +80,13 @@ class QueueLocks:
     async def renew(self) -> None:
         """Renew all locks. If a request fails, its locks stay valid until they expire."""
         async with anyio.create_task_group() as tasks:
-            for queues in self.by_broker(self._until):
+            for queues in self.group_by_broker(self._until):
                 tasks.start_soon(self._renew, queues)
 
     async def _renew(self, queues: list[Queue]) -> None:
         requested_at = anyio.current_time()
         try:
-            locked = await self.ask(queues)
+            locked_queues = await self.try_lock(queues)
         except ClientClosed:
             return
         except ClientError as error:
@@ -95,7 +95,7 @@ class QueueLocks:
             )
             return
         for queue in queues:
-            if queue not in locked:
+            if queue not in locked_queues:
                 self._until.pop(queue, None)
             elif self.owns(queue):
                 self._until[queue] = requested_at + LEASE_S
@@ -105,16 +105,16 @@ class QueueLocks:
 
         If the broker cannot be reached, the locks expire after a minute.
         """
-        released = list(queues)
-        for queue in released:
+        released_queues = list(queues)
+        for queue in released_queues:
             self._until.pop(queue, None)
         async with anyio.create_task_group() as tasks:
-            for broker_queues in self.by_broker(released):
+            for broker_queues in self.group_by_broker(released_queues):
                 tasks.start_soon(self._release, broker_queues)
 
     async def _release(self, queues: list[Queue]) -> None:
         try:
-            await self._requester.ask(
+            await self._requester.request(
                 queues[0], UnlockQueues(), UNLOCK_TIMEOUT_S, body=self._body(queues)
             )
         except ClientError as error:
@@ -122,20 +122,20 @@ class QueueLocks:
                 "consumer group %s could not release its queue locks: %s", self._group, error
             )
 
-    async def ask(self, queues: Sequence[Queue]) -> frozenset[Queue]:
+    async def try_lock(self, queues: Sequence[Queue]) -> frozenset[Queue]:
         """Lock *queues*, which must be in one broker group, and return those that were locked.
 
         **Raises** ClientError if the request fails.
         """
-        reply = await self._requester.ask(
+        reply = await self._requester.request(
             queues[0], LockQueues(), REQUEST_TIMEOUT_S, body=self._body(queues)
         )
         try:
-            locked = decode_body(LockedQueues, reply.body)
+            locked_queues = decode_body(LockedQueues, reply.body)
         except MalformedBody as error:
             raise MalformedAnswer(f"the broker of {queues[0]}", str(error)) from error
         return frozenset(
-            Queue(queue.topic, queue.broker_name, queue.queue_id) for queue in locked.queues
+            Queue(queue.topic, queue.broker_name, queue.queue_id) for queue in locked_queues.queues
         )
 
     def _body(self, queues: Sequence[Queue]) -> bytes:
@@ -148,7 +148,7 @@ class QueueLocks:
         )
         return encode_body(body)
 
-    def by_broker(self, queues: Iterable[Queue]) -> Iterable[list[Queue]]:
+    def group_by_broker(self, queues: Iterable[Queue]) -> Iterable[list[Queue]]:
         """Split *queues* into one list per broker group."""
         queues_by_broker: defaultdict[str, list[Queue]] = defaultdict(list)
         for queue in sorted(queues):

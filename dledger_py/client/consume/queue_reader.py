@@ -80,7 +80,7 @@ UNFINISHED_BYTES_MAX = 32 * 1024 * 1024
 SPAN_MAX = 2000
 """The maximum read-ahead from the oldest unfinished message, as in the Java client."""
 
-PULL_MESSAGES = 256
+PULL_BATCH_SIZE = 256
 """The number of messages to request per pull. Apache's brokers return at most 32, and this
 project's broker returns as many as fit in 256 KiB.
 """
@@ -149,7 +149,7 @@ class QueueReader:
         self._handover = handover
         self._group = group
         self._subscription = subscription
-        self._from = options.from_
+        self._start_position = options.from_
         self._broadcast = options.broadcast
         self._resume_at = resume_at
         self._requester = requester
@@ -159,11 +159,11 @@ class QueueReader:
         self._progress: OffsetTracker | None = None
         self._unfinished: dict[int, Message] = {}
         self._unfinished_bytes = 0
-        self._committed: int | None = None
-        self._committing = anyio.Lock()
+        self._last_commit: int | None = None
+        self._commit_lock = anyio.Lock()
         self._capacity_freed = anyio.Event()
         self._scope = anyio.CancelScope()
-        self._pulling = anyio.CancelScope()
+        self._pull_scope = anyio.CancelScope()
         self._seek_to: int | None = None
 
     # --- completing messages ---------------------------------------------------------------------
@@ -192,7 +192,7 @@ class QueueReader:
             and (self._locks is None or self._locks.owns(self.queue))
         )
 
-    def delivers(self, message: Message) -> bool:
+    def can_deliver(self, message: Message) -> bool:
         """Check whether *message* may be delivered to the application."""
         return (
             not self.retiring
@@ -221,7 +221,7 @@ class QueueReader:
         self._unfinished_bytes = 0
         self._progress = None
         self._seek_to = offset
-        self._pulling.cancel()
+        self._pull_scope.cancel()
 
     # --- reading ---------------------------------------------------------------------------------
 
@@ -230,7 +230,7 @@ class QueueReader:
         with self._scope:
             if self._handover is not None:
                 try:
-                    await self._handover.wait_free(self.queue)
+                    await self._handover.wait_released(self.queue)
                 except ClientClosed:
                     return
             failures = 0
@@ -250,7 +250,7 @@ class QueueReader:
                     if self._seek_to is not None:
                         await self._drop_unfinished()
                         self._progress, self._seek_to = OffsetTracker(self._seek_to), None
-                    with anyio.CancelScope() as self._pulling:
+                    with anyio.CancelScope() as self._pull_scope:
                         await self._read()
                     failures = 0
                 except ClientClosed:
@@ -312,7 +312,7 @@ class QueueReader:
             self.queue,
             progress.next_offset,
             group=self._group,
-            max_messages=min(PULL_MESSAGES, UNFINISHED_MAX - progress.unfinished),
+            max_messages=min(PULL_BATCH_SIZE, UNFINISHED_MAX - progress.unfinished),
             selection=self._subscription.selection,
             wait_s=PULL_WAIT_S,
         )
@@ -342,7 +342,7 @@ class QueueReader:
             if record.queue_offset >= progress.next_offset
         ]
         matching_messages = [
-            message for message in pulled_messages if self._subscription.wants(message.tag)
+            message for message in pulled_messages if self._subscription.matches_tag(message.tag)
         ]
         for message in matching_messages:
             self._unfinished[message.queue_offset] = message
@@ -364,11 +364,11 @@ class QueueReader:
         if reply.max_offset < progress.next_offset:
             # The queue ends before the read position, so either messages were lost or this broker
             # is lagging. Query the leader to find out.
-            latest = reply.max_offset
+            max_offset = reply.max_offset
             # Do not fall back to a pull, which clears a pending reset.
             with suppress(AccessDenied):
-                latest = await self._query_position("last")
-            if latest >= progress.next_offset:
+                max_offset = await self._query_position("last")
+            if max_offset >= progress.next_offset:
                 await anyio.sleep(LAGGING_PAUSE_S)
                 return
         offset = reply.next_begin_offset
@@ -404,8 +404,8 @@ class QueueReader:
             consumer_group=self._group, topic=self.queue.topic, queue_id=self.queue.queue_id
         )
         try:
-            self._committed = await self._query_offset(request)
-            return self._committed
+            self._last_commit = await self._query_offset(request)
+            return self._last_commit
         except ResponseError as error:
             if error.code != ResponseCode.QUERY_NOT_FOUND:
                 raise
@@ -413,30 +413,32 @@ class QueueReader:
 
     async def _first_offset(self) -> int:
         """Return the start offset for a group that has no committed offset in this queue."""
-        return await self.find("first" if self.queue.topic.startswith(RETRY_PREFIX) else self._from)
+        return await self.find(
+            "first" if self.queue.topic.startswith(RETRY_PREFIX) else self._start_position
+        )
 
-    async def find(self, where: From) -> int:
-        """Return the offset for the position *where*. **Raises** ClientError on failure."""
+    async def find(self, position: From) -> int:
+        """Return the offset for the position *position*. **Raises** ClientError on failure."""
         try:
-            return await self._query_position(where)
+            return await self._query_position(position)
         except AccessDenied:
             return await find_by_pulls(
-                self._requester, self.queue, self._group, where, OFFSET_TIMEOUT_S
+                self._requester, self.queue, self._group, position, OFFSET_TIMEOUT_S
             )
 
-    async def _query_position(self, where: From) -> int:
+    async def _query_position(self, position: From) -> int:
         topic, queue_id = self.queue.topic, self.queue.queue_id
-        if isinstance(where, datetime):
-            at = as_timestamp_ms(where)
+        if isinstance(position, datetime):
+            timestamp_ms = as_timestamp_ms(position)
             return await self._query_offset(
-                SearchOffset(topic=topic, queue_id=queue_id, timestamp=at)
+                SearchOffset(topic=topic, queue_id=queue_id, timestamp=timestamp_ms)
             )
-        if where == "first":
+        if position == "first":
             return await self._query_offset(GetMinOffset(topic=topic, queue_id=queue_id))
         return await self._query_offset(GetMaxOffset(topic=topic, queue_id=queue_id))
 
     async def _query_offset(self, request: Request[OffsetReply]) -> int:
-        reply = await self._requester.ask(self.queue, request, OFFSET_TIMEOUT_S)
+        reply = await self._requester.request(self.queue, request, OFFSET_TIMEOUT_S)
         return reply.header.offset
 
     async def commit(self) -> None:
@@ -446,7 +448,7 @@ class QueueReader:
 
         **Raises** ClientError if the request fails.
         """
-        async with self._committing:
+        async with self._commit_lock:
             await self._commit()
 
     async def commit_unless_superseded(self) -> None:
@@ -455,9 +457,9 @@ class QueueReader:
         This preserves the other consumer's progress if it started reading before the handover
         finished.
         """
-        async with self._committing:
-            before = self._committed
-            if before is None or before == await self._committed_offset():
+        async with self._commit_lock:
+            last_commit = self._last_commit
+            if last_commit is None or last_commit == await self._committed_offset():
                 await self._commit()
 
     async def _commit(self) -> None:
@@ -466,7 +468,7 @@ class QueueReader:
         if self._locks is not None and not self._locks.owns(self.queue):
             return
         offset = self._progress.commit_offset
-        if offset == self._committed:
+        if offset == self._last_commit:
             return
         request = UpdateConsumerOffset(
             consumer_group=self._group,
@@ -474,8 +476,8 @@ class QueueReader:
             queue_id=self.queue.queue_id,
             commit_offset=offset,
         )
-        await self._requester.ask(self.queue, request, OFFSET_TIMEOUT_S)
-        self._committed = offset
+        await self._requester.request(self.queue, request, OFFSET_TIMEOUT_S)
+        self._last_commit = offset
 
     def retire(self) -> None:
         """Stop reading and delivering. Messages that are being handled can still be completed."""

@@ -23,15 +23,15 @@ def allocate_evenly(
     With seven queues and three consumers, the ranges are 0-2, 3-4 and 5-6. Return None if *member*
     is not in *members*, in which case the consumer should keep its current queues.
     """
-    ranked = sorted(set(members))
-    if member not in ranked:
+    sorted_members = sorted(set(members))
+    if member not in sorted_members:
         return None
-    rank = ranked.index(member)
-    ordered = sorted(set(queues))
-    share, remainder = divmod(len(ordered), len(ranked))
+    rank = sorted_members.index(member)
+    sorted_queues = sorted(set(queues))
+    share, remainder = divmod(len(sorted_queues), len(sorted_members))
     size = share + (rank < remainder)
     start = rank * share + min(rank, remainder)
-    return tuple(ordered[start : start + size])
+    return tuple(sorted_queues[start : start + size])
 
 
 @frozen

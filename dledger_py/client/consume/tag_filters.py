@@ -42,7 +42,9 @@ def tag_filter_advice(expression: str) -> str | None:
             " '*' alone for all messages"
         )
     words = [word.strip(_QUOTES) for tag in tags for word in _SEPARATOR.split(tag)]
-    intended = [word for word in words if word]
-    if intended and intended != tags:
-        return f"Only '||' separates tags, and they are not quoted. Write {' || '.join(intended)!r}"
+    fixed_tags = [word for word in words if word]
+    if fixed_tags and fixed_tags != tags:
+        return (
+            f"Only '||' separates tags, and they are not quoted. Write {' || '.join(fixed_tags)!r}"
+        )
     return None

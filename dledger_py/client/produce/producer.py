@@ -105,8 +105,8 @@ def parse_receipt(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
             status=frame.code,
         )
     except (KeyError, ValueError) as error:
-        why = f"the broker's response has a missing or invalid field: {error!r}"
-        raise SendUncertain(encoded.topic, encoded.unique_id, why) from error
+        reason = f"the broker's response has a missing or invalid field: {error!r}"
+        raise SendUncertain(encoded.topic, encoded.unique_id, reason) from error
 
 
 class _Attempts:
@@ -120,7 +120,7 @@ class _Attempts:
     uncertain = False
     only_unknown_topic = True
     reason = "the timeout expired before the first attempt"
-    avoid: str | None = None
+    broker_to_avoid: str | None = None
 
     def record(self, reason: str, *, uncertain: bool, unknown_topic: bool = False) -> None:
         self.failures += 1
@@ -128,7 +128,9 @@ class _Attempts:
         self.only_unknown_topic &= unknown_topic
         self.reason = reason
 
-    def not_admitted(self, encoded: EncodedSend, error: ClientError, attempts_max: int) -> None:
+    def record_auth_error(
+        self, encoded: EncodedSend, error: ClientError, attempts_max: int
+    ) -> None:
         """Record an access or TLS error, and fail the send after *attempts_max* such errors.
 
         After such an error, a retry can succeed only on a different server.
@@ -180,24 +182,24 @@ class Producer:
 
     async def send(self, encoded: EncodedSend, timeout_s: float) -> tuple[Frame, Queue]:
         """Retry until the message is stored or permanently rejected, or the timeout expires."""
-        due = self._now() + timeout_s
-        left_s = timeout_s
+        deadline = self._now() + timeout_s
+        remaining_s = timeout_s
         attempts = _Attempts()
         while True:
-            budget_s = retry.attempt_timeout_s(left_s)
+            budget_s = retry.attempt_timeout_s(remaining_s)
             if budget_s is None:
                 raise attempts.final_error(encoded, retryable=True)
             route = self._routes.known(encoded.topic)
             if route is None:
-                route = await self._find_route(encoded, attempts, left_s)
+                route = await self._find_route(encoded, attempts, remaining_s)
             if route is not None:
                 result = await self._attempt(encoded, route, attempts, budget_s)
                 if result is not None:
                     return result
-            spent_s = self._now() - due + timeout_s
-            self._check_unknown_topic_timeout(encoded, attempts, spent_s)
-            await self._pause(encoded.topic, route, attempts, due)
-            left_s = due - self._now()
+            elapsed_s = self._now() - deadline + timeout_s
+            self._check_unknown_topic_timeout(encoded, attempts, elapsed_s)
+            await self._pause(encoded.topic, route, attempts, deadline)
+            remaining_s = deadline - self._now()
 
     async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None:
         """Send a one-way message, which has no response."""
@@ -218,29 +220,31 @@ class Producer:
     # --- one attempt -----------------------------------------------------------------------------
 
     async def _find_route(
-        self, encoded: EncodedSend, attempts: _Attempts, left_s: float
+        self, encoded: EncodedSend, attempts: _Attempts, remaining_s: float
     ) -> TopicRoute | None:
         try:
-            with anyio.fail_after(left_s):
+            with anyio.fail_after(remaining_s):
                 return await self._routes.get(encoded.topic, publish=True)
         except ClientClosed:
             raise
         except NOT_ADMITTED as error:
-            attempts.not_admitted(encoded, error, 1)
+            attempts.record_auth_error(encoded, error, 1)
         except NoRoute as error:
             attempts.record(str(error), uncertain=False, unknown_topic=True)
         except ClientError as error:
             attempts.record(f"no name server responded: {error}", uncertain=False)
         except TimeoutError:
             if not attempts.failures:  # An earlier failure is more informative.
-                attempts.record(f"no name server responded within {left_s:g} s", uncertain=False)
+                attempts.record(
+                    f"no name server responded within {remaining_s:g} s", uncertain=False
+                )
         return None
 
     async def _attempt(
         self, encoded: EncodedSend, route: TopicRoute, attempts: _Attempts, budget_s: float
     ) -> tuple[Frame, Queue] | None:
         try:
-            queue = self._choose(encoded, route, attempts.avoid)
+            queue = self._choose(encoded, route, attempts.broker_to_avoid)
         except NoRoute as error:
             attempts.record(str(error), uncertain=False)
             return None
@@ -254,18 +258,18 @@ class Producer:
         except ClientClosed:
             raise
         except ClientError as error:
-            attempts.avoid = queue.broker
+            attempts.broker_to_avoid = queue.broker
             self._members.failed(group, address)
             if isinstance(error, TlsFailed):
-                attempts.not_admitted(encoded, error, len(route.addresses))
+                attempts.record_auth_error(encoded, error, len(route.addresses))
             else:
                 attempts.record(str(error), uncertain=isinstance(error, Indefinite))
             return None
         decision = retry.classify_send(frame.code)
         if decision is not RetryDecision.DONE:
             if is_denial(frame.code, frame.remark):
-                attempts.avoid = queue.broker
-                attempts.not_admitted(encoded, connection.refusal(frame), len(route.groups))
+                attempts.broker_to_avoid = queue.broker
+                attempts.record_auth_error(encoded, connection.error_for(frame), len(route.groups))
             else:
                 self._handle_rejection(encoded, frame, decision, attempts, route, queue, address)
             return None
@@ -294,7 +298,7 @@ class Producer:
             decision is RetryDecision.TRY_ELSEWHERE and has_no_alternative
         ):
             raise attempts.final_error(encoded, retryable=False)
-        attempts.avoid = queue.broker
+        attempts.broker_to_avoid = queue.broker
         if retry.member_failed(frame.code):
             self._members.failed(route.groups[queue.broker], address)
 
@@ -305,7 +309,9 @@ class Producer:
         except TimeoutError as error:
             raise Unreachable(address, f"the connection timed out after {budget_s:g} s") from error
 
-    def _choose(self, encoded: EncodedSend, route: TopicRoute, avoid: str | None) -> Queue:
+    def _choose(
+        self, encoded: EncodedSend, route: TopicRoute, broker_to_avoid: str | None
+    ) -> Queue:
         queues = route.write_queues
         if encoded.queue_id is not None:
             queues = tuple(queue for queue in queues if queue.queue_id == encoded.queue_id)
@@ -323,7 +329,7 @@ class Producer:
             round_robin = self._round_robins[encoded.topic] = queue_choice.RoundRobin(
                 random.randrange(1024)
             )
-        return round_robin.choose(queues, avoid)
+        return round_robin.choose(queues, broker_to_avoid)
 
     def _head(self, encoded: EncodedSend, queue: Queue, opaque: int, flag: int = 0) -> bytes:
         """Return the encoded frame without its body."""
@@ -360,9 +366,9 @@ class Producer:
     # --- between attempts ------------------------------------------------------------------------
 
     def _check_unknown_topic_timeout(
-        self, encoded: EncodedSend, attempts: _Attempts, spent_s: float
+        self, encoded: EncodedSend, attempts: _Attempts, elapsed_s: float
     ) -> None:
-        if attempts.only_unknown_topic and spent_s >= retry.UNKNOWN_TOPIC_TIMEOUT_S:
+        if attempts.only_unknown_topic and elapsed_s >= retry.UNKNOWN_TOPIC_TIMEOUT_S:
             raise attempts.final_error(
                 encoded,
                 retryable=True,
@@ -371,13 +377,13 @@ class Producer:
             )
 
     async def _pause(
-        self, topic: str, route: TopicRoute | None, attempts: _Attempts, due: float
+        self, topic: str, route: TopicRoute | None, attempts: _Attempts, deadline: float
     ) -> None:
         """Refresh the route and back off. The first retry is immediate."""
-        left_s = due - self._now()
-        if left_s <= 0:
+        remaining_s = deadline - self._now()
+        if remaining_s <= 0:
             return
-        with anyio.move_on_after(left_s):
+        with anyio.move_on_after(remaining_s):
             if route is not None:
                 await self._refresh_route(topic, route)
             if attempts.failures > 1 or route is None:

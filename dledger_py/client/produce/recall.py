@@ -18,7 +18,7 @@ async def recall(receipt: Receipt, services: Services, timeout_s: float) -> None
     queue = Queue(receipt.topic, receipt.broker, receipt.queue_id)
     request = RecallMessage(topic=receipt.topic, recall_handle=receipt.recall_handle)
     try:
-        await services.requester.ask(queue, request, timeout_s)
+        await services.requester.request(queue, request, timeout_s)
     except ResponseError:
         if services.tracer is not None:
             services.tracer.record_recall(receipt, success=False)

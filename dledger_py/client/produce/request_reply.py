@@ -92,7 +92,7 @@ class Requests:
         )
 
     @asynccontextmanager
-    async def expecting(self, correlation_id: str) -> AsyncIterator["PendingReply"]:
+    async def expect_reply(self, correlation_id: str) -> AsyncIterator["PendingReply"]:
         """Accept a reply with *correlation_id* for the duration of the block."""
         pending_reply = self._pending_replies[correlation_id] = PendingReply()
         try:
@@ -103,11 +103,11 @@ class Requests:
     def handle_reply(self, connection: Connection, frame: Frame) -> None:
         """Handle a reply that a broker has pushed."""
         try:
-            pushed = schema.decode(PushReply, frame.fields)
+            push_header = schema.decode(PushReply, frame.fields)
         except schema.MalformedHeader as error:
             connection.respond_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=str(error))
             return
-        properties = property_text.decode(pushed.properties or "")
+        properties = property_text.decode(push_header.properties or "")
         pending_reply = self._pending_replies.pop(
             properties.get(property_text.CORRELATION_ID, ""), None
         )
@@ -115,7 +115,7 @@ class Requests:
             remark = "the client has stopped waiting for this reply"
             connection.respond_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=remark)
             return
-        pending_reply.set_reply(_message(pushed, properties, frame.body, connection.address))
+        pending_reply.set_reply(_message(push_header, properties, frame.body, connection.address))
         connection.respond_nowait(frame, ResponseCode.SUCCESS)
 
 
@@ -152,7 +152,7 @@ class Replier:
             if name in request_properties:
                 reply_properties[name] = request_properties[name]
         text = render_properties(self.new_id(), None, (), None, with_context(reply_properties))
-        due = anyio.current_time() + timeout_s
+        deadline = anyio.current_time() + timeout_s
         failure: ResponseError | None = None
         for queue in await self._queues(f"{cluster}_REPLY_TOPIC", request.queue.broker):
             message = SendReplyMessage(
@@ -166,10 +166,10 @@ class Replier:
                 flag=0,
                 properties=text,
             )
-            left_s = due - anyio.current_time()
+            remaining_s = deadline - anyio.current_time()
             try:
-                await self.requester.ask(
-                    queue, message, left_s, classify=_classify_reply_code, body=body
+                await self.requester.request(
+                    queue, message, remaining_s, classify=_classify_reply_code, body=body
                 )
                 return
             except AccessDenied:
@@ -180,13 +180,15 @@ class Replier:
         hint = "the requester has disconnected or stopped waiting"
         raise ResponseError(failure.code, failure.remark, hint=hint) from failure
 
-    async def _queues(self, topic: str, first: str) -> list[Queue]:
-        """Return one queue per broker group, starting with the broker group named *first*."""
+    async def _queues(self, topic: str, first_group: str) -> list[Queue]:
+        """Return one queue per broker group, starting with the broker group named *first_group*."""
         route = await self.routes.get(topic)
         queue_by_broker = {queue.broker: queue for queue in reversed(route.write_queues)}
         if not queue_by_broker:
             raise NoRoute(topic, "the topic has no writable queues")
-        return sorted(queue_by_broker.values(), key=lambda queue: (queue.broker != first, queue))
+        return sorted(
+            queue_by_broker.values(), key=lambda queue: (queue.broker != first_group, queue)
+        )
 
 
 def _classify_reply_code(code: int) -> RetryDecision:
@@ -199,22 +201,22 @@ def _classify_reply_code(code: int) -> RetryDecision:
 
 
 def _message(
-    pushed: PushReply, properties: Mapping[str, str], body: bytes, address: str
+    push_header: PushReply, properties: Mapping[str, str], body: bytes, address: str
 ) -> Message:
     keys = properties.get(property_text.KEYS)
     return Message(
-        topic=pushed.topic,
-        queue=Queue(pushed.topic, address, pushed.queue_id),
+        topic=push_header.topic,
+        queue=Queue(push_header.topic, address, push_header.queue_id),
         queue_offset=0,
         message_id=properties.get(property_text.UNIQ_KEY, ""),
         offset_message_id="",
         tag=properties.get(property_text.TAGS),
         keys=tuple(keys.split()) if keys else (),
         properties=properties,
-        born_at=as_datetime(pushed.born_timestamp),
-        born_host=pushed.born_host,
-        stored_at=as_datetime(pushed.store_timestamp),
+        born_at=as_datetime(push_header.born_timestamp),
+        born_host=push_header.born_host,
+        stored_at=as_datetime(push_header.store_timestamp),
         reconsume_times=0,
         stored_body=body,
-        sys_flag=pushed.sys_flag,
+        sys_flag=push_header.sys_flag,
     )

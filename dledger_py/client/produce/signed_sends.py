@@ -29,13 +29,13 @@ class SendSigner:
         values = {name: value.replace("%", "%%") for name, value in fields.items()}
         values |= {"g": "%d", "i": "%s"}
         self._values = "".join(values[name] for name in sorted(values))
-        self._keyed = hmac.new(credentials.secret_key.encode(), digestmod="sha1")
-        added = msgspec.json.encode({ACCESS_KEY: values[ACCESS_KEY], SIGNATURE: "%b"})
-        self._render = request_renderer(code, flag, template[:-1] + b"," + added[1:])
+        self._keyed_hmac = hmac.new(credentials.secret_key.encode(), digestmod="sha1")
+        auth_fields = msgspec.json.encode({ACCESS_KEY: values[ACCESS_KEY], SIGNATURE: "%b"})
+        self._render = request_renderer(code, flag, template[:-1] + b"," + auth_fields[1:])
 
     def head(self, body: bytes, born_ms: int, properties: bytes, opaque: int) -> bytes:
         """Return the encoded frame without its body. *properties* is a JSON string."""
-        mac = self._keyed.copy()
+        mac = self._keyed_hmac.copy()
         mac.update((self._values % (born_ms, _decode_json_string(properties))).encode())
         mac.update(body)
         signature = b2a_base64(mac.digest(), newline=False)

@@ -31,13 +31,13 @@ def forks() -> int:
     return _forks
 
 
-def _forked() -> None:
+def _after_fork() -> None:
     global _forks
     _forks += 1
 
 
 if hasattr(os, "register_at_fork"):  # Platforms without this function cannot fork.
-    os.register_at_fork(after_in_child=_forked)
+    os.register_at_fork(after_in_child=_after_fork)
 
 
 class UniqueIds:

@@ -261,10 +261,10 @@ class Tracer:
             keys.update(dict.fromkeys(record.keys))
         return "".join(texts), tuple(keys)
 
-    def _warn(self, why: str) -> None:
+    def _warn(self, reason: str) -> None:
         level = logging.DEBUG if self._warned else logging.WARNING
         self._warned = True
-        logger.log(level, "message trace records were lost: %s", why)
+        logger.log(level, "message trace records were lost: %s", reason)
 
 
 class TracedProducer(Producer):

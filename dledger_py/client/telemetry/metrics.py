@@ -44,8 +44,8 @@ class _Instruments:
         receive_labels = ("client_id", "topic", "consumer_group")
         process_labels = (*receive_labels, "invocation_status")
         histograms = [
-            Histogram(name, meaning, labels, buckets=buckets, registry=registry)
-            for name, meaning, labels, buckets in (
+            Histogram(name, description, labels, buckets=buckets, registry=registry)
+            for name, description, labels, buckets in (
                 (
                     "rocketmq_send_cost_time",
                     "Send time including retries, in ms.",
@@ -131,7 +131,7 @@ class _MessageTimers:
         weak_reference = ref(message, lambda _: entries.pop(key, None))
         entries[key] = time.monotonic(), len(message.stored_body), weak_reference
 
-    def take_ms(self, message: Received) -> float | None:
+    def pop_elapsed_ms(self, message: Received) -> float | None:
         entry = self._entries.pop(id(message), None)
         return None if entry is None else (time.monotonic() - entry[0]) * 1000
 
@@ -151,11 +151,11 @@ class ClientMetrics:
     _client_id: str
     _now_s: Callable[[], float]
     _topics: set[str] = field(factory=set)
-    _cached: dict[tuple[str, ...], _MessageTimers] = field(factory=dict)
+    _buffer_timers: dict[tuple[str, ...], _MessageTimers] = field(factory=dict)
     _in_progress: _MessageTimers = field(factory=_MessageTimers)
 
     @contextmanager
-    def sending(self, topic: str) -> Iterator[None]:
+    def measure_send(self, topic: str) -> Iterator[None]:
         started_s, status = time.monotonic(), "failure"
         try:
             yield
@@ -164,7 +164,7 @@ class ClientMetrics:
             elapsed_ms = (time.monotonic() - started_s) * 1000
             self._instruments.send.labels(*self._labels(topic, status)).observe(elapsed_ms)
 
-    def received(self, messages: Iterable[Received], group: str) -> None:
+    def record_received(self, messages: Iterable[Received], group: str) -> None:
         for message in messages:
             labels = self._labels(message.topic, group)
             age_ms = max(0, self._now_s() - message.stored_at.timestamp()) * 1000
@@ -173,22 +173,22 @@ class ClientMetrics:
 
     def record_delivery(self, message: Received, group: str) -> None:
         labels = self._labels(message.topic, group)
-        if (waited_ms := self._cache(labels).take_ms(message)) is not None:
+        if (waited_ms := self._cache(labels).pop_elapsed_ms(message)) is not None:
             self._instruments.waiting.labels(*labels).observe(waited_ms)
         self._in_progress.add(message)
 
     def completed(self, message: Received, group: str, *, success: bool) -> None:
         """Record the outcome of a delivery. Later calls for the same message are ignored."""
-        if (elapsed_ms := self._in_progress.take_ms(message)) is not None:
+        if (elapsed_ms := self._in_progress.pop_elapsed_ms(message)) is not None:
             labels = self._labels(message.topic, group, "success" if success else "failure")
             self._instruments.process.labels(*labels).observe(elapsed_ms)
 
     def _cache(self, labels: tuple[str, ...]) -> _MessageTimers:
-        if labels not in self._cached:
-            cache = self._cached[labels] = _MessageTimers()
+        if labels not in self._buffer_timers:
+            cache = self._buffer_timers[labels] = _MessageTimers()
             self._instruments.cached_messages.labels(*labels).set_function(cache.count)
             self._instruments.cached_bytes.labels(*labels).set_function(cache.size_bytes)
-        return self._cached[labels]
+        return self._buffer_timers[labels]
 
     def _labels(self, topic: str, *others: str) -> tuple[str, ...]:
         if len(self._topics) < TOPICS_MAX:
@@ -204,9 +204,9 @@ class MeasuredSender:
     metrics: ClientMetrics
 
     async def send(self, encoded: EncodedSend, timeout_s: float) -> tuple[Frame, Queue]:
-        with self.metrics.sending(encoded.topic):
+        with self.metrics.measure_send(encoded.topic):
             return await self.producer.send(encoded, timeout_s)
 
     async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None:
-        with self.metrics.sending(encoded.topic):
+        with self.metrics.measure_send(encoded.topic):
             await self.producer.send_oneway(encoded, timeout_s)

@@ -31,7 +31,7 @@ class ProcessSpan:
     becomes the parent span.
     """
 
-    _open: ExitStack | None = None
+    _exit_stack: ExitStack | None = None
 
     def begin(self, topic: str, message_id: str, properties: Mapping[str, str]) -> None:
         if _API not in sys.modules:
@@ -55,12 +55,12 @@ class ProcessSpan:
                 },
             )
             stack.enter_context(span)
-            self._open = stack.pop_all()
+            self._exit_stack = stack.pop_all()
 
     def end(self, error: BaseException | None) -> None:
-        if self._open is None:
+        if self._exit_stack is None:
             return
         if error is None:
-            self._open.close()
+            self._exit_stack.close()
         else:
-            self._open.__exit__(type(error), error, error.__traceback__)
+            self._exit_stack.__exit__(type(error), error, error.__traceback__)

@@ -64,7 +64,7 @@ from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.client.transport.tls import (
     CA_HINT,
     handshake_failure,
-    refuses_certificate,
+    is_client_certificate_alert,
     start_tls,
 )
 from dledger_py.remoting.wire import schema
@@ -226,7 +226,7 @@ class Connection:
         frame = await self.exchange(opaque, data, timeout_s)
         if frame.code not in accept:
             self.is_closing |= CLOSING in frame.fields
-            raise self.refusal(frame)
+            raise self.error_for(frame)
         header_type = schema.reply_type(type(request))
         try:
             header = schema.decode(header_type, frame.fields) if header_type is not None else None
@@ -235,7 +235,7 @@ class Connection:
         # `schema` guarantees that this type matches the parameter of Request[...].
         return Reply(header, frame.body, frame.code, frame.remark)  # type: ignore[arg-type]
 
-    def refusal(self, response: Frame) -> ClientError:
+    def error_for(self, response: Frame) -> ClientError:
         """Return the exception for an error response."""
         if not is_denial(response.code, response.remark):
             return ResponseError(response.code, response.remark)
@@ -272,16 +272,16 @@ class Connection:
             self._pending.pop(opaque, None)
             raise
 
-    async def tell(self, request: schema.Request[HeaderT], body: bytes = b"") -> None:
+    async def send_oneway(self, request: schema.Request[HeaderT], body: bytes = b"") -> None:
         """Send *request* one-way. There is no response, and the request may be lost.
 
         **Blocks** only while the send buffer is full.
         """
         if self._out_bytes > OUT_BYTES_MAX:
             await self._wait_capacity(CALL_TIMEOUT_S)
-        self.tell_nowait(request, body)
+        self.send_oneway_nowait(request, body)
 
-    def tell_nowait(self, request: schema.Request[HeaderT], body: bytes = b"") -> None:
+    def send_oneway_nowait(self, request: schema.Request[HeaderT], body: bytes = b"") -> None:
         """Send *request* one-way, even if the send buffer is full.
 
         **Raises** ClientClosed or ConnectionLost if the connection has closed.
@@ -298,15 +298,15 @@ class Connection:
 
     def respond_nowait(
         self,
-        to: Frame,
+        request: Frame,
         code: int = 0,
         fields: dict[str, str] | None = None,
         body: bytes = b"",
         remark: str | None = None,
     ) -> None:
-        """Respond to a request from the server (*to*), unless that request was one-way."""
-        if not to.flag & ONE_WAY and not self.closed:
-            self._write_nowait(encode_response(to, code, fields, body, remark))
+        """Respond to a request from the server (*request*), unless that request was one-way."""
+        if not request.flag & ONE_WAY and not self.closed:
+            self._write_nowait(encode_response(request, code, fields, body, remark))
 
     def has_unsent(self) -> bool:
         """Check whether any data is waiting to be sent."""
@@ -389,10 +389,10 @@ class Connection:
 
         After a network partition, that data would otherwise arrive long after the caller gave up.
         """
-        raw = self._stream.extra(SocketAttribute.raw_socket, None)
-        if raw is not None and not self.closed:
+        raw_socket = self._stream.extra(SocketAttribute.raw_socket, None)
+        if raw_socket is not None and not self.closed:
             with suppress(OSError):  # The socket is already broken, so nothing can arrive.
-                raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ABORT)
+                raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ABORT)
         self.end(reason)
 
     async def _read(self) -> None:
@@ -415,21 +415,21 @@ class Connection:
             self._dispatch(frames)
 
     def _close_on_tls_error(self, error: ssl.SSLError) -> None:
-        if refuses_certificate(error):
+        if is_client_certificate_alert(error):
             self.end(partial(handshake_failure, self.address, error))
         else:
             self.end(partial(ConnectionLost, f"the connection to {self.address} broke: {error}"))
 
-    def _close_on_invalid_frame(self, why: str, protocol: str | None) -> None:
-        message = f"{self.address} sent data that is not a valid frame: {why}"
+    def _close_on_invalid_frame(self, reason: str, protocol: str | None) -> None:
+        message = f"{self.address} sent data that is not a valid frame: {reason}"
         logger.warning("%s%s", message, f" (the server speaks {protocol})" if protocol else "")
         self.end(lambda: GarbageReceived(message, protocol=protocol))
 
     def _dispatch(self, frames: list[Frame]) -> None:
-        waiting = self._pending
+        pending_calls = self._pending
         for frame in frames:
             if frame.flag & 1:
-                call = waiting.pop(frame.opaque, None)
+                call = pending_calls.pop(frame.opaque, None)
                 if call is not None:  # The call may have been cancelled or timed out.
                     call.set_response(frame)
             else:
@@ -460,8 +460,8 @@ class Connection:
             try:
                 await self._stream.send(data)
             except (*_STREAM_ENDED, ssl.SSLError) as error:
-                why = f"the connection to {self.address} broke: {error.__cause__ or error}"
-                self.end(lambda: ConnectionLost(why))  # noqa: B023 - the loop exits here
+                reason = f"the connection to {self.address} broke: {error.__cause__ or error}"
+                self.end(lambda: ConnectionLost(reason))  # noqa: B023 - the loop exits here
                 tasks_scope.cancel()
                 return
 
@@ -472,17 +472,17 @@ class Connection:
                 await self._sweep_needed.wait()
             await anyio.sleep(SWEEP_INTERVAL_S)
             now = self._now()
-            expired = [opaque for opaque, call in self._pending.items() if call.due <= now]
-            silent = False
-            for opaque in expired:
+            expired_ids = [opaque for opaque, call in self._pending.items() if call.due <= now]
+            is_silent = False
+            for opaque in expired_ids:
                 call = self._pending.pop(opaque)
                 call.fail(CallTimedOut(f"{self.address} did not respond in time"))
                 is_quiet = self._received_at < max(call.sent_at, now - LIVENESS_WINDOW_S)
-                silent |= is_quiet and call.sent_at <= now - SILENCE_TIMEOUT_S
-            if silent:
+                is_silent |= is_quiet and call.sent_at <= now - SILENCE_TIMEOUT_S
+            if is_silent:
                 silent_s = now - self._received_at
-                why = f"{self.address} has been silent for {silent_s:.1f} s"
-                self.abort(lambda: ConnectionLost(why))  # noqa: B023 - the loop exits here
+                reason = f"{self.address} has been silent for {silent_s:.1f} s"
+                self.abort(lambda: ConnectionLost(reason))  # noqa: B023 - the loop exits here
                 tasks_scope.cancel()
                 return
 
@@ -500,7 +500,8 @@ async def open_connection(
 ) -> AsyncIterator[Connection]:
     """Open a connection for the duration of the block. It is not reopened if it breaks.
 
-    With *credentials*, `call` and `tell` sign their requests. Environment variables are ignored.
+    With *credentials*, `call` and `send_oneway` sign their requests. Environment variables are
+    ignored.
 
     **Raises** Unreachable if the connection cannot be opened within *connect_timeout_s*, and
     TlsFailed if the TLS handshake fails.
@@ -531,8 +532,10 @@ async def open_stream(
             stream = await dial(ip or name, port)
             return stream if tls is None else await start_tls(stream, tls, name, address)
     except TimeoutError as error:
-        what = "connection" if tls is None else "TLS connection"
-        raise Unreachable(address, f"the {what} timed out after {timeout_s:g} s") from error
+        connection_kind = "connection" if tls is None else "TLS connection"
+        raise Unreachable(
+            address, f"the {connection_kind} timed out after {timeout_s:g} s"
+        ) from error
     except OSError as error:
         reasons = error.__cause__ or error
         if isinstance(reasons, BaseExceptionGroup):

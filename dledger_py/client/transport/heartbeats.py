@@ -58,7 +58,7 @@ class _Membership:
     data: ConsumerData
     on_change: Callable[[], None]
     on_id_conflict: Callable[[ClientIdTaken], None] | None
-    at: float
+    joined_at: float
     denials: dict[str, AccessDenied] = Factory(dict)
     """The access errors of the last heartbeat, keyed by broker address."""
 
@@ -71,16 +71,16 @@ class Heartbeats:
         self._pool = pool
         self._routes = routes
         self._producers = (ProducerData(group_name=producer_group),)
-        self._joined: dict[str, _Membership] = {}
+        self._memberships: dict[str, _Membership] = {}
         self._new_addresses: set[str] = set()
-        self._dialling: Counter[str] = Counter()
+        self._pending_dials: Counter[str] = Counter()
         """The number of heartbeats waiting for a connection to each address."""
         self._on_heartbeat: list[Callable[[str], None]] = []
         self._wake = anyio.Event()
-        self._everywhere = False
+        self._targets_all_brokers = False
         self._cluster_brokers: tuple[str, ...] = ()
         self._registered: dict[str, Connection] = {}
-        self._refusals: dict[str, str] = {}
+        self._rejections: dict[str, str] = {}
         """Why each broker rejected the last heartbeat, keyed by address."""
         pool.on_opened(self._connection_opened)
 
@@ -90,12 +90,12 @@ class Heartbeats:
 
     def expects_requests_from(self, address: str) -> bool:
         """Check whether this broker may send notifications, replies or transaction checks."""
-        return (self._everywhere or bool(self._joined)) and address in self._brokers()
+        return (self._targets_all_brokers or bool(self._memberships)) and address in self._brokers()
 
     def heartbeat_everywhere(self) -> None:
         """Start sending heartbeats to every broker in the cluster immediately."""
-        if not self._everywhere:
-            self._everywhere = True
+        if not self._targets_all_brokers:
+            self._targets_all_brokers = True
             self._wake.set()
 
     async def register_with(self, addresses: Iterable[str]) -> None:
@@ -123,23 +123,23 @@ class Heartbeats:
         *on_change* is called when a consumer joins or leaves the group. *on_id_conflict* is called
         when another client uses the same client id.
         """
-        if data.group_name in self._joined:
+        if data.group_name in self._memberships:
             raise ValueError(
                 f"this client already has a consumer in group {data.group_name!r}; share that "
                 "consumer between tasks, or call connect() again for a second one"
             )
-        self._joined[data.group_name] = _Membership(
+        self._memberships[data.group_name] = _Membership(
             data, on_change, on_id_conflict, anyio.current_time()
         )
 
     def handle_group_change(self, group: str) -> None:
         """Handle a broker's notification that the consumers of *group* have changed."""
-        if (joined := self._joined.get(group)) is not None:
-            joined.on_change()
+        if (membership := self._memberships.get(group)) is not None:
+            membership.on_change()
 
     async def leave(self, group: str) -> None:
         """Leave *group*, and notify each broker without retrying."""
-        del self._joined[group]
+        del self._memberships[group]
         async with anyio.create_task_group() as tasks:
             for address in self._brokers():
                 tasks.start_soon(self._unregister, address, group)
@@ -174,57 +174,57 @@ class Heartbeats:
                 for address in targets:
                     tasks.start_soon(self._heartbeat, address, group)
 
-    def check_admitted(self, group: str, addresses: Iterable[str]) -> None:
+    def raise_if_denied(self, group: str, addresses: Iterable[str]) -> None:
         """Raise AccessDenied if one of these brokers denied the last heartbeat for *group*."""
-        joined = self._joined.get(group)
+        membership = self._memberships.get(group)
         for address in addresses:
-            if joined is not None and address in joined.denials:
-                raise joined.denials[address]
+            if membership is not None and address in membership.denials:
+                raise membership.denials[address]
 
     def _body(self, groups: Iterable[_Membership]) -> bytes:
         data = HeartbeatData(
             client_id=self.client_id,
             producer_data_set=self._producers,
-            consumer_data_set=tuple(joined.data for joined in groups),
+            consumer_data_set=tuple(membership.data for membership in groups),
         )
         return encode_heartbeat(data)
 
     async def _heartbeat_each_group(self, connection: Connection) -> None:
         """Register each group separately, so that one denied group does not block the others."""
-        for joined in list(self._joined.values()):
+        for membership in list(self._memberships.values()):
             try:
-                body = self._body([joined])
+                body = self._body([membership])
                 await connection.call(Heartbeat(), body, timeout_s=HEARTBEAT_TIMEOUT_S)
-                joined.denials.pop(connection.address, None)
+                membership.denials.pop(connection.address, None)
             except AccessDenied as error:
-                joined.denials[connection.address] = error
+                membership.denials[connection.address] = error
             except ClientError as error:
                 logger.debug("the heartbeat to %s failed: %s", connection.address, error)
 
     async def _connection(self, address: str) -> Connection:
-        self._dialling[address] += 1
+        self._pending_dials[address] += 1
         try:
             return await self._pool.get(address)
         finally:
-            self._dialling[address] -= 1
+            self._pending_dials[address] -= 1
 
     async def _heartbeat(self, address: str, group: str | None) -> None:
         for callback in self._on_heartbeat:
             callback(address)
         try:
             connection = await self._connection(address)
-            if group in self._joined and self._registered.get(address) is connection:
-                groups = [self._joined[group]]
+            if group in self._memberships and self._registered.get(address) is connection:
+                groups = [self._memberships[group]]
             else:
-                groups = list(self._joined.values())
+                groups = list(self._memberships.values())
             await connection.call(Heartbeat(), self._body(groups), timeout_s=HEARTBEAT_TIMEOUT_S)
             self._registered[address] = connection
-            self._refusals.pop(address, None)
-            for joined in groups:
-                joined.denials.pop(address, None)
+            self._rejections.pop(address, None)
+            for membership in groups:
+                membership.denials.pop(address, None)
         except ResponseError as error:
             self._registered[address] = connection
-            if isinstance(error, AccessDenied) and self._joined:
+            if isinstance(error, AccessDenied) and self._memberships:
                 await self._heartbeat_each_group(connection)
             else:
                 self._handle_rejection(address, error)
@@ -234,8 +234,8 @@ class Heartbeats:
     def _handle_rejection(self, address: str, error: ResponseError) -> None:
         """Log a rejected heartbeat, and fail the consumer if its client id is already in use."""
         remark = format_response(error.code, error.remark)
-        is_new_error = self._refusals.get(address) != remark
-        self._refusals[address] = remark
+        is_new_error = self._rejections.get(address) != remark
+        self._rejections[address] = remark
         if isinstance(error, AccessDenied) or repr(self.client_id) not in remark:
             level = logging.WARNING if is_new_error else logging.DEBUG
             logger.log(level, "%s rejected this client's heartbeat: %s", address, remark)
@@ -244,14 +244,14 @@ class Heartbeats:
         if is_new_error:
             logger.error("%s", conflict)
         now = anyio.current_time()
-        for group, joined in self._joined.items():
+        for group, membership in self._memberships.items():
             is_affected = f"group {group!r}" in remark
             if (
                 is_affected
-                and joined.on_id_conflict is not None
-                and now - joined.at <= NEW_CONSUMER_WINDOW_S
+                and membership.on_id_conflict is not None
+                and now - membership.joined_at <= NEW_CONSUMER_WINDOW_S
             ):
-                joined.on_id_conflict(conflict)
+                membership.on_id_conflict(conflict)
 
     def _brokers(self) -> tuple[str, ...]:
         """Return the brokers that need a heartbeat.
@@ -260,9 +260,9 @@ class Heartbeats:
         that it is connected to.
         """
         route_addresses = dict.fromkeys(self._routes.addresses())
-        if self._everywhere:
+        if self._targets_all_brokers:
             return tuple(route_addresses | dict.fromkeys(self._cluster_brokers))
-        if self._joined:
+        if self._memberships:
             return tuple(route_addresses)
         return tuple(address for address in route_addresses if self._pool.opened(address))
 
@@ -276,7 +276,7 @@ class Heartbeats:
             return self._cluster_brokers
 
     def _connection_opened(self, address: str) -> None:
-        if not self._dialling[address]:
+        if not self._pending_dials[address]:
             self._new_addresses.add(address)
             self._wake.set()
 
@@ -290,10 +290,13 @@ class Heartbeats:
             self._wake = anyio.Event()
             new_addresses, self._new_addresses = self._new_addresses, set()
             try:
-                if anyio.current_time() >= next_round or sent_everywhere != self._everywhere:
-                    sent_everywhere = self._everywhere
+                if (
+                    anyio.current_time() >= next_round
+                    or sent_everywhere != self._targets_all_brokers
+                ):
+                    sent_everywhere = self._targets_all_brokers
                     next_round = anyio.current_time() + HEARTBEAT_INTERVAL_S
-                    if self._everywhere:
+                    if self._targets_all_brokers:
                         self._cluster_brokers = await self._all_brokers()
                     await self.heartbeat()
                 else:

@@ -34,24 +34,24 @@ class LoopThread:
     def __init__(self, backend: str) -> None:
         self._forks = forks()
         self.ended = False
-        started: Future[BlockingPortal] = Future()
+        portal_future: Future[BlockingPortal] = Future()
 
         async def loop() -> None:
             async with BlockingPortal() as portal:
-                started.set_result(portal)
+                portal_future.set_result(portal)
                 await portal.sleep_until_stopped()
 
         def run() -> None:
             try:
                 anyio.run(loop, backend=backend)
             except BaseException as error:
-                if started.done():
+                if portal_future.done():
                     raise
-                started.set_exception(error)
+                portal_future.set_exception(error)
 
         self._thread = Thread(target=run, name="dledger client", daemon=True)
         self._thread.start()
-        self._portal = started.result()
+        self._portal = portal_future.result()
 
     @property
     def forked(self) -> bool:

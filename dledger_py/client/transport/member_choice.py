@@ -32,54 +32,58 @@ class _FailedMembers:
     """A broker group's failed members, in order of failure, and the leader at that time."""
 
     leader: str | None
-    until: dict[str, float] = field(factory=dict)
+    avoid_until: dict[str, float] = field(factory=dict)
 
 
 class MemberChooser:
     """Tracks the preferred address of each broker group."""
 
     def __init__(self) -> None:
-        self._avoided: dict[str, _FailedMembers] = {}
+        self._failed_members: dict[str, _FailedMembers] = {}
 
     def address(self, group: BrokerGroup) -> str:
         """Return the address for the next request to *group*."""
-        if self._avoided:
-            avoided = self._avoided_now(group)
-            if avoided is not None:
-                return self._best(group, avoided)
+        if self._failed_members:
+            failures = self._current_failures(group)
+            if failures is not None:
+                return self._choose_fallback(group, failures)
         return group.leader or group.addresses[0]
 
     def failed(self, group: BrokerGroup, address: str) -> None:
         """Record that a request to *address* failed, so that the next member is preferred."""
         if self.address(group) != address:
             return  # Another request has already reported the failure.
-        avoided = self._avoided.setdefault(group.name, _FailedMembers(group.leader))
-        avoided.until.pop(address, None)
-        avoided.until[address] = anyio.current_time() + AVOID_DURATION_S
+        failures = self._failed_members.setdefault(group.name, _FailedMembers(group.leader))
+        failures.avoid_until.pop(address, None)
+        failures.avoid_until[address] = anyio.current_time() + AVOID_DURATION_S
 
-    def _avoided_now(self, group: BrokerGroup) -> _FailedMembers | None:
+    def _current_failures(self, group: BrokerGroup) -> _FailedMembers | None:
         """Return the members to avoid.
 
         Expired entries are dropped first, and all entries are dropped if a new leader was elected.
         """
-        avoided = self._avoided.get(group.name)
-        if avoided is None:
+        failures = self._failed_members.get(group.name)
+        if failures is None:
             return None
         now = anyio.current_time()
-        for address in [member for member, until in avoided.until.items() if until <= now]:
-            del avoided.until[address]
-        if group.leader is None or group.leader == avoided.leader:
-            avoided.leader = group.leader
-        elif avoided.until.get(group.leader, now) - AVOID_DURATION_S + ROUTE_LAG_MAX_S <= now:
-            avoided.until.clear()  # A new leader was elected, and has not failed since.
-        if not avoided.until:
-            del self._avoided[group.name]
+        for address in [member for member, until in failures.avoid_until.items() if until <= now]:
+            del failures.avoid_until[address]
+        if group.leader is None or group.leader == failures.leader:
+            failures.leader = group.leader
+        elif (
+            failures.avoid_until.get(group.leader, now) - AVOID_DURATION_S + ROUTE_LAG_MAX_S <= now
+        ):
+            failures.avoid_until.clear()  # A new leader was elected, and has not failed since.
+        if not failures.avoid_until:
+            del self._failed_members[group.name]
             return None
-        return avoided
+        return failures
 
-    def _best(self, group: BrokerGroup, avoided: _FailedMembers) -> str:
+    def _choose_fallback(self, group: BrokerGroup, failures: _FailedMembers) -> str:
         addresses = group.addresses
         for address in addresses:
-            if address not in avoided.until:
+            if address not in failures.avoid_until:
                 return address
-        return next((member for member in avoided.until if member in addresses), addresses[0])
+        return next(
+            (member for member in failures.avoid_until if member in addresses), addresses[0]
+        )

@@ -88,7 +88,7 @@ async def find_name_server(
     TlsFailed is raised instead.
     """
     wait_s = min(timeout_s, STARTUP_WAIT_S) if startup_wait_s is None else startup_wait_s
-    started = anyio.current_time()
+    started_at = anyio.current_time()
     failures: dict[str, ClientError] = {}
     warned = False
     with anyio.move_on_after(max(timeout_s, wait_s)):
@@ -102,8 +102,10 @@ async def find_name_server(
                     failures[address] = error
             if all(isinstance(error, _PERMANENT_ERRORS) for error in failures.values()):
                 break
-            left_s = started + wait_s - anyio.current_time()
-            if left_s <= 0 and all(_is_immediate_failure(error) for error in failures.values()):
+            remaining_s = started_at + wait_s - anyio.current_time()
+            if remaining_s <= 0 and all(
+                _is_immediate_failure(error) for error in failures.values()
+            ):
                 break
             if not warned:
                 warned = True
@@ -143,11 +145,11 @@ async def _connect_and_verify(pool: Pool, address: str) -> Connection:
                 hint="use the name server's address; the client gets the broker addresses from it",
             ) from error
     except GarbageReceived as error:
-        what = f"the server speaks {error.protocol}" if error.protocol else "unknown protocol"
+        reason = f"the server speaks {error.protocol}" if error.protocol else "unknown protocol"
         hint = f"name servers usually listen on port {DEFAULT_PORT}"
         if error.protocol == "TLS":
             hint = PLAIN_HINT
-        raise _NotANameServer(what, hint=hint) from error
+        raise _NotANameServer(reason, hint=hint) from error
     except ConnectionLost as error:
         if await _speaks_http2(pool, address):
             raise _NotANameServer(
@@ -197,14 +199,14 @@ def _failure(
     closed_hint: str,
 ) -> NoNameServer:
     if not failures:
-        where = f"{', '.join(addresses)} (no response within {timeout_s:g} s)"
-        return NoNameServer(addresses, where, hint=HINT)
-    others = [error for error in failures.values() if isinstance(error, _NotANameServer)]
-    closed = any(isinstance(error, ConnectionLost) for error in failures.values())
-    closed |= any("TLS" in _reason(error) for error in failures.values())
+        details = f"{', '.join(addresses)} (no response within {timeout_s:g} s)"
+        return NoNameServer(addresses, details, hint=HINT)
+    wrong_servers = [error for error in failures.values() if isinstance(error, _NotANameServer)]
+    may_need_tls = any(isinstance(error, ConnectionLost) for error in failures.values())
+    may_need_tls |= any("TLS" in _reason(error) for error in failures.values())
     return NoNameServer(
         addresses,
         _describe_addresses(addresses, failures),
-        hint=others[0].hint if others else closed_hint if closed else HINT,
-        retryable=len(others) < len(failures),
+        hint=wrong_servers[0].hint if wrong_servers else closed_hint if may_need_tls else HINT,
+        retryable=len(wrong_servers) < len(failures),
     )

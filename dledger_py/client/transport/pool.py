@@ -56,25 +56,25 @@ class Pool:
         self._tasks = tasks
         self._on_request = on_request
         self._dial = environment.dial
-        self._open: dict[str, Connection] = {}
+        self._connections: dict[str, Connection] = {}
         self._dials: dict[str, _Dial] = {}
         self._closing = False
         self._on_opened: list[Callable[[str], None]] = []
 
     def opened(self, address: str) -> Connection | None:
         """Return the connection to *address* if it is open and not about to close, or None."""
-        connection = self._open.get(address)
+        connection = self._connections.get(address)
         if connection is None or connection.closed or connection.is_closing:
             return None
         return connection
 
     def addresses(self) -> tuple[str, ...]:
         """Return all addresses that have an open connection."""
-        return tuple(address for address in self._open if self.opened(address))
+        return tuple(address for address in self._connections if self.opened(address))
 
     def has_unsent(self) -> bool:
         """Check whether any connection has unsent data. This method is thread-safe."""
-        return any(connection.has_unsent() for connection in tuple(self._open.values()))
+        return any(connection.has_unsent() for connection in tuple(self._connections.values()))
 
     def on_opened(self, callback: Callable[[str], None]) -> None:
         """Register *callback* to be called with the address of each new connection."""
@@ -120,7 +120,7 @@ class Pool:
 
     async def _run_connection(self, host: str, port: int, address: str, dial: _Dial) -> None:
         try:
-            opening = open_connection(
+            connection_context = open_connection(
                 host,
                 port,
                 on_request=self._on_request,
@@ -128,9 +128,9 @@ class Pool:
                 credentials=self.credentials,
                 tls=self.tls,
             )
-            async with opening as connection:
+            async with connection_context as connection:
                 self._dials.pop(address, None)
-                self._open[address] = dial.connection = connection
+                self._connections[address] = dial.connection = connection
                 dial.done.set()
                 for callback in self._on_opened:
                     callback(address)
@@ -138,8 +138,8 @@ class Pool:
         except Unreachable as error:
             dial.failure = error
         finally:
-            if self._open.get(address) is dial.connection:
-                self._open.pop(address, None)
+            if self._connections.get(address) is dial.connection:
+                self._connections.pop(address, None)
             if self._dials.get(address) is dial:
                 del self._dials[address]
             dial.done.set()
@@ -148,9 +148,9 @@ class Pool:
         """Flush and close all connections. Calls in progress raise ClientClosed."""
         self._closing = True
         with anyio.move_on_after(FLUSH_TIMEOUT_S, shield=True):
-            for connection in list(self._open.values()):
+            for connection in list(self._connections.values()):
                 await connection.flush()
-        for connection in list(self._open.values()):
+        for connection in list(self._connections.values()):
             connection.end(ClientClosed)
         if self.watch is not None:
             self.watch.senders.discard(self)

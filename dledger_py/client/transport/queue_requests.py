@@ -80,7 +80,7 @@ class QueueRequester:
         except ClientError:
             pass  # The caller raises the original error, which is more informative.
 
-    async def ask(
+    async def request(
         self,
         queue: Queue,
         request: Request[HeaderT],
@@ -95,13 +95,13 @@ class QueueRequester:
 
         **Raises** the last error, or CallTimedOut if there was none.
         """
-        due = anyio.current_time() + timeout_s
+        deadline = anyio.current_time() + timeout_s
         failures = 0
         failure: ClientError | None = None
-        while (left_s := due - anyio.current_time()) > 0:
-            with anyio.move_on_after(left_s):
+        while (remaining_s := deadline - anyio.current_time()) > 0:
+            with anyio.move_on_after(remaining_s):
                 try:
-                    budget_s = min(left_s, retry.ATTEMPT_TIMEOUT_S)
+                    budget_s = min(remaining_s, retry.ATTEMPT_TIMEOUT_S)
                     return await self.request_once(queue, request, budget_s, accept, body)
                 except ResponseError as error:
                     if classify(error.code) is RetryDecision.GIVE_UP:

@@ -146,6 +146,6 @@ def delay_level(after_s: float) -> int:
     return min(1 + bisect_left(DELAY_LEVELS_S, after_s), len(DELAY_LEVELS_S))
 
 
-def attempt_timeout_s(left_s: float, attempt_max_s: float = ATTEMPT_TIMEOUT_S) -> float | None:
+def attempt_timeout_s(remaining_s: float, attempt_max_s: float = ATTEMPT_TIMEOUT_S) -> float | None:
     """Return the next attempt's timeout given the time left, or None if no time is left."""
-    return min(left_s, attempt_max_s) if left_s > 0 else None
+    return min(remaining_s, attempt_max_s) if remaining_s > 0 else None

@@ -117,14 +117,14 @@ class RouteCache:
         return await self.refresh(topic, cached_route, publish=publish)
 
     async def refresh(
-        self, topic: str, stale: TopicRoute | None, *, publish: bool = False
+        self, topic: str, stale_route: TopicRoute | None, *, publish: bool = False
     ) -> TopicRoute:
-        """Return a route that is newer than *stale*. Concurrent callers share one lookup."""
+        """Return a route that is newer than *stale_route*. Concurrent callers share one lookup."""
         while True:
             cached_route = self._routes.get(topic)
             if (
                 cached_route is not None
-                and cached_route is not stale
+                and cached_route is not stale_route
                 and (publish or not cached_route.inherited)
             ):
                 return cached_route
@@ -141,8 +141,8 @@ class RouteCache:
         lookup = self._lookups[topic] = _Lookup()
         try:
             route = await self._find(topic, publish)
-            if (before := self._routes.get(topic)) is not None:
-                self._route_counts.subtract(before.addresses)
+            if (old_route := self._routes.get(topic)) is not None:
+                self._route_counts.subtract(old_route.addresses)
             self._route_counts.update(route.addresses)
             self._route_counts = +self._route_counts
             self._routes[topic] = route
@@ -182,8 +182,10 @@ class RouteCache:
 
     async def is_stable(self, address: str) -> bool:
         """Check whether *address* is a broker group's stable address. See `get` for the errors."""
-        routed = (group for route in self._routes.values() for group in route.groups.values())
-        if any(address in group.addresses and len(group.addresses) > 1 for group in routed):
+        cached_groups = (
+            group for route in self._routes.values() for group in route.groups.values()
+        )
+        if any(address in group.addresses and len(group.addresses) > 1 for group in cached_groups):
             return False
         return any(
             group.member_addrs is not None and address in group.broker_addrs.values()

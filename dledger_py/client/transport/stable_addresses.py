@@ -48,19 +48,21 @@ class StableConnections:
         self._pool = pool
         self._routes = routes
         self._membership = membership
-        self._examined: set[str] = set()
+        self._checked_addresses: set[str] = set()
         membership.on_heartbeat(self._examine)
 
     def _examine(self, address: str) -> None:
-        if address not in self._examined and self._membership.expects_requests_from(address):
-            self._examined.add(address)
+        if address not in self._checked_addresses and self._membership.expects_requests_from(
+            address
+        ):
+            self._checked_addresses.add(address)
             self._tasks.start_soon(self._keep_connected, address, name=f"keep {address} connected")
 
     async def _keep_connected(self, address: str) -> None:
         with suppress(ClientClosed):
             if await self._is_stable(address):
                 await self._reconnect_while_needed(address)
-                self._examined.discard(address)
+                self._checked_addresses.discard(address)
 
     async def _is_stable(self, address: str) -> bool:
         while True:

@@ -66,16 +66,16 @@ def make_context(ca: str | None, certificate: str | None, key: str | None) -> ss
     try:
         context = ssl.create_default_context(cafile=None if ca == SYSTEM else ca)
     except OSError as error:
-        why = "no PEM certificate found" if isinstance(error, ssl.SSLError) else error.strerror
-        raise InvalidSetting(f"cannot load the CA file {ca}: {why}") from error
+        reason = "no PEM certificate found" if isinstance(error, ssl.SSLError) else error.strerror
+        raise InvalidSetting(f"cannot load the CA file {ca}: {reason}") from error
     if certificate is not None:
         try:
             context.load_cert_chain(certificate, key, password="")  # Prevents a passphrase prompt.
         except OSError as error:
             expected = "expected a PEM certificate and its matching key, without a passphrase"
-            why = expected if isinstance(error, ssl.SSLError) else error.strerror
+            reason = expected if isinstance(error, ssl.SSLError) else error.strerror
             files = f"client certificate {certificate} with key {key or certificate}"
-            raise InvalidSetting(f"cannot load {files}: {why}") from error
+            raise InvalidSetting(f"cannot load {files}: {reason}") from error
     return context
 
 
@@ -101,7 +101,7 @@ async def start_tls(
         raise
 
 
-def refuses_certificate(error: ssl.SSLError) -> bool:
+def is_client_certificate_alert(error: ssl.SSLError) -> bool:
     """Check whether *error* is the server's alert about the client certificate.
 
     In TLS 1.3, this alert arrives instead of the first response.
@@ -119,7 +119,7 @@ def handshake_failure(address: str, error: ssl.SSLError) -> TlsFailed:
             hint = "the certificate must name the host that clients connect to"
         elif error.verify_code in _OUTSIDE_VALIDITY:
             hint = "renew the certificate, or check this machine's clock"
-    elif refuses_certificate(error):
+    elif is_client_certificate_alert(error):
         reason = f"the server requires a trusted client certificate: {_reason(error)}"
         hint = f"set {CERTIFICATE_VARIABLE} and {KEY_VARIABLE}"
     else:

@@ -56,15 +56,15 @@ def active_warnings(events: Sequence[Event], cluster_status: ClusterStatus) -> l
         group.name: (group.health.leader, group.health.term) for group in cluster_status.groups
     }
     yesterday_ms = (time.time() - 86400) * 1000
-    last = {}
+    latest_events = {}
     for event in events:
         is_current = leaders.get(event.broker_name) == (event.node, event.term)
         if (event.key.startswith("consumer.") and is_current) or (
             event.key in DAY_LONG_WARNING_KEYS and event.at_ms > yesterday_ms
         ):
             area = event.key.partition(".")[0]
-            last[event.broker_name, event.node, area, event.subject] = event
-    return [warning for warning in last.values() if warning.key != "consumer.resumed"]
+            latest_events[event.broker_name, event.node, area, event.subject] = event
+    return [warning for warning in latest_events.values() if warning.key != "consumer.resumed"]
 
 
 def _section(
@@ -82,12 +82,12 @@ def _section(
     periods = charts.periods(group_events, group.health.leader, down, begin_ms, end_ms)
     nodes = [*(member.node for member in group.members), *(period.node for period in periods)]
     states = group.states
-    newest = max((state.last_index or 0 for state in states), default=0)
-    lags = [newest - state.applied_index for state in states if state.applied_index is not None]
+    last_index = max((state.last_index or 0 for state in states), default=0)
+    lags = [last_index - state.applied_index for state in states if state.applied_index is not None]
     return {
         "group": group,
         "members": list(zip(group.members, states, strict=True)),
-        "newest": newest,
+        "newest": last_index,
         "scale": max([LAG_ENTRIES_MAX, *lags]),
         "periods_by_node": {
             node: [period for period in periods if period.node == node] for node in nodes if node
@@ -105,7 +105,7 @@ async def _events(ctx: PageRequest, cluster_status: ClusterStatus) -> Sequence[E
         (group.leader, group.term, group.voters_ready) for group in cluster_status.health.groups
     )
     try:
-        return await viewer.recent(
+        return await viewer.get_cached(
             "events", EVENTS_CACHE_S, viewer.short_timeout_reader.events, version
         )
     except ClientError:

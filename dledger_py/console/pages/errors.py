@@ -35,7 +35,7 @@ async def unknown(ctx: PageRequest) -> Response:
 
 def explain(ctx: PageRequest, error: Exception) -> Response:
     if isinstance(error, AccessDenied) and ctx.viewer.user is None:
-        next_url = ctx.here() if ctx.request.method == "GET" else None
+        next_url = ctx.current_url() if ctx.request.method == "GET" else None
         return ctx.redirect(link("/sign-in", next=next_url))
     status, text = describe(ctx, error)
     title = _TITLES.get(status, "Invalid request")

@@ -50,7 +50,7 @@ async def preview_transfer(ctx: PageRequest) -> Response:
 
 async def transfer(ctx: PageRequest) -> Response:
     broker, node = ctx.text("broker"), ctx.text("node")
-    with ctx.changing("transfer_leader", broker_name=broker, node=node):
+    with ctx.audit_change("transfer_leader", broker_name=broker, node=node):
         await ctx.viewer.admin.transfer_leader(node, broker_name=broker)
     return await _redirect_when_ready(ctx, f"Leadership of {broker} was transferred to {node}.")
 
@@ -87,7 +87,7 @@ async def preview_addition(ctx: PageRequest) -> Response:
 async def add(ctx: PageRequest) -> Response:
     broker, node, address = ctx.text("broker"), ctx.text("node"), ctx.text("address")
     stays_learner = bool(ctx.text("learner", ""))
-    with ctx.changing("add_member", broker_name=broker, node=node, address=address):
+    with ctx.audit_change("add_member", broker_name=broker, node=node, address=address):
         await ctx.viewer.admin.add_member(
             node, address, broker_name=broker, stays_learner=stays_learner
         )
@@ -100,19 +100,19 @@ async def preview_removal(ctx: PageRequest) -> Response:
     remaining_voters = [
         state for state in group.states if _is_voter(state) and state.node != member.node
     ]
-    running, majority = (
+    running_count, majority = (
         sum(state.failure is None for state in remaining_voters),
         len(remaining_voters) // 2 + 1,
     )
     obstacle, warning = _leader_problem(group), ""
     if not remaining_voters:
         obstacle = f"{member.node} is the only voter, so it cannot be removed."
-    elif running < majority:
+    elif running_count < majority:
         obstacle = (
-            f"Only {running} of the remaining voters would be running, but a majority is "
+            f"Only {running_count} of the remaining voters would be running, but a majority is "
             f"{majority}."
         )
-    elif running == majority and _is_voter(member):
+    elif running_count == majority and _is_voter(member):
         warning = f"Afterwards, {group.name} will stop accepting messages if one more voter fails."
     effects = [
         f"{member.node} stops receiving entries. You can then stop it and delete its data "
@@ -140,7 +140,7 @@ async def preview_removal(ctx: PageRequest) -> Response:
 
 async def remove(ctx: PageRequest) -> Response:
     broker, node = ctx.text("broker"), ctx.text("node")
-    with ctx.changing("remove_member", broker_name=broker, node=node):
+    with ctx.audit_change("remove_member", broker_name=broker, node=node):
         await ctx.viewer.admin.remove_member(node, broker_name=broker)
     return await _redirect_when_ready(ctx, f"{node} was removed from {broker}.")
 

@@ -31,7 +31,7 @@ async def search(ctx: PageRequest) -> Response:
         {"queue": result.queue, "offset": result.queue_offset, "message": result}
         for result in (search_result.messages if search_result else ())
     ]
-    return ctx.show("messages", found=search_result, listed=rows, problem=problem)
+    return ctx.show("messages", result=search_result, rows=rows, problem=problem)
 
 
 async def message(ctx: PageRequest) -> Response:

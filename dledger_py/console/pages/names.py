@@ -21,7 +21,7 @@ async def show_list(
     """Render a list page. Statistics are fetched only for the rows on the current page."""
     reader = ctx.viewer.reader
     try:
-        names = await ctx.viewer.recent(template, NAMES_CACHE_S, partial(names_of, reader))
+        names = await ctx.viewer.get_cached(template, NAMES_CACHE_S, partial(names_of, reader))
     except AccessDenied:
         return ctx.show("by_name")
     query = ctx.text("q", "").lower()

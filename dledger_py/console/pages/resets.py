@@ -36,7 +36,7 @@ async def preview(ctx: PageRequest) -> Response:
 
 async def reset(ctx: PageRequest) -> Response:
     group, topic, at_ms = ctx.text("group"), ctx.text("topic"), _target_ms(ctx)
-    with ctx.changing("reset_offsets", group=group, topic=topic, at_ms=at_ms):
+    with ctx.audit_change("reset_offsets", group=group, topic=topic, at_ms=at_ms):
         try:
             new_offsets = await groups.reset(ctx.viewer.admin, group, topic, at_ms=at_ms)
         except ClientError as error:

@@ -29,7 +29,7 @@ async def send(ctx: PageRequest) -> Response:
     try:
         topic, tag, keys = ctx.text("topic"), ctx.text("tag", ""), ctx.text("keys", "")
         body, properties = _body(ctx), _properties(ctx)
-        with ctx.changing("send_message", topic=topic, size_bytes=len(body)) as log_fields:
+        with ctx.audit_change("send_message", topic=topic, size_bytes=len(body)) as log_fields:
             async with ctx.viewer.open_client() as client:
                 receipt = await client.send(
                     topic, body, tag=tag or None, keys=keys.split(), properties=properties
@@ -74,8 +74,10 @@ async def preview_resending(ctx: PageRequest) -> Response:
 
 async def resend(ctx: PageRequest) -> Response:
     queue, group, offsets = _selected_dead_letters(ctx)
-    sent: list[int] = []
-    with ctx.changing("resend_dead_letters", group=group, broker_name=queue.broker, sent=sent):
+    sent_offsets: list[int] = []
+    with ctx.audit_change(
+        "resend_dead_letters", group=group, broker_name=queue.broker, sent=sent_offsets
+    ):
         async with ctx.viewer.open_client() as client:
             for offset in offsets:
                 try:
@@ -85,11 +87,11 @@ async def resend(ctx: PageRequest) -> Response:
                     failure = error if isinstance(error, ClientError) else Refused(str(error))
                     failure.add_note(
                         f"Stopped at offset {offset}, after resending "
-                        f"{counted(len(sent), 'dead letter')}."
+                        f"{counted(len(sent_offsets), 'dead letter')}."
                     )
                     raise failure from error.__cause__
-                sent.append(offset)
-    notice = f"Resent {counted(len(sent), 'dead letter')}."
+                sent_offsets.append(offset)
+    notice = f"Resent {counted(len(sent_offsets), 'dead letter')}."
     return ctx.redirect(link("/group", name=group), notice)
 
 

@@ -36,20 +36,24 @@ async def topic(ctx: PageRequest) -> Response:
 
 
 async def queue(ctx: PageRequest) -> Response:
-    reader, requested = ctx.viewer.reader, ctx.queue()
-    states = {(q.broker_name, q.queue_id): q for q in await reader.topic_status(requested.topic)}
-    state = states.get((requested.broker, requested.queue_id))
+    reader, requested_queue = ctx.viewer.reader, ctx.queue()
+    states = {
+        (q.broker_name, q.queue_id): q for q in await reader.topic_status(requested_queue.topic)
+    }
+    state = states.get((requested_queue.broker, requested_queue.queue_id))
     if state is None:
-        raise UnknownName(f"the topic has no queue {requested.queue_id} on {requested.broker!r}")
+        raise UnknownName(
+            f"the topic has no queue {requested_queue.queue_id} on {requested_queue.broker!r}"
+        )
     first = ctx.number("offset", max(0, state.max_offset - QUEUE_MESSAGES))
     first = max(state.min_offset, min(first, state.max_offset - 1))
     older, newer = max(0, first - QUEUE_MESSAGES), first + QUEUE_MESSAGES
     return ctx.show(
         "queue",
-        queue=requested,
+        queue=requested_queue,
         state=state,
-        listed=await queue_browser.read(reader, requested, first, QUEUE_MESSAGES),
-        older=ctx.here(offset=older) if first > state.min_offset else None,
-        newer=ctx.here(offset=newer) if newer < state.max_offset else None,
-        resent_max=RESEND_BATCH_MAX,
+        rows=await queue_browser.read(reader, requested_queue, first, QUEUE_MESSAGES),
+        older=ctx.current_url(offset=older) if first > state.min_offset else None,
+        newer=ctx.current_url(offset=newer) if newer < state.max_offset else None,
+        resend_max=RESEND_BATCH_MAX,
     )
