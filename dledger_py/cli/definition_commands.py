@@ -47,16 +47,16 @@ def export_definitions(name_servers: str, cluster: str | None, file: Path | None
     from dledger_py.admin import definitions
 
     with progress_reporter() as progress:
-        exported = run_admin(
+        cluster_definitions = run_admin(
             name_servers, lambda admin: definitions.read_cluster(admin, cluster, progress)
         )
     if file is None or file == STDIO_PATH:
-        click.echo(exported.as_text(), nl=False)
+        click.echo(cluster_definitions.as_text(), nl=False)
         return
-    file.write_text(exported.as_text(), encoding="utf-8")
+    file.write_text(cluster_definitions.as_text(), encoding="utf-8")
     say(
-        f"exported to {file} (topics: {len(exported.topics)}, consumer groups: "
-        f"{len(exported.groups)})"
+        f"exported to {file} (topics: {len(cluster_definitions.topics)}, consumer groups: "
+        f"{len(cluster_definitions.groups)})"
     )
 
 
@@ -109,7 +109,7 @@ def import_definitions(name_servers: str, cluster: str | None, dry_run: bool, fi
 def _show(plan: "Plan", heading: str) -> None:
     """Print a row for each topic and consumer group.
 
-    If the changes differ between broker groups, each variant gets a separate row.
+    If the changes differ between broker groups, a separate row is printed for each variant.
     """
     addresses: dict[tuple[str, str, str, str], list[str]] = {}
     shrunk_topics: dict[str, None] = {}

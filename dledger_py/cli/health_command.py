@@ -37,8 +37,8 @@ POLL_INTERVAL_S = 0.5
     "--brokerName",
     "groups",
     multiple=True,
-    help="A broker group that must exist; repeatable. After a restart, a name server does not "
-    "know about groups that have no running member.",
+    help="Require this broker group to exist; repeatable. A restarted name server knows only "
+    "the groups that have a running member.",
 )
 @click.option(
     "--serving",
@@ -90,7 +90,7 @@ def health(
     def is_acceptable(report: "Health") -> bool:
         return report.serves if serving else report.healthy
 
-    async def ask() -> "Health":
+    async def poll_health() -> "Health":
         deadline = trio.current_time() + wait_s
         report = await admin.health(groups=groups, try_stable_addresses=try_stable_addresses)
         with trio.move_on_at(deadline):
@@ -101,7 +101,7 @@ def health(
                 )
         return report
 
-    report = trio.run(ask)
+    report = trio.run(poll_health)
     if as_json:
         print_json(_as_json(report))
     else:

@@ -37,12 +37,11 @@ READ_BYTES: Final = 64 << 10
 @click.argument("body", required=False)
 @click.option("--tag", help="Message tag, which consumers can filter on.")
 @click.option(
-    "--key", "keys", multiple=True, help="A key by which the message can be found; repeatable."
+    "--key", "keys", multiple=True, help="A search key for finding the message; repeatable."
 )
 @click.option(
     "--group",
-    help="Message group. Messages in the same group are consumed in the order in which they "
-    "were sent.",
+    help="Message group. Messages in the same group are consumed in the order they were sent.",
 )
 @click.option(
     "--delay",
@@ -139,8 +138,10 @@ def run_sender(name_servers: str, send: "Callable[[Client], Awaitable[T]]") -> T
 async def input_lines() -> AsyncIterator[bytes]:
     """Yield the lines of standard input as they arrive.
 
-    This bypasses Python's input buffer, because the interpreter aborts if a thread is still blocked
-    on that buffer after Ctrl-C. **Raises** NotText if the input cannot be decoded.
+    This function bypasses `sys.stdin`'s buffer. If a thread were still blocked on that buffer after
+    Ctrl-C, the interpreter would abort.
+
+    **Raises** NotText if the input cannot be decoded.
     """
     import trio
 
@@ -174,15 +175,15 @@ async def _send_lines(send_body: "Callable[[bytes], Awaitable[Receipt]]", in_fli
     from dledger_py.client import ClientError
     from dledger_py.runtime.text_files import NotText
 
-    sent = 0
+    sent_count = 0
     failures: list[ClientError | ValueError] = []
     slots = trio.Semaphore(in_flight)
 
     async def send_line(content: bytes) -> None:
-        nonlocal sent
+        nonlocal sent_count
         try:
             await send_body(content)
-            sent += 1
+            sent_count += 1
         except (ClientError, ValueError) as error:
             failures.append(error)
             read_scope.cancel()
@@ -199,9 +200,9 @@ async def _send_lines(send_body: "Callable[[bytes], Awaitable[Receipt]]", in_fli
             except NotText as error:
                 failures.append(error)
     if failures:
-        click.echo(f"dledger: {sent} lines were sent before this error:", err=True)
+        click.echo(f"dledger: {sent_count} lines were sent before this error:", err=True)
         raise failures[0]
-    return sent
+    return sent_count
 
 
 def _parse_property(text: str) -> tuple[str, str]:

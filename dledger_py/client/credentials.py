@@ -35,9 +35,9 @@ class Credentials:
 
     def signed(self, fields: dict[str, str], body: bytes) -> dict[str, str]:
         """Return the request's fields with the access key and signature added."""
-        signed = {**fields, ACCESS_KEY: self.access_key}
-        signed[SIGNATURE] = compute_signature(self.secret_key.encode(), signed, body)
-        return signed
+        signed_fields = {**fields, ACCESS_KEY: self.access_key}
+        signed_fields[SIGNATURE] = compute_signature(self.secret_key.encode(), signed_fields, body)
+        return signed_fields
 
     @classmethod
     def read(cls, path: FilePath) -> "Credentials":
@@ -53,13 +53,13 @@ class Credentials:
             return cls(**parse_credentials(text))
         except ValueError as error:
             raise InvalidSetting(
-                f"{path} is not a credentials file: {error}",
-                hint='it must contain the two lines access_key = "..." and secret_key = "...", '
+                f"invalid credentials file {path}: {error}",
+                hint='expected the two lines access_key = "..." and secret_key = "...", '
                 "including the quotes",
             ) from None
 
     def save(self, path: Path) -> None:
-        """Write a new credentials file. **Raises** OSError if it exists or cannot be written."""
+        """Create a credentials file. **Raises** OSError if *path* exists or is not writable."""
         create_secret_file(path, self.as_file())
 
     def as_file(self) -> str:

@@ -1,4 +1,4 @@
-"""The `PopConsumer`, which pops messages from any queue instead of having queues assigned.
+"""The `PopConsumer`, which pops messages from any queue, without queue assignment.
 
     async with mq.pop_consumer("billing", "Orders", invisible_s=60) as messages:
         async for message in messages:
@@ -15,9 +15,9 @@ Invariants:
 * A message does not expire before the application has seen it (see `pop_prefetch`). If an unseen
   message has to be returned, the consumer asks the broker not to count a delivery attempt.
 * In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
-  rest of the queue meanwhile. If a message fails, it is returned to the broker together with the
-  messages that were popped after it. If a pop's response is lost, the consumer recovers the
-  messages by repeating the pop with the same attempt id.
+  rest of the queue meanwhile. If a message fails, it and all later popped messages are returned to
+  the broker. If a pop's response is lost, the consumer recovers the messages by repeating the pop
+  with the same attempt id.
 
 See docs/features/pop.md for the broker's guarantees.
 """
@@ -75,7 +75,7 @@ from dledger_py.remoting.wire.schema import Malformed
 
 logger = logging.getLogger(__name__)
 
-POP_MESSAGES = 32
+POP_BATCH_SIZE = 32
 """The maximum number of messages that brokers return for one pop."""
 
 POLL_TIMEOUT_S = 15.0
@@ -89,7 +89,7 @@ CLOSE_TIMEOUT_S = 5.0
 RESPONSE_WAIT_S = 0.1
 """How long a closing consumer waits for a pop response.
 
-After this time, the consumer assumes that the broker has suspended the pop as a long poll.
+After that, the consumer assumes that the pop has become a long poll.
 """
 
 EMPTY_RESPONSE_PAUSE_S = 0.05
@@ -151,8 +151,8 @@ class PopConsumer:
         self._missing_topics: set[str] = set()
         self._receivers = 0  # The number of tasks waiting for a message.
         self._in_progress: dict[int, PoppedMessage] = {}
-        self._completing = 0
-        self._popping: set[Queue] = set()
+        self._pending_reports = 0
+        self._polled_queues: set[Queue] = set()
         self._requested_at: dict[Queue, float] = {}  # The start times of the pops in flight.
         self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
@@ -194,11 +194,14 @@ class PopConsumer:
             raise self._failure
         if self._stopping:
             raise StopAsyncIteration
-        if len(self._in_progress) + self._completing >= self._concurrency or not self._prefetch:
+        if (
+            len(self._in_progress) + self._pending_reports >= self._concurrency
+            or not self._prefetch
+        ):
             return None
-        waiting = len(self._prefetch)
+        prefetched_count = len(self._prefetch)
         popped = self._prefetch.take(self._probe.watch.advanced_to_ms if self._probe else 0)
-        if len(self._prefetch) < waiting:
+        if len(self._prefetch) < prefetched_count:
             self._notify()
         if popped is None:
             return None
@@ -258,13 +261,13 @@ class PopConsumer:
         timeout_s: float | None,
     ) -> None:
         """Send a reply to the request *message*."""
-        left_s = timeout_or_default(timeout_s, self._services.timeout_s)
-        await self._services.replier.reply(message, body, properties, left_s)
+        remaining_s = timeout_or_default(timeout_s, self._services.timeout_s)
+        await self._services.replier.reply(message, body, properties, remaining_s)
 
     def _activity(self) -> Activity:
         return Activity(
             handling=self._prefetch.has_ready or bool(self._in_progress),
-            reporting=self._completing + self._prefetch.renewing > 0,
+            reporting=self._pending_reports + self._prefetch.renewing > 0,
         )
 
     def _notify(self) -> None:
@@ -287,8 +290,8 @@ class PopConsumer:
             self._warned_late = True
             logger.warning(
                 "consumer group %s finished message %s after its invisible time of %g s, so "
-                "another consumer may have received it. Set invisible_s= higher than the time "
-                "your handler needs",
+                "another consumer may have received the message. Increase invisible_s= to give "
+                "your handler more time",
                 self.group,
                 message.message_id,
                 self._invisible_ms / 1000,
@@ -315,7 +318,7 @@ class PopConsumer:
     def _complete(
         self, popped: PoppedMessage, report: Callable[..., Awaitable[None]], *arguments: object
     ) -> None:
-        self._completing += 1
+        self._pending_reports += 1
         self._tasks.start_soon(self._complete_now, popped, report, arguments)
 
     async def _complete_now(
@@ -337,7 +340,7 @@ class PopConsumer:
                 error,
             )
         finally:
-            self._completing -= 1
+            self._pending_reports -= 1
             self._notify()
 
     async def _ack(self, popped: PoppedMessage) -> None:
@@ -361,7 +364,7 @@ class PopConsumer:
             origin_topic=message.topic,
             broker_name=message.queue.broker,
         )
-        await self._services.requester.ask(message.queue, request, REPORT_TIMEOUT_S)
+        await self._services.requester.request(message.queue, request, REPORT_TIMEOUT_S)
         await self._ack(popped)
 
     # --- popping ---------------------------------------------------------------------------------
@@ -373,17 +376,17 @@ class PopConsumer:
 
     async def _run(self) -> None:
         async with anyio.create_task_group() as loops:
-            loops.start_soon(self._keep_waiting_messages)
+            loops.start_soon(self._maintain_prefetched)
             while True:
                 for subscription in self._subscriptions.values():
                     for queue in await self._brokers(subscription.topic):
-                        if queue not in self._popping:
-                            self._popping.add(queue)
+                        if queue not in self._polled_queues:
+                            self._polled_queues.add(queue)
                             self._services.tasks.start_soon(self._pop_loop, queue, subscription)
-                with anyio.move_on_after(ROUTE_CHECK_INTERVAL_S if self._popping else 1.0):
+                with anyio.move_on_after(ROUTE_CHECK_INTERVAL_S if self._polled_queues else 1.0):
                     await anyio.sleep_forever()
 
-    async def _keep_waiting_messages(self) -> None:
+    async def _maintain_prefetched(self) -> None:
         while True:
             await anyio.sleep(self._invisible_ms / 1000 * CHECK_FRACTION)
             for popped in self._prefetch.overdue():
@@ -407,7 +410,7 @@ class PopConsumer:
                 level, "consumer group %s is waiting for topic %r: %s", self.group, topic, error
             )
             return []
-        if any(queue.topic == topic for queue in self._popping):
+        if any(queue.topic == topic for queue in self._polled_queues):
             await self._services.membership.register_with(route.addresses)
         else:  # The client may be registered with the brokers, but not yet in this group.
             await self._services.membership.heartbeat(route.addresses)
@@ -416,8 +419,8 @@ class PopConsumer:
     async def _pop_loop(self, queue: Queue, subscription: Subscription) -> None:
         """Pop until the consumer stops.
 
-        This task belongs to the client, so it can still wait for the final pop response after the
-        consumer has closed.
+        This task belongs to the client rather than the consumer. It can therefore wait for the
+        final pop response after the consumer has closed.
         """
         try:
             await self._pop_until_stopped(queue, subscription)
@@ -462,7 +465,7 @@ class PopConsumer:
 
     def _capacity(self) -> int:
         """Return how many more messages may be popped."""
-        unfinished = len(self._in_progress) + len(self._prefetch) + self._completing
+        unfinished = len(self._in_progress) + len(self._prefetch) + self._pending_reports
         return max(0, min(self._concurrency - unfinished, self._prefetch.demand(self._receivers)))
 
     async def _pop(self, queue: Queue, subscription: Subscription, attempt_id: str | None) -> None:
@@ -471,7 +474,7 @@ class PopConsumer:
             consumer_group=self.group,
             topic=queue.topic,
             queue_id=ANY_QUEUE,
-            max_msg_nums=min(POP_MESSAGES, self._capacity()),
+            max_msg_nums=min(POP_BATCH_SIZE, self._capacity()),
             invisible_time=self._invisible_ms,
             poll_time=int(POLL_TIMEOUT_S * 1000),
             # A timestamp of 0 makes the broker use its own clock. Early RocketMQ 5 brokers
@@ -515,7 +518,8 @@ class PopConsumer:
         for record, (handle, count) in zip(records(queue, reply.body), handles, strict=True):
             if self._ordered:
                 record = evolve(record, reconsume_times=count)
-            if record.topic != queue.topic:  # A retried message may still name its retry topic.
+            # A retried message may still carry the retry topic's name.
+            if record.topic != queue.topic:
                 record = evolve(record, topic=queue.topic)
             message = as_message(record, Queue(queue.topic, queue.broker, record.queue_id), self)
             popped_messages.append(
@@ -528,13 +532,15 @@ class PopConsumer:
     def _accept(self, subscription: Subscription, popped_messages: Sequence[PoppedMessage]) -> None:
         by_queue: dict[StoredQueue, list[PoppedMessage]] = {}
         for popped in popped_messages:
-            if subscription.wants(popped.message.tag):
+            if subscription.matches_tag(popped.message.tag):
                 by_queue.setdefault(popped.stored_queue, []).append(popped)
-            else:  # The tag's hash collides with that of a subscribed tag.
+            else:  # The tag matched only because of a hash collision.
                 self._complete(popped, self._ack)
         for queue, queue_messages in by_queue.items():
             if self._metrics is not None:
-                self._metrics.received((popped.message for popped in queue_messages), self.group)
+                self._metrics.record_received(
+                    (popped.message for popped in queue_messages), self.group
+                )
             self._prefetch.add(queue, queue_messages)
         self._notify()
 
@@ -547,33 +553,33 @@ class PopConsumer:
     async def close(self) -> None:
         """Return undelivered messages, wait for pending acknowledgements, and leave the group.
 
-        A broker may still have a suspended pop from this consumer, and would deliver the returned
-        messages to that pop. The messages therefore stay invisible until all pops have completed or
-        `POLL_TIMEOUT_S` has passed.
+        A broker may still be holding a long poll from this consumer, which would immediately pop
+        the returned messages again. The messages therefore stay invisible until all pops have
+        completed or `POLL_TIMEOUT_S` has passed.
         """
         self.stop()
         self._loops.cancel()
-        parked: Sequence[PoppedMessage] = ()
+        withheld_messages: Sequence[PoppedMessage] = ()
         with anyio.move_on_after(CLOSE_TIMEOUT_S / 2, shield=True):
             await self._wait_for_pops(
                 max(self._requested_at.values(), default=0.0) + RESPONSE_WAIT_S
             )
             self._is_leaving = True
             ready, later = self._prefetch.remove_all()
-            parked = ready if self._requested_at else ()
+            withheld_messages = ready if self._requested_at else ()
             for popped in later:
                 self._complete(popped, self._suspend, 0.0)
             for popped in ready:
-                self._complete(popped, self._suspend, POLL_TIMEOUT_S if parked else 0.0)
-            while self._completing:
+                self._complete(popped, self._suspend, POLL_TIMEOUT_S if withheld_messages else 0.0)
+            while self._pending_reports:
                 await self._wait()
         self._ended = True
         with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
             await self._services.membership.leave(self.group)
-            if parked:
+            if withheld_messages:
                 await self._wait_for_pops(anyio.current_time() + RESPONSE_WAIT_S)
                 if not self._requested_at:
-                    await self._return_now(parked)
+                    await self._return_now(withheld_messages)
 
     async def _wait_for_pops(self, deadline: float) -> None:
         with anyio.CancelScope(deadline=deadline):
@@ -582,7 +588,7 @@ class PopConsumer:
 
     async def _return_now(self, undelivered: Sequence[PoppedMessage]) -> None:
         """Make undelivered messages visible immediately, and wait for the broker to confirm."""
-        self._completing += len(undelivered)
+        self._pending_reports += len(undelivered)
         async with anyio.create_task_group() as calls:
             for popped in undelivered:
                 calls.start_soon(self._complete_now, popped, self._suspend, (0.0,))

@@ -6,10 +6,9 @@
 Invariants:
 
 * The half message is stored before the block starts. Consumers see it only after the commit.
-* The client records the outcome before reporting it, and uses that record to respond to the
-  broker's checks. The client can therefore recover from a lost commit or rollback as long as it
-  stays connected, even without a `check` function. Checks that arrive while the block is running
-  get no response.
+* The client remembers each outcome and repeats it when the broker checks the transaction. As long
+  as the client stays connected, it recovers from a lost commit or rollback even without a `check`
+  function. Checks that arrive while the block is running get no response.
 * The `check` function determines the outcome of the producer group's other transactions, such as
   those of an earlier process. If that function is missing or fails, the outcome stays unknown and
   the broker checks again.
@@ -66,7 +65,7 @@ ROLLBACK_TIMEOUT_S = 2.0
 """The timeout for a rollback. If it expires, the broker checks the transaction later."""
 
 ENDED_MAX = 10_000
-"""The number of transaction outcomes to remember. This many use about 2 MB of memory.
+"""The number of transaction outcomes to remember (about 2 MB of memory).
 
 The `check` function determines the outcome of older transactions.
 """
@@ -77,7 +76,7 @@ CHECKS_MAX = 64
 RESPONSE_TIMEOUT_S = 3.0
 
 REFUSALS_MAX = 3
-"""How many SYSTEM_ERROR responses to accept before giving up. This code is ambiguous: either the
+"""How many SYSTEM_ERROR responses to tolerate before giving up. The code is ambiguous: either the
 broker has just lost leadership (temporary), or the half message is not pending (permanent).
 """
 
@@ -161,7 +160,7 @@ class TransactionProducer:
         self._tracer = tracer
         self._open: set[str] = set()
         self._ended: OrderedDict[str, TransactionState] = OrderedDict()
-        self._checking: set[str] = set()
+        self._ids_being_checked: set[str] = set()
         self._warned = False
 
     def properties(self) -> dict[str, str]:
@@ -227,17 +226,19 @@ class TransactionProducer:
         if receipt.status:
             # The half message may be lost, so skip the block, as the Java and Go clients do.
             await self._roll_back(half)
-            why = f"it was stored, but with less durability than required (status {receipt.status})"
-            raise SendUncertain(encoded.topic, encoded.unique_id, why)
+            reason = (
+                f"the broker stored it with less durability than required (status {receipt.status})"
+            )
+            raise SendUncertain(encoded.topic, encoded.unique_id, reason)
         return receipt, half
 
     async def _commit(self, half: _HalfMessage, timeout_s: float) -> None:
-        due = anyio.current_time() + timeout_s
+        deadline = anyio.current_time() + timeout_s
         try:
             await self._end(half, TransactionState.COMMIT, timeout_s)
         except ClientError as error:
-            refused = isinstance(error, ResponseError)
-            if refused and await self._is_committed(half, due - anyio.current_time()):
+            was_rejected = isinstance(error, ResponseError)
+            if was_rejected and await self._is_committed(half, deadline - anyio.current_time()):
                 self._trace(half, TransactionState.COMMIT)
                 return
             raise CommitUncertain(half.queue.topic, half.unique_id, str(error)) from error
@@ -245,7 +246,7 @@ class TransactionProducer:
     async def _is_committed(self, half: _HalfMessage, timeout_s: float) -> bool:
         """Check whether the committed message is in its topic.
 
-        If a commit's response is lost and the leader changes, the next attempt is rejected because
+        If the response to a commit is lost and the leader changes, the retry is rejected because
         the transaction has already ended. The new leader does not know whether the transaction was
         committed or rolled back.
         """
@@ -258,7 +259,7 @@ class TransactionProducer:
             by_unique_key=True,
         )
         try:
-            reply = await self._requester.ask(
+            reply = await self._requester.request(
                 half.queue, request, min(timeout_s, RESPONSE_TIMEOUT_S)
             )
         except ClientError:
@@ -272,22 +273,24 @@ class TransactionProducer:
             except ClientError as error:
                 logger.warning(
                     "the rollback of transaction %s was not confirmed, so the broker will check "
-                    "it later: %s",
+                    "the transaction later: %s",
                     half.unique_id,
                     error,
                 )
 
     async def _end(self, half: _HalfMessage, state: TransactionState, timeout_s: float) -> None:
         self._record_outcome(half.unique_id, state)
-        refusals = 0
+        rejections = 0
 
         def classify(code: int) -> RetryDecision:
-            nonlocal refusals
-            refusals += code == ResponseCode.SYSTEM_ERROR
-            return RetryDecision.GIVE_UP if refusals >= REFUSALS_MAX else retry.classify_read(code)
+            nonlocal rejections
+            rejections += code == ResponseCode.SYSTEM_ERROR
+            return (
+                RetryDecision.GIVE_UP if rejections >= REFUSALS_MAX else retry.classify_read(code)
+            )
 
         request = evolve(half.end, commit_or_rollback=state.value)
-        await self._requester.ask(half.queue, request, timeout_s, classify=classify)
+        await self._requester.request(half.queue, request, timeout_s, classify=classify)
         self._trace(half, state)
 
     def _trace(self, half: _HalfMessage, state: TransactionState) -> None:
@@ -307,7 +310,7 @@ class TransactionProducer:
 
     def handle_check(self, connection: Connection, frame: Frame) -> None:
         """Handle a broker's request for the outcome of a transaction."""
-        if len(self._checking) >= CHECKS_MAX:
+        if len(self._ids_being_checked) >= CHECKS_MAX:
             logger.warning("ignoring a transaction check, because too many are in progress")
             return
         try:
@@ -322,9 +325,9 @@ class TransactionProducer:
         message = as_message(record, Queue(record.topic, broker, record.queue_id))
         unique_id = message.message_id
         group = message.properties.get(property_text.PRODUCER_GROUP)
-        if group != self._group or unique_id in self._checking:
+        if group != self._group or unique_id in self._ids_being_checked:
             return
-        self._checking.add(unique_id)
+        self._ids_being_checked.add(unique_id)
         self._tasks.start_soon(
             self._respond, connection, request, message, name=f"check transaction {unique_id}"
         )
@@ -358,7 +361,7 @@ class TransactionProducer:
         except ClientError as error:
             logger.info("could not report the outcome of transaction %s: %s", unique_id, error)
         finally:
-            self._checking.discard(unique_id)
+            self._ids_being_checked.discard(unique_id)
             if (watch := self._requester.watch) is not None:
                 number = message.properties.get(property_text.TRANSACTION_CHECK_TIMES, "")
                 watch.checks[request.commit_log_offset] = int(number) if number.isdecimal() else 0

@@ -29,7 +29,7 @@ _HOST: Final = re.compile(r"(\[[0-9a-f:.]+\]|[a-z0-9._-]+)(:[0-9]{1,5})?")
 
 
 class Rejected(Exception):
-    """The console itself rejected the request. The message is shown to the user."""
+    """Raised when the console itself rejects a request. The message is shown to the user."""
 
     def __init__(self, message: str, status: int = 400) -> None:
         super().__init__(message)
@@ -53,7 +53,7 @@ async def read_form(request: Request, token: str) -> QueryParams:
 
     **Raises** Rejected if the form is invalid, has expired or came from another site.
     """
-    body = await _body_of(request)
+    body = await _read_body(request)
     origin = request.headers.get("origin")
     if origin is not None and origin.partition("://")[2] != request.headers["host"]:
         raise Rejected("The form came from another site. Nothing was changed.", 403)
@@ -70,11 +70,11 @@ async def read_form(request: Request, token: str) -> QueryParams:
     return fields
 
 
-async def _body_of(request: Request) -> bytearray:
+async def _read_body(request: Request) -> bytearray:
     body = bytearray()
     try:
         with trio.fail_after(FORM_TIMEOUT_S):
-            # Read the entire body, because the browser would otherwise miss the response.
+            # Read the entire body. Otherwise, the browser would never see the response.
             async for chunk in request.stream():
                 if len(body) <= FORM_BYTES_MAX:
                     body += chunk

@@ -12,7 +12,7 @@ RETENTION_S: Final = 900
 SAMPLE_INTERVAL_S: Final = 5
 # Each sample of a consumer group requires two requests to every broker group.
 GROUPS_MAX: Final = 8
-QUEUES_MAX: Final = 50  # The number of a consumer group's queues that fit on one page.
+QUEUES_MAX: Final = 50  # This many queues fit on one page.
 
 
 class Series:
@@ -29,14 +29,14 @@ class Series:
     def add(self, at_s: float, value: float) -> None:
         if len(self.times_s) > 1 and self.times_s[-1] - self.times_s[-2] < SAMPLE_INTERVAL_S - 1:
             del self.times_s[-1], self.values[-1]
-        expired = bisect_left(self.times_s, at_s - RETENTION_S)
-        del self.times_s[:expired], self.values[:expired]
+        expired_count = bisect_left(self.times_s, at_s - RETENTION_S)
+        del self.times_s[:expired_count], self.values[:expired_count]
         self.times_s.append(at_s)
         self.values.append(value)
 
 
 def largest_first(progress: GroupProgress) -> list[QueueLag]:
-    """Return the queues. If they do not fit on one page, sort them by descending lag."""
+    """Return the queues, sorted by descending lag if they do not fit on one page."""
     queues = sorted(progress.queues, key=lambda queue: queue.topic.startswith("%"))
     return queues if len(queues) <= QUEUES_MAX else sorted(queues, key=lambda queue: -queue.lag)
 

@@ -31,14 +31,14 @@ from dledger_py.embedded.virtual_time import ClockOffset, time_controls
 from dledger_py.storage.formats import End
 
 CALLER: Final[ContextVar[Caller]] = ContextVar("caller")
-"""The external task or thread that the current task is serving."""
+"""The application task or thread that made the current call."""
 
 REACTION_TIMEOUT_S: Final = 2.0
-CERTAIN_TIMEOUT_S: Final = 10.0  # Long enough for a client to find a new topic or leader.
+CERTAIN_TIMEOUT_S: Final = 10.0  # Long enough for a client to discover a new topic or leader.
 ROUND_MAX_S: Final = 0.05  # A longer polling round means that the whole process stalled.
 SHORTEST_PAUSE_MS: Final = 1_000  # The delay of level 1.
-EXTRA_WAITS_MAX: Final = 3  # Per step, so that a stream of delayed messages cannot stop the clock.
-SPAN_MAX: Final = timedelta(days=3660)  # Each day costs two steps per delayed message.
+EXTRA_WAITS_MAX: Final = 3  # Per step. Keeps a stream of delayed messages from stalling the clock.
+SPAN_MAX: Final = timedelta(days=3660)  # Each day takes two steps per delayed message.
 MILLISECOND: Final = timedelta(milliseconds=1)
 
 
@@ -53,7 +53,7 @@ class Clock:
         self._group = group
         self._offset = offset
         self._marks: dict[End, int] = {}
-        """Timestamps of earlier log end positions, which let retention trim part of a segment."""
+        """The times of earlier log end positions. Retention uses them to trim part of a segment."""
         self._awaited_work = 0  # The value of `_finished_work` at the last wait for reactions.
         self._lock = trio.Lock()
 
@@ -81,24 +81,24 @@ class Clock:
         exceeds 10 years, and ClusterError if a majority of the members is not available.
         """
         extra_span = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
-        left_ms = span_ms(span + extra_span if isinstance(span, timedelta) else span)
+        remaining_ms = span_ms(span + extra_span if isinstance(span, timedelta) else span)
         if not patience_s >= 0:
-            raise ValueError(f"patience_s must be 0 or greater, not {patience_s}")
+            raise ValueError(f"patience_s must not be negative, got {patience_s}")
         async with self._advancing():
             await self._wait_reactions(patience_s)
-            while left_ms:
+            while remaining_ms:
                 broker = await self._run_due()
                 # Real time also passes, so more work can become due between two steps.
                 for _ in range(EXTRA_WAITS_MAX):
                     if (
                         _finished_work(broker) != self._awaited_work
-                        and left_ms >= SHORTEST_PAUSE_MS
+                        and remaining_ms >= SHORTEST_PAUSE_MS
                     ):
                         await self._wait_reactions(patience_s)
                         broker = await self._run_due()
-                step_ms = _next_due_in_ms(broker, left_ms)
-                left_ms -= step_ms
-                if await self._step(broker, step_ms) and left_ms >= SHORTEST_PAUSE_MS:
+                step_ms = _next_due_in_ms(broker, remaining_ms)
+                remaining_ms -= step_ms
+                if await self._step(broker, step_ms) and remaining_ms >= SHORTEST_PAUSE_MS:
                     await self._wait_reactions(patience_s)
 
     async def wait_for_step(self, limit_ms: int) -> bool:
@@ -222,8 +222,8 @@ def span_ms(span: object) -> int:
         )
     if not timedelta(0) <= span <= SPAN_MAX:
         raise ValueError(
-            f"cannot advance the clock by {span.total_seconds():g} s; it moves only forwards, by "
-            "at most 10 years"
+            f"cannot advance the clock by {span.total_seconds():g} s; the duration must be "
+            "between 0 and 10 years"
         )
     return -(-span // MILLISECOND)
 
@@ -242,6 +242,8 @@ def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:
     ]
     if (check_ms := time_controls(broker).check_back.next_check_ms()) is not None:
         times_ms.append(check_ms)
-    blocked = (queue.order.blocked_until_ms() for _key, queue in broker.context.state.pops.queues())
-    times_ms += [until_ms for until_ms in blocked if until_ms > now_ms]
+    unblock_times_ms = (
+        queue.order.blocked_until_ms() for _key, queue in broker.context.state.pops.queues()
+    )
+    times_ms += [until_ms for until_ms in unblock_times_ms if until_ms > now_ms]
     return max(1, min([limit_ms, *(due_ms - now_ms for due_ms in times_ms)]))

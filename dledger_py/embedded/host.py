@@ -1,8 +1,7 @@
 """The `Host` of an embedded server, with an adjustable clock and sockets that can be blocked.
 
-The sockets are real. As with TCP, blocked data is not lost, but is delivered when the fault ends.
-Partitions are enforced by the side that opens the connection, because only that side knows both
-server names.
+The sockets are real. As with TCP, blocked data is delivered when the fault ends. The connecting
+side enforces partitions, because only that side knows the names of both servers.
 """
 
 import contextvars
@@ -126,7 +125,7 @@ class EmbeddedHost(RealHost):
 
 
 class _Worker(RealWorker[Any]):
-    """A worker that logs in its cluster's context and can be joined."""
+    """A joinable worker that logs in its cluster's context."""
 
     _thread: threading.Thread | None = None
 
@@ -163,8 +162,8 @@ class _Listener(socket.socket):
         self._address = address
 
     def accept(self) -> tuple[socket.socket, Any]:
-        accepted, address = super().accept()
-        return _Connection(self._host, accepted.detach(), None), address
+        client_socket, address = super().accept()
+        return _Connection(self._host, client_socket.detach(), None), address
 
     def close(self) -> None:
         address, self._address = self._address, None
@@ -174,12 +173,12 @@ class _Listener(socket.socket):
 
 
 def _unless_blocked(call: Callable[..., T]) -> Callable[..., T]:
-    def checked(connection: "_Connection", *arguments: Any) -> T:
+    def wrapper(connection: "_Connection", *arguments: Any) -> T:
         if connection.host.blocks(connection.peer):
             raise BlockingIOError
         return call(connection, *arguments)
 
-    return checked
+    return wrapper
 
 
 class _Connection(socket.socket):
@@ -221,9 +220,9 @@ class _Stream(ByteStream):
         return self._stream.extra_attributes
 
     async def receive(self, max_bytes: int = 65536) -> bytes:
-        received = await self._stream.receive(max_bytes)
+        data = await self._stream.receive(max_bytes)
         await self._host.wait_unblocked(self._peer)
-        return received
+        return data
 
     async def send(self, item: bytes) -> None:
         await self._host.wait_unblocked(self._peer)

@@ -1,4 +1,4 @@
-"""Warnings about common mistakes in using a consumer.
+"""Warnings about common mistakes in application code that uses a consumer.
 
 Each warning is logged once per consumer, and gives the cause and the remedy. Warnings never change
 the consumer's behaviour.
@@ -22,7 +22,7 @@ Heartbeats and queue locks tolerate a delay of about 30 s.
 """
 
 UNMATCHED_MAX = 1000
-"""The number of messages that a filter may skip without a match before a warning is logged."""
+"""A warning is logged if a filter skips this many messages before matching any."""
 
 
 def check_tag_filter(topic: str, expression: str) -> None:
@@ -46,7 +46,7 @@ class StallDetector:
         self._group = group
         self._concurrency = concurrency
         self._last_completed = -1
-        self._since = 0.0
+        self._stalled_since = 0.0
         self._warned = False
 
     async def wait(
@@ -54,14 +54,14 @@ class StallDetector:
     ) -> None:
         """Wait for *changed*, and warn if the consumer stays blocked for `STALL_WARNING_S`.
 
-        *handed* is the number of unacknowledged messages. *held_back* indicates whether any ordered
-        messages are waiting for those acknowledgements.
+        *unacknowledged* is the number of unacknowledged messages. *held_back* indicates whether any
+        ordered messages are waiting for those acknowledgements.
         """
         if not self._warned and (unacknowledged >= self._concurrency or held_back):
             now = anyio.current_time()
             if self._last_completed != self.completed:
-                self._last_completed, self._since = self.completed, now
-            with anyio.move_on_after(self._since + STALL_WARNING_S - now):
+                self._last_completed, self._stalled_since = self.completed, now
+            with anyio.move_on_after(self._stalled_since + STALL_WARNING_S - now):
                 await changed.wait()
                 return
             self._warned = True
@@ -115,9 +115,9 @@ class LoopLag:
 
     async def sleep(self, seconds: float) -> None:
         """Sleep, and warn if the wake-up is very late."""
-        due = anyio.current_time() + seconds
+        wake_at = anyio.current_time() + seconds
         await anyio.sleep(seconds)
-        late_s = anyio.current_time() - due
+        late_s = anyio.current_time() - wake_at
         if late_s >= LOOP_LAG_WARNING_S and not self._warned:
             self._warned = True
             logger.warning(

@@ -1,7 +1,7 @@
 """Finds an offset using only pulls, for users who have the Sub permission but not Get.
 
 As in RocketMQ, offset queries require Get. However, every pull response includes the queue's
-minimum and maximum offsets, and a binary search finds the offset for a timestamp.
+minimum and maximum offsets. A binary search between them finds the offset for a timestamp.
 """
 
 from datetime import datetime
@@ -18,26 +18,26 @@ OFFSET_PAST_END: Final = 2**53
 
 
 async def find_by_pulls(
-    requester: QueueRequester, queue: Queue, group: str, where: From, timeout_s: float
+    requester: QueueRequester, queue: Queue, group: str, position: From, timeout_s: float
 ) -> int:
-    """Return the offset for the position *where*. *timeout_s* applies to each pull.
+    """Return the offset for the position *position*. *timeout_s* applies to each pull.
 
     **Raises** ClientError if a pull fails.
     """
 
     async def pull(offset: int) -> Reply[PullReply]:
         request = pull_request(queue, offset, group=group, max_messages=1, selection="*", wait_s=0)
-        return await requester.ask(queue, request, timeout_s, PULL_CODES)
+        return await requester.request(queue, request, timeout_s, PULL_CODES)
 
     bounds = (await pull(OFFSET_PAST_END)).header
     low, high = bounds.min_offset, bounds.max_offset
-    if not isinstance(where, datetime):
-        return low if where == "first" else high
+    if not isinstance(position, datetime):
+        return low if position == "first" else high
     while low < high:
         middle = (low + high) // 2
-        found = records(queue, (await pull(middle)).body)
-        if found and found[0].store_timestamp_ms < as_timestamp_ms(where):
+        pulled_records = records(queue, (await pull(middle)).body)
+        if pulled_records and pulled_records[0].store_timestamp_ms < as_timestamp_ms(position):
             low = middle + 1
-        else:  # An empty result also moves the search back, since starting early is harmless.
+        else:  # If the result is empty, search earlier offsets. Starting early is harmless.
             high = middle
     return low

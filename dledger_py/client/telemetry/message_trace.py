@@ -97,7 +97,7 @@ class Tracer:
         new_id: Callable[[], str],
         now_s: Callable[[], float],
     ) -> None:
-        """Create a tracer that sends its records with *producer*, which must not be traced."""
+        """Create a tracer that sends records with *producer*, which must not itself be traced."""
         self._producer = producer
         self._group = producer_group
         self._new_id = new_id
@@ -261,10 +261,10 @@ class Tracer:
             keys.update(dict.fromkeys(record.keys))
         return "".join(texts), tuple(keys)
 
-    def _warn(self, why: str) -> None:
+    def _warn(self, reason: str) -> None:
         level = logging.DEBUG if self._warned else logging.WARNING
         self._warned = True
-        logger.log(level, "message trace records were lost: %s", why)
+        logger.log(level, "message trace records were lost: %s", reason)
 
 
 class TracedProducer(Producer):

@@ -25,33 +25,33 @@ T = TypeVar("T")
 
 
 class LoopThread:
-    """A handle through which other threads use the event loop thread.
+    """A handle that lets other threads run code in the event loop thread.
 
-    AnyIO's `start_blocking_portal` is unsuitable here. If it were garbage-collected in a forked
-    child, it would try to stop the parent's loop and wait for it.
+    AnyIO's `start_blocking_portal` is unsuitable here. If its context manager were
+    garbage-collected in a forked child, it would try to stop the parent's loop and hang.
     """
 
     def __init__(self, backend: str) -> None:
         self._forks = forks()
         self.ended = False
-        started: Future[BlockingPortal] = Future()
+        portal_future: Future[BlockingPortal] = Future()
 
         async def loop() -> None:
             async with BlockingPortal() as portal:
-                started.set_result(portal)
+                portal_future.set_result(portal)
                 await portal.sleep_until_stopped()
 
         def run() -> None:
             try:
                 anyio.run(loop, backend=backend)
             except BaseException as error:
-                if started.done():
+                if portal_future.done():
                     raise
-                started.set_exception(error)
+                portal_future.set_exception(error)
 
         self._thread = Thread(target=run, name="dledger client", daemon=True)
         self._thread.start()
-        self._portal = started.result()
+        self._portal = portal_future.result()
 
     @property
     def forked(self) -> bool:
@@ -88,7 +88,7 @@ class LoopThread:
             self._portal.start_task_soon(function)
 
     def open(self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
-        """Wrap *manager* so that the same event loop task both enters and exits it."""
+        """Wrap *manager* so that it is entered and exited in the same event loop task."""
         return _BlockingContext(self, self._portal, manager)
 
 

@@ -55,7 +55,7 @@ class QueueRequester:
         if group is None:
             route = await self._routes.refresh(queue.topic, route)
             raise NoRoute(
-                queue.topic, f"its route does not currently include broker group {queue.broker!r}"
+                queue.topic, f"broker group {queue.broker!r} is missing from the current route"
             )
         address = self._members.address(group)
         try:
@@ -80,7 +80,7 @@ class QueueRequester:
         except ClientError:
             pass  # The caller raises the original error, which is more informative.
 
-    async def ask(
+    async def request(
         self,
         queue: Queue,
         request: Request[HeaderT],
@@ -91,17 +91,17 @@ class QueueRequester:
     ) -> Reply[HeaderT]:
         """Retry the request until it succeeds or *timeout_s* expires.
 
-        *judge* decides which response codes are retried.
+        *classify* decides which response codes are retried.
 
         **Raises** the last error, or CallTimedOut if there was none.
         """
-        due = anyio.current_time() + timeout_s
+        deadline = anyio.current_time() + timeout_s
         failures = 0
         failure: ClientError | None = None
-        while (left_s := due - anyio.current_time()) > 0:
-            with anyio.move_on_after(left_s):
+        while (remaining_s := deadline - anyio.current_time()) > 0:
+            with anyio.move_on_after(remaining_s):
                 try:
-                    budget_s = min(left_s, retry.ATTEMPT_TIMEOUT_S)
+                    budget_s = min(remaining_s, retry.ATTEMPT_TIMEOUT_S)
                     return await self.request_once(queue, request, budget_s, accept, body)
                 except ResponseError as error:
                     if classify(error.code) is RetryDecision.GIVE_UP:

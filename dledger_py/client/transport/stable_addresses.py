@@ -2,8 +2,8 @@
 
 Without a stable address, a client is connected to every member, so the next leader can reach it
 with a reply or a transaction check. With a stable address (one load-balanced address for the whole
-broker group), the client has only one connection. This module reopens the connection if it closes.
-It also aborts the connection if the connected member stops responding.
+broker group), the client has only one connection. This module reopens that connection when it
+closes, and aborts it if the member at the other end stops responding.
 
 If a route lists only one address for a broker group, the route does not say whether that address is
 stable. The client queries a name server once to find out. No query is needed for groups with
@@ -48,19 +48,21 @@ class StableConnections:
         self._pool = pool
         self._routes = routes
         self._membership = membership
-        self._examined: set[str] = set()
+        self._checked_addresses: set[str] = set()
         membership.on_heartbeat(self._examine)
 
     def _examine(self, address: str) -> None:
-        if address not in self._examined and self._membership.expects_requests_from(address):
-            self._examined.add(address)
+        if address not in self._checked_addresses and self._membership.expects_requests_from(
+            address
+        ):
+            self._checked_addresses.add(address)
             self._tasks.start_soon(self._keep_connected, address, name=f"keep {address} connected")
 
     async def _keep_connected(self, address: str) -> None:
         with suppress(ClientClosed):
             if await self._is_stable(address):
                 await self._reconnect_while_needed(address)
-                self._examined.discard(address)
+                self._checked_addresses.discard(address)
 
     async def _is_stable(self, address: str) -> bool:
         while True:
