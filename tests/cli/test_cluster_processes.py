@@ -124,7 +124,7 @@ def test_two_broker_groups_have_leaders_on_different_nodes_until_one_dies(
     assert leaders == {"broker-a": killed["leader"], "broker-b": "n1"}
     assert moved.out.strip() == f"{other} is the leader of broker-a"
     assert {member["brokerName"] for member in raft} == {"broker-a", "broker-b"}
-    assert "no broker group 'x' (it has broker-a, broker-b)" in unknown.err
+    assert "broker group 'x' does not exist (available: broker-a, broker-b)" in unknown.err
     assert (down.code, down.out) == (0, "stopped\n")
 
 

@@ -198,7 +198,7 @@ def test_an_invalid_group_command_reports_the_reason(
 
 
 ABSENT = {
-    "deleteTopic -c DefaultCluster -t New": "cluster 'DefaultCluster' has no topic 'New'",
+    "deleteTopic -c DefaultCluster -t New": "'New' does not exist in cluster 'DefaultCluster'",
     "deleteSubGroup -c DefaultCluster -g nobody": "'nobody' does not exist in DefaultCluster",
     "deleteSubGroup -b BROKER -g nobody -r true": "'nobody' does not exist on BROKER",
     "deleteSubGroup -b BROKER -g deleted": "'deleted' does not exist on BROKER",

@@ -9,7 +9,7 @@ import pytest
 
 from tests.admin.fake_cluster import DOWN_1, FakeCluster
 
-DOWN = f"{DOWN_1} cannot be reached: Connection refused (is it running?)"
+DOWN = f"{DOWN_1} cannot be reached: Connection refused (is the server running?)"
 
 
 def test_a_cluster_with_all_members_running_is_healthy(dledger: Any, fake: FakeCluster) -> None:

@@ -257,7 +257,7 @@ async def test_an_address_without_a_listener_is_unreachable() -> None:
     server = make_server()
     async with running(server):
         port = server.port
-    with pytest.raises(Unreachable, match="is it running") as caught:
+    with pytest.raises(Unreachable, match="is the server running") as caught:
         async with open_connection("127.0.0.1", port):
             pytest.fail("connected")
     assert isinstance(caught.value, Refused)

@@ -42,7 +42,7 @@ async def test_a_broker_is_not_accepted_as_a_name_server() -> None:
     broker = FakeBroker()
     async with running(broker):
         error = await refusal(broker.address)
-    assert f"no name server at {broker.address} (it is a broker" in str(error)
+    assert f"no name server at {broker.address} (this is a broker" in str(error)
     assert not error.retryable
 
 
@@ -93,7 +93,7 @@ async def test_a_web_server_is_identified_in_the_error() -> None:
     server.handlers[105] = lambda peer, frame: b"HTTP/1.1 400 Bad Request\r\n\r\n"
     async with running(server):
         error = await refusal(server.address)
-    assert "it speaks HTTP" in str(error)
+    assert "the server speaks HTTP" in str(error)
 
 
 @pytest.mark.parametrize(

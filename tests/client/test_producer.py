@@ -81,7 +81,7 @@ async def test_a_timeout_is_a_number_of_seconds() -> None:
         async with connect("127.0.0.1:1", timeout_s=span):
             raise AssertionError("not reached")
     for seconds in (-1, math.nan):
-        with pytest.raises(ValueError, match=f"timeout_s must be 0 or greater, not {seconds}"):
+        with pytest.raises(ValueError, match=f"timeout_s must not be negative, got {seconds}"):
             async with connect("127.0.0.1:1", timeout_s=seconds):
                 raise AssertionError("not reached")
 
@@ -318,7 +318,7 @@ async def test_messages_with_the_same_key_share_a_queue_and_others_use_round_rob
         round_robin = {(await mq.send("t", b"x")).queue_id for _ in range(4)}
         named = (await mq.send("t", b"x", queue=2)).queue_id
 
-        with pytest.raises(NoQueue, match=r"topic 't' has no queue 9 \(it has queues 0 to 3"):
+        with pytest.raises(NoQueue, match=r"topic 't' has no queue 9 \(expected 0 to 3"):
             await mq.send("t", b"x", queue=9)
     assert len(keyed) == 1
     assert round_robin == {0, 1, 2, 3}
@@ -414,7 +414,7 @@ def test_an_argument_of_the_wrong_type_is_named_in_the_error(
 async def test_recall_requires_a_receipt() -> None:
     async with connected() as (_, mq):
         receipt = await mq.send("t", b"x")
-        with pytest.raises(TypeError, match="needs the Receipt"):
+        with pytest.raises(TypeError, match="expects the Receipt"):
             await mq.recall(receipt.message_id)  # type: ignore[arg-type]
 
 

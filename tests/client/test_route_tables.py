@@ -70,10 +70,10 @@ def test_an_auto_created_topic_gets_at_most_four_queues() -> None:
 
 @pytest.mark.parametrize("body", [b"", b"[]", b'{"brokerDatas":[{}]}'])
 def test_an_invalid_route_body_is_reported(body: bytes) -> None:
-    with pytest.raises(ValueError, match="route for topic 't' is malformed"):
+    with pytest.raises(ValueError, match="malformed route for topic 't'"):
         parse_route("t", body)
 
 
 def test_a_non_numeric_broker_id_is_reported() -> None:
-    with pytest.raises(ValueError, match="route for topic 't' is malformed"):
+    with pytest.raises(ValueError, match="malformed route for topic 't'"):
         parse_route("t", route_body({"x": "h:0"}))

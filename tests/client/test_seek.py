@@ -91,7 +91,7 @@ async def test_seek_requires_an_assigned_queue_and_a_valid_position() -> None:
             await anext(messages)
             with pytest.raises(NoQueue, match="is not assigned to this consumer"):
                 await messages.seek(Queue("t", "broker-a", 7), 0)
-            with pytest.raises(ValueError, match="0 or greater"):
+            with pytest.raises(ValueError, match="must not be negative"):
                 await messages.seek(PLACE, -1)
             with pytest.raises(ValueError, match="'last', 'first' or"):
                 await messages.seek(PLACE, "middle")  # type: ignore[arg-type]

@@ -228,7 +228,7 @@ def test_a_negative_retry_delay_is_rejected(span: float) -> None:
         async with connected() as (cluster, mq):
             Returns(cluster)
             async with mq.consumer("g", "t", from_="first") as messages:
-                with pytest.raises(ValueError, match="0 or greater"):
+                with pytest.raises(ValueError, match="must not be negative"):
                     (await anext(messages)).nack(retry_after=span)
 
     anyio.run(main)

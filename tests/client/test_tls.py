@@ -17,7 +17,7 @@ from tests.runtime.test_client_tls import settings_in
     ("tls", "message"),
     [
         (False, "accepts only TLS"),
-        (trusting(OTHER_CA), "its certificate was rejected"),
+        (trusting(OTHER_CA), "the server's certificate was rejected"),
         (trusting(), "requires a trusted client certificate"),
         (trusting(signed_by=OTHER_CA), "requires a trusted client certificate"),
     ],

@@ -139,7 +139,7 @@ async def test_a_grpc_port_is_not_mistaken_for_a_tls_port(rocketmq) -> None:
     with pytest.raises(NoNameServer) as caught:
         async with connect(rocketmq.grpc_address):
             pass
-    assert "it is a gRPC port" in str(caught.value)
+    assert "this is a gRPC port" in str(caught.value)
     assert "use the name server's address" in caught.value.hint
     assert "TLS" not in str(caught.value)
     assert not caught.value.retryable

@@ -56,7 +56,7 @@ def test_a_call_can_be_awaited_under_asyncio_and_fails_after_shutdown():
     async def main():
         async with ThreadedCluster() as cluster:
             assert "n0" == await cluster.wait_leader()
-            with pytest.raises(ValueError, match="the nodes are n0"):
+            with pytest.raises(ValueError, match="available: n0"):
                 await cluster.kill("n7")
         with pytest.raises(ClusterError, match="has stopped"):
             await cluster.heal()
@@ -85,7 +85,7 @@ def test_a_port_in_use_is_reported():
     "options, text",
     [
         ({"nodes": 2}, "1, 3 or 5"),
-        ({"settings": {"listen": "x:1"}}, "the embedded cluster sets it"),
+        ({"settings": {"listen": "x:1"}}, "cannot be changed in an embedded cluster"),
         ({"settings": {"retention_hour": 1}}, "did you mean retention_hours"),
     ],
 )
