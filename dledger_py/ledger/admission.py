@@ -1,9 +1,9 @@
 """Decides which peer connections to accept, and stops a member that conflicts with its group.
 
-A member's settings or data directory may conflict with those of its group. Such a member stops
-until an operator resolves the conflict. Restarting does not help, so the process exits with the
-status for invalid settings. Where restarting would be unsafe, a marker file in the data directory
-blocks startup.
+A member's settings or data directory may conflict with those of its group. Such a member stops, and
+an operator must resolve the conflict. Restarting does not help, so the process uses the exit status
+for invalid settings. If a restart would be unsafe, a marker file in the data directory blocks
+startup.
 
 See also: `duplicates`, `configured_peers` and `members`, which detect the conflicts.
 """
@@ -107,16 +107,16 @@ def is_unknown_channel_rejection(reason: str) -> bool:
 def already_running_error(node: str, directory: str, detail: str) -> MemberRejected:
     """Create the error for a member that is already running in another process."""
     return MemberRejected(
-        f"{detail}. Either {directory} or the other process's data directory is a copy, and two "
-        f"processes must not both vote as {node}. To turn this copy into a separate group, run: "
-        f"dledger log rescue --accept-data-loss {directory}. If the other process uses the copy, "
-        f"stop it, delete {directory}/{REFUSAL_NAME}, and start this member again",
+        f"{detail}. Either {directory} or the other process's data directory is a copy, and only "
+        f"one process may vote as {node}. To turn this copy into a separate group, run: dledger "
+        f"log rescue --accept-data-loss {directory}. If this directory is the original, stop the "
+        f"other process, delete {directory}/{REFUSAL_NAME}, and start this member again",
         permanent=True,
     )
 
 
 def settings_differ(node: str, directory: str, detail: str, *, alone: bool) -> MemberRejected:
-    """Create the error for a member whose list of initial members differs from a peer's list.
+    """Create the error for a member whose initial member list differs from a peer's.
 
     `alone` means that this member has already started a single-member group.
     """

@@ -35,7 +35,7 @@ This is half a tick. A single command takes only microseconds.
 """
 
 READ_BYTES = 1 << 20
-"""The size of each disk read during catch-up. Applying one read's entries takes milliseconds."""
+"""The size of each disk read during catch-up. A chunk of this size is applied in milliseconds."""
 
 
 class Applier(SupervisedTask):

@@ -56,7 +56,7 @@ TAIL_SIZE_FACTOR = 5 / 4
 """The size of the ledger's log tail relative to the size of the core's tail.
 
 The ledger's tail must contain every entry that the core may send from memory. A margin is needed
-because the core counts bytes slightly differently and lets its tail exceed the limit by an eighth.
+because the core counts bytes slightly differently, and its tail may exceed the limit by one eighth.
 """
 
 LATE_TICK_DIVISOR = 10

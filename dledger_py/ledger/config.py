@@ -135,8 +135,7 @@ class LedgerConfig:
     """The maximum size of the entries in one append message, unless a single entry is larger."""
 
     window_max_bytes: int = 8 << 20
-    """The maximum size of the entries that have been sent to a follower but not yet acknowledged.
-    """
+    """The maximum total size of the unacknowledged entries in flight to one follower."""
 
     tail_max_bytes: int = 8 << 20
     """The total size of the recent entries that are kept in memory for slow followers.
@@ -167,7 +166,7 @@ class LedgerConfig:
     """
 
     listen: str | None = None
-    """The address at which to listen for peers, if it differs from this member's entry in `peers`.
+    """The address on which to listen for peers, if it differs from this member's entry in `peers`.
 
     This is needed behind a NAT, for example.
     """
@@ -202,11 +201,10 @@ class LedgerConfig:
 
     def __attrs_post_init__(self) -> None:
         if self.node not in self.peers:
-            raise ValueError(f"node {self.node!r} is not among the peers {sorted(self.peers)}")
+            raise ValueError(f"node {self.node!r} is not listed in peers {sorted(self.peers)}")
         if self.tick_ms < 1 or self.heartbeat_ms < self.tick_ms:
             raise ValueError(
-                f"heartbeat_ms ({self.heartbeat_ms}) must be at least tick_ms ({self.tick_ms}), "
-                "which must be at least 1"
+                f"tick_ms ({self.tick_ms}) must be between 1 and heartbeat_ms ({self.heartbeat_ms})"
             )
         if self.election_timeout_ms < 3 * self.heartbeat_ms:
             raise ValueError(
@@ -217,30 +215,27 @@ class LedgerConfig:
         if self.lease_reads and self.election_timeout_ms < 4 * (self.heartbeat_ms + self.tick_ms):
             raise ValueError(
                 "lease_reads requires an election_timeout_ms of at least "
-                f"{4 * (self.heartbeat_ms + self.tick_ms)}, not {self.election_timeout_ms}; "
-                f"otherwise a lease would expire before the next heartbeat ({self.heartbeat_ms} "
-                "ms) renews it"
+                f"{4 * (self.heartbeat_ms + self.tick_ms)}, got {self.election_timeout_ms}; "
+                f"otherwise leases would expire between heartbeats ({self.heartbeat_ms} ms apart)"
             )
         if not 1 <= self.payload_max_bytes <= PAYLOAD_MAX_BYTES:
             raise ValueError(
-                f"payload_max_bytes must be between 1 and {PAYLOAD_MAX_BYTES}, not "
+                f"payload_max_bytes must be between 1 and {PAYLOAD_MAX_BYTES}, got "
                 f"{self.payload_max_bytes}"
             )
         if self.flush not in ("sync", "async"):
-            raise ValueError(f"flush must be 'sync' or 'async', not {self.flush!r}")
+            raise ValueError(f"flush must be 'sync' or 'async', got {self.flush!r}")
         if self.scrub_max_bytes_per_s < 0:
             raise ValueError(
-                f"scrub_max_bytes_per_s must be 0 or more, not {self.scrub_max_bytes_per_s}"
+                f"scrub_max_bytes_per_s must not be negative, got {self.scrub_max_bytes_per_s}"
             )
         if self.fetch_max_bytes_per_s < FETCH_MIN_BYTES_PER_S:
             raise ValueError(
-                f"fetch_max_bytes_per_s must be at least {FETCH_MIN_BYTES_PER_S}, not "
-                f"{self.fetch_max_bytes_per_s}; at a lower rate, fetching members time out"
+                f"fetch_max_bytes_per_s must be at least {FETCH_MIN_BYTES_PER_S}, got "
+                f"{self.fetch_max_bytes_per_s}; at a lower rate, fetches would time out"
             )
         if self.join and len(self.peers) < 2:
-            raise ValueError(
-                "a joining member needs the address of at least one other member in peers"
-            )
+            raise ValueError("join requires peers to list at least one other member")
         for name, address in self.peers.items():
             split_address(address, of=name)
         if self.tls is not None:

@@ -122,8 +122,8 @@ def contradiction(first: MembershipView, second: MembershipView) -> str | None:
 def other_addresses(ours: MembershipView, theirs: MembershipView) -> dict[str, tuple[str, str]]:
     """Return the members whose configured addresses differ between the two views.
 
-    The two members that are comparing their views are excluded, because a member's own address may
-    differ from the address that its peers use.
+    The two views' owners are excluded, because a member may know itself by a different address than
+    its peers do.
     """
     return {
         name: (address, theirs.initial_members[name])
@@ -144,10 +144,10 @@ def _describe_settings(side: MembershipView) -> str:
 
 
 def has_moved(node: str, settings: Mapping[str, str], logged_addresses: Mapping[str, str]) -> bool:
-    """Check whether the settings and the log have different addresses for every shared member.
+    """Check whether every member that is in both the settings and the log has changed its address.
 
-    Both must list `node` and at least one other member. The entry for `node` in `settings` must be
-    its listening address.
+    Both sources must list `node` and at least one other member. In `settings`, the entry for `node`
+    must be its listening address.
     """
     common_names = [name for name in settings if logged_addresses.get(name)]
     return (

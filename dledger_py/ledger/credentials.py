@@ -1,10 +1,10 @@
 """Mutual TLS authentication between members.
 
-The CA determines who belongs to the cluster, and each certificate contains the name of its member.
-The connecting side checks that the peer's certificate names the member that it is trying to reach.
-The listening side checks that the peer's certificate names the sender of the hello, so an
-intercepted hello cannot be reused. Each member validates its own certificate at startup, so a later
-handshake failure indicates a problem on the other side.
+The CA determines who belongs to the cluster, and each certificate contains a member's name. The
+connecting side checks that the peer's certificate matches the intended member. The listening side
+checks that the peer's certificate matches the sender named in the hello, so an intercepted hello
+cannot be reused. Each member validates its own certificate at startup, so a later handshake failure
+indicates a problem on the other side.
 
 Invariants:
 - Renewed certificate files are used for new connections, and existing connections stay open.
@@ -26,7 +26,7 @@ from dledger_py.runtime.tls import Contexts, TlsError, TlsFiles, TlsSocket, list
 
 @define(eq=False)
 class PeerCredentials:
-    """A member's certificate, which is loaded on first use and whenever its files change."""
+    """A member's certificate, which is loaded on first use and reloaded when its files change."""
 
     node: str
     files: TlsFiles
@@ -59,7 +59,9 @@ class PeerCredentials:
             tls = TlsSocket(sock, contexts.dialling, server_side=False)
             await tls.do_tls_handshake(host)
             if peer not in tls.names:
-                raise TlsError(f"its certificate is for {listed(tls.names)}, not for {peer!r}")
+                raise TlsError(
+                    f"the peer's certificate is for {listed(tls.names)}, not for {peer!r}"
+                )
         except BaseException:
             sock.close()
             raise
@@ -79,13 +81,13 @@ class PeerCredentials:
         return tls
 
     async def watch(self, host: Host) -> None:
-        """Log warnings when the certificate is about to expire, until the task is cancelled."""
+        """Keep checking the certificate, and log a warning when it is about to expire."""
         await self._watched.watch(host)
 
     async def _current(self, host: Host) -> Contexts:
         await host.run_in_thread(self._watched.reload_and_log, abandon_on_cancel=True)
         if self._watched.loaded is None:
-            raise TlsError("this member's own TLS certificate could not be loaded")
+            raise TlsError("cannot load this member's TLS certificate")
         return self._watched.loaded
 
     def _load(self) -> Contexts:

@@ -1,4 +1,4 @@
-"""The encoding of the metadata that the log stores about each member, such as its address.
+"""Encodes the member metadata, such as addresses, that is stored in the log.
 
 This module does no I/O. Integers are unsigned and big-endian.
 
@@ -7,7 +7,7 @@ This module does no I/O. Integers are unsigned and big-endian.
     1       1     flags: 1 = the member is a permanent learner
     2       8     data directory id, or 0 if it is not known yet
     10      2     length of the peer address, followed by host:port in UTF-8
-    …       2     length of `contact` (a broker's client address), followed by it in UTF-8
+    …       2     length of `contact` (a broker's client address), followed by the UTF-8 text
 
 These bytes are stored as the `details` of a configuration entry (see `dledger_py.raft.membership`).
 
@@ -63,15 +63,15 @@ def decode(data: bytes) -> Details:
         version, flags, directory_id = _HEAD.unpack_from(data)
         if version != VERSION or flags & ~_FLAG_LEARNER:
             raise ValueError(
-                f"the member details have an unsupported format (version {version}, flags "
-                f"{flags}); this release supports version {VERSION}"
+                f"unsupported member metadata format (version {version}, flags {flags}); this "
+                f"release supports version {VERSION}"
             )
         address, offset = _decode_text(data, _HEAD.size)
         contact, offset = _decode_text(data, offset)
     except struct_error:
-        raise ValueError(f"the member details are truncated after {len(data)} bytes") from None
+        raise ValueError(f"the member metadata is truncated after {len(data)} bytes") from None
     if offset != len(data):
-        raise ValueError(f"the member details should be {offset} bytes long, but are {len(data)}")
+        raise ValueError(f"invalid member metadata size {len(data)} (expected {offset} bytes)")
     return Details(
         address=address,
         directory_id=directory_id,
@@ -84,7 +84,7 @@ def _encode_text(text: str) -> bytes:
     raw = text.encode()
     if len(raw) > TEXT_BYTES_MAX:
         raise ValueError(
-            f"{text!r:.40}… is too long: {len(raw)} bytes, but the limit is {TEXT_BYTES_MAX}"
+            f"{text!r:.40}… is too long: {len(raw)} bytes (the limit is {TEXT_BYTES_MAX})"
         )
     return _LENGTH.pack(len(raw)) + raw
 

@@ -187,7 +187,7 @@ class Driver:
     def current(self) -> bool:
         """Whether this member has caught up after startup.
 
-        The member must have applied every entry that was committed when it first heard from a
+        The member must have applied every entry that was committed at its first contact with a
         leader. A new leader knows the true commit index only after it has committed an entry from
         its own term. This member must therefore also have applied an entry from the leader's term.
         """
@@ -355,9 +355,9 @@ class Driver:
     def found_unknown_directory(self, hello: Hello) -> None:
         """Handle a peer whose data directory id differs from the id in the local log.
 
-        The local configuration may be out of date. If no leader is known, close the connections
-        from the other members, so that those members reconnect and send the latest configuration in
-        their hellos. This happens only once for each unknown id.
+        The local configuration may be out of date. If no leader is known, close the incoming
+        connections. The other members then reconnect and send the latest configuration in their
+        hellos. This happens only once for each unknown id.
         """
         unknown_peer = (hello.sender, hello.directory_id)
         if self._core.leader is None and unknown_peer != self._unknown_directory:
@@ -552,8 +552,8 @@ class Driver:
                 self._pending_proposals.lost(effect.ticket, refusal)
             case raft.Lost(index=index, term=term):
                 message = (
-                    f"this member lost its leadership after it appended entry {index} in term "
-                    f"{term}; the entry may or may not be committed"
+                    f"leadership was lost after entry {index} was appended in term {term}; the "
+                    "entry may or may not be committed"
                 )
                 self._pending_proposals.lost(effect.ticket, errors.Indefinite(message))
 

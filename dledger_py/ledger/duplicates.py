@@ -36,7 +36,7 @@ after a long-lived connection has closed.
 """
 
 QUICK_RECONNECT_TIMEOUT_S: Final = 0.05
-"""How long to wait for a process to reconnect if the listener did not close its connection.
+"""How long to wait for a process to reconnect if its connection was not closed by the listener.
 
 A live process reconnects within a few milliseconds.
 """
@@ -137,10 +137,7 @@ class PeerConnections:
             if check.is_older_process(newer.process):
                 check.reconnected.set()
                 return None
-            return (
-                f"several processes claim to be {key[1]!r}, and a check for duplicates is in "
-                "progress"
-            )
+            return f"several processes claim to be {key[1]!r}; a duplicate check is in progress"
         older = self._current.get(key) or self._recently_ended_connection(key)
         if older is None or older.process == newer.process:
             return None

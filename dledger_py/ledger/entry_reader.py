@@ -18,8 +18,8 @@ INLINE_READ_BYTES = 64 << 10
 class EntryReader:
     """Responds to each `ReadEntries` effect with `EntriesRead` and the encoded entries.
 
-    All followers share one reader thread, which limits how much catch-up can compete with new
-    writes for the disk and the CPU.
+    All followers share one reader thread. This limits the disk and CPU time that catch-up can take
+    away from new writes.
     """
 
     def __init__(self, log: Log, on_read: Callable[[EntriesRead, bytes], None], host: Host) -> None:
@@ -38,7 +38,7 @@ class EntryReader:
                     self._read, request.first, request.max_bytes, abandon_on_cancel=True
                 )
             except (Corrupt, OSError) as error:
-                message = f"reading the log for {request.peer} failed: {error}"
+                message = f"cannot read the log for {request.peer}: {error}"
                 raise as_fail_stop(error, message) from error
             self._on_read(
                 EntriesRead(peer=request.peer, first=request.first, entries=entries), body
@@ -59,9 +59,9 @@ class EntryReader:
 def read_range(log: Log, tail: LogTail, first: int, last: int) -> Sequence[bytes | memoryview]:
     """Return the encoded entries from `first` to `last`, reading from disk if necessary.
 
-    This function runs on the event loop. The tail may drop an entry as soon as it is durable, but
-    the core is notified slightly later and may still try to send the entry from memory. This is
-    rare, and such a recently written entry is still in the page cache.
+    This function runs on the event loop. The tail may drop an entry as soon as the entry is
+    durable. The core is notified slightly later, so it may still try to send that entry from
+    memory. This is rare, and the read is fast because the entry is still in the page cache.
     """
     parts: list[bytes | memoryview] = []
     index = first

@@ -47,7 +47,7 @@ class TooLarge(Refused, ValueError):
     """The proposal was refused because it is larger than `LedgerConfig.payload_max_bytes`."""
 
     def __init__(self, size: int, largest: int) -> None:
-        super().__init__(f"the payload is too large: {size} bytes, but the limit is {largest}")
+        super().__init__(f"the payload is too large: {size} bytes (the limit is {largest})")
 
 
 class TransferFailed(Refused):

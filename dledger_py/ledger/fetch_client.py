@@ -114,11 +114,11 @@ class FetchConnection:
                 f"{self.peer} did not respond within {RESPONSE_TIMEOUT_S:g} s"
             ) from error
         except (PeerFrameError, OSError) as error:
-            raise FetchFailed(f"{self.peer}: {error}") from error
+            raise FetchFailed(f"request to {self.peer} failed: {error}") from error
 
     def _unexpected_response(self, response: FetchResponse) -> FetchFailed:
         if isinstance(response, Unavailable):
-            return FetchFailed(f"{self.peer}: {response.reason}")
+            return FetchFailed(f"{self.peer} refused the request: {response.reason}")
         return FetchFailed(f"{self.peer} sent a response that does not match the request")
 
 
@@ -154,7 +154,7 @@ async def dial_channel(
         try:
             await stream.send(encode_hello(hello))
         except OSError as error:
-            raise FetchFailed(f"{hello.receiver}: {error}") from error
+            raise FetchFailed(f"cannot send a hello to {hello.receiver}: {error}") from error
         on_failure.pop_all()
     return stream
 

@@ -173,7 +173,7 @@ def decode_request(header: bytes, body: bytes) -> Request:
     kind = _REQUESTS.get(values[0])
     if kind is None or body or len(values) != 1 + len(_INTEGER_FIELDS[kind]):
         raise PeerFrameError(
-            f"invalid fetch request: header {values!r:.80} with a body of {len(body)} bytes"
+            f"invalid fetch request (header {values!r:.80}, {len(body)}-byte body)"
         )
     return kind(**dict(zip(_INTEGER_FIELDS[kind], values[1:], strict=True)))
 
@@ -210,11 +210,11 @@ def decode_fetch_response(header: bytes, body: bytes) -> FetchResponse:
         and not 0 < len(body) <= CHUNK_MAX_BYTES
     ):
         raise PeerFrameError(
-            f"a fetch response must contain 1 to {CHUNK_MAX_BYTES} bytes, not {len(body)}"
+            f"invalid fetch response size {len(body)} (expected 1 to {CHUNK_MAX_BYTES} bytes)"
         )
     if isinstance(response, ReadSnapshotResponse) and crc32c(body) != response.crc:
         raise PeerFrameError(
-            f"CRC mismatch in the chunk at offset {response.offset} of snapshot {response.index}"
+            f"CRC mismatch in snapshot {response.index} at offset {response.offset}"
         )
     return response
 
@@ -237,5 +237,5 @@ def decode_refusal(content: bytes) -> str:
 def _decode_numbers(header: bytes) -> list[int]:
     values = decode_array(header)
     if not values or not are_integers(values):
-        raise PeerFrameError(f"a frame header must contain a tag and integers, not {values!r:.80}")
+        raise PeerFrameError(f"invalid frame header {values!r:.80} (expected a tag and integers)")
     return values

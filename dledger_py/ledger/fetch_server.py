@@ -51,7 +51,7 @@ All fetches share one rate limit, so allowing more would use more memory without
 """
 
 IDLE_TIMEOUT_S = 30.0
-"""How long a peer may go without sending a request or reading data before it is disconnected."""
+"""How long a peer may be idle (neither sending nor reading) before it is disconnected."""
 
 
 @define(eq=False)
@@ -132,7 +132,7 @@ class FetchServer:
             # The fetching member will try another peer. Local recovery is left to whichever
             # component next reads the damaged entry.
             log.warning("fetch.read_failed", reason=str(error))
-            return Unavailable(reason=f"the requested data could not be read: {error}")
+            return Unavailable(reason=f"cannot read the requested data: {error}")
 
     def _read_response(self, request: Request, applied: StatePlace) -> FetchResponse:
         """Read the data for a request. This method blocks, so call it in a worker thread.

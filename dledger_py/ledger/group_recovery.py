@@ -121,9 +121,9 @@ def restore_member(
     except ValueError as error:
         raise InvalidMembers(str(error)) from error
     if not all(members):
-        raise InvalidMembers(f"the member list {', '.join(members)} contains an empty name")
+        raise InvalidMembers(f"empty name in the member list ({', '.join(members)})")
     if member not in members:
-        raise InvalidMembers(f"{member!r} is not among the members {', '.join(members)}")
+        raise InvalidMembers(f"{member!r} is not in the member list ({', '.join(members)})")
     directory_id = 1 + random_bits(DIRECTORY_ID_BITS)
     end = restore(files, backup, directory, identity, payload, directory_id, on_file, progress)
     return RecoveredMember(identity=identity, voters=configuration.voters, end=end)
@@ -140,7 +140,7 @@ def log_extent(files: FileSystem, directory: str, progress: ProgressReporter = S
     if damage is not None:
         raise Corrupt(damage.file, damage.offset, damage.reason)
     if inspection.identity is None or inspection.hard_state is None or not inspection.segments:
-        raise NoLog(f"{directory} does not contain any log entries")
+        raise NoLog(f"directory {directory} does not contain any log entries")
     last = inspection.segments[-1]
     configuration = inspection.configuration
     return LogExtent(

@@ -390,15 +390,15 @@ class Ledger:
             return None
         role = "the leader" if is_leader else "an active follower"
         return (
-            f"{name} is {role}, so it still has its data directory (use replaceMember --force to "
-            "replace it anyway)"
+            f"{name} is {role} and still has its data directory; to replace the member anyway, "
+            "use replaceMember --force"
         )
 
     def _recently_active_members(self) -> tuple[str, ...]:
         """Return the members that have recently acknowledged an append from this leader.
 
-        The last contact time alone is not reliable, because a new leader resets that time for every
-        member to avoid stepping down during the first election timeout.
+        The last contact time alone is not reliable. A new leader resets it for every member, to
+        avoid stepping down during the first election timeout.
         """
         statistics = self.statistics()
         if statistics is None:
@@ -512,7 +512,7 @@ class Ledger:
             self._parts.driver.set_electable(electable)
 
     async def wait_current(self) -> None:
-        """Wait until `current` is true. The wait lasts at least until the group has a quorum."""
+        """Wait until `current` is true. This requires the group to have a quorum."""
         await self._opened.wait()
         await self.parts.driver.joined.wait()
 
@@ -561,7 +561,7 @@ class Ledger:
 
     @property
     def peer_address(self) -> tuple[str, int]:
-        """The host and port at which this member listens for its peers. The ledger must be open."""
+        """The host and port on which this member listens for its peers. The ledger must be open."""
         host, port = self.parts.listener.getsockname()[:2]
         return host, port
 
@@ -705,8 +705,8 @@ def _callback_error(method: str, on_complete: object) -> TypeError:
     if on_complete is None:
         return TypeError(f"{method}() requires a callback; pass it as on_complete")
     return TypeError(
-        f"{method}() received two callbacks; pass only on_complete (settle and the positional"
-        " argument are other ways to pass the same callback)"
+        f"{method}() received two callbacks; pass only on_complete (settle and the positional "
+        "argument are aliases for it)"
     )
 
 

@@ -1,9 +1,9 @@
 """Maintains the set of outgoing connections as members are added and removed.
 
-There is one link to each member of the current configuration whose address is known. There is also
-a link to each non-member that has connected and reported its address. A non-member may be a leader
-that is not yet in this member's log, or a member that has been removed. The link to a non-member is
-removed when its incoming connection closes.
+There is one link to each current member with a known address. There is also a link to each
+non-member that has connected and reported its address. A non-member may be a removed member, or a
+new leader that this member's log does not list yet. The link to a non-member is removed when the
+connection from that peer closes.
 
 Invariants:
 - The set of links is updated immediately, and frames for peers without a link are dropped. The

@@ -1,8 +1,8 @@
 """Replaces this member's log with a copy from another member when replication is not sufficient.
 
-Members trim their logs, so a member that is new or has been down for too long may need entries that
-the leader has deleted. Such a member copies another member's log, from the first retained entry to
-the last committed entry, together with a matching snapshot.
+Members trim their logs. A member that is new or has been down for too long may therefore need
+entries that the leader has deleted. Such a member copies a snapshot and the log from another
+member. The copy extends from the first retained entry to the last committed entry.
 
 Raft does not run during the copy, so the member never becomes the leader, votes or acknowledges
 entries while its data is incomplete. It keeps its term and its vote. `dledger_py.raft.far_behind`
@@ -154,8 +154,8 @@ class LogInstaller:
                 return Outcome.NOT_BEHIND
             if remote_log.snapshot_index < remote_log.start_index:
                 raise FetchFailed(
-                    f"its latest snapshot (index {remote_log.snapshot_index}) is older than the "
-                    "start of its log"
+                    f"the peer's latest snapshot (index {remote_log.snapshot_index}) is older "
+                    "than the start of its log"
                 )
             self._incoming = await self._begin(fetch.peer, remote_log)
         incoming = self._incoming
@@ -163,8 +163,8 @@ class LogInstaller:
             return Outcome.TOO_LATE
         if remote_log.snapshot_index < incoming.start.index:
             raise FetchFailed(
-                f"its latest snapshot (index {remote_log.snapshot_index}) is older than the start "
-                "of the partial copy"
+                f"the peer's latest snapshot (index {remote_log.snapshot_index}) is older than "
+                "the start of the partial copy"
             )
         # The snapshot may have been taken after the commit index was read.
         target = max(remote_log.commit_index, remote_log.snapshot_index)
@@ -200,8 +200,8 @@ class LogInstaller:
             return may_replace(self.local_log, first, remote_log.start_term, last)
         if remote_log.commit_position < self.local_log:
             raise FetchFailed(
-                f"its log is committed only up to position {remote_log.commit_position}, but the "
-                f"local log reached position {self.local_log}"
+                f"the peer's log is committed only up to position {remote_log.commit_position}, "
+                f"but the local log reached position {self.local_log}"
             )
         return True
 

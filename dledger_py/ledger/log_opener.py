@@ -61,7 +61,7 @@ class LogOpener:
                 raise MemberRejected(refusal, permanent=False)
             recovered = await self._recover()
         except (Corrupt, WrongIdentity, DirectoryInUse, OSError) as error:
-            raise FailStop(f"the data directory of {node} cannot be opened: {error}") from error
+            raise FailStop(f"cannot open the data directory of {node}: {error}") from error
         if recovered.torn_tail is not None:
             log.warning("log.torn_tail_truncated", report=recovered.torn_tail)
         log.info(

@@ -52,7 +52,7 @@ class NeedsCopy(Exception):
         self.others = others
         self.end_position = end_position
         super().__init__(
-            f"no other member has the data needed to repair the log before position {end_position}"
+            f"cannot repair the log before position {end_position}: no other member has the data"
         )
 
 
@@ -168,7 +168,7 @@ class LogRepairer:
             remote_log = await fetch.describe()
             if segment_repair.next_position < remote_log.start_position:
                 raise _AlreadyTrimmed(
-                    f"it has trimmed its log before position {remote_log.start_position}"
+                    f"the peer has trimmed its log before position {remote_log.start_position}"
                 )
             while not segment_repair.complete:
                 raw = await fetch.read_log(segment_repair.next_position)

@@ -44,7 +44,7 @@ class DurableLog(Protocol):
 
 
 class LogTail:
-    """A size-limited sequence of consecutive entries that ends with the last entry of the log."""
+    """A size-limited window of the most recent log entries."""
 
     def __init__(self, max_bytes: int, log: DurableLog) -> None:
         """Create an empty tail. `log` reports which entries can be read from disk."""

@@ -89,8 +89,8 @@ A larger backlog means that the disk cannot keep up, and the kernel may soon blo
 UNSYNCED_BYTES = 4 << 20
 """With `flush = "async"`, the amount of unsynced data that triggers a background sync.
 
-When a segment becomes full, all writes must wait for that segment to be synced. Syncing in the
-background leaves little data to flush, so the wait takes only milliseconds.
+When a segment becomes full, all writes must wait for it to be synced. Background syncs keep the
+amount of unsynced data small, so the wait takes only milliseconds.
 """
 
 FAST_DISK_S = 0.002
@@ -387,7 +387,9 @@ class LogWriter:
         self._syncs_s.add(self._monotonic() - started)
 
     def _persist_watermark(self, inline_groups: int) -> bool:
-        """Write the watermark and return True, unless another inline write has occurred."""
+        """Write the watermark and return True. Do nothing and return False after a new inline
+        write.
+        """
         with self._lock:
             if self._inline_groups != inline_groups:
                 return False
@@ -522,5 +524,5 @@ def _failure_message(error: BaseException) -> str:
     """Return a one-line description of a write failure, including the file name if known."""
     if isinstance(error, OSError):
         file = error.filename or "the log"
-        return f"writing {file} failed: {error.strerror} (errno {error.errno})"
-    return f"writing the log failed: {error!r}"
+        return f"cannot write {file}: {error.strerror} (errno {error.errno})"
+    return f"cannot write the log: {error!r}"

@@ -77,7 +77,7 @@ class Machine(Protocol):
 
 @frozen(kw_only=True)
 class StatePlace:
-    """Identifies the last entry that has been applied to a state."""
+    """Identifies the last entry that has been applied to a state machine."""
 
     index: int
     term: int

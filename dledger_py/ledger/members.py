@@ -19,12 +19,11 @@ Invariants:
   configuration is safe, because the removal of the old directory is committed. A vote from the new
   directory cannot elect a candidate whose log lacks the removal entry.
 - *A member that is added again must send a new hello.* Earlier metadata under the same name may
-  come from a data directory that has been deleted. That metadata is discarded, and the connection
-  that delivered the metadata is closed.
+  come from a data directory that has been deleted. That metadata is discarded, and the member's
+  connection is closed.
 - *A group that has been copied or moved as a whole ignores the addresses in its log* (see
   `configured_peers`). Its first leader records the new addresses of all members in one entry.
-  Otherwise a member could connect to the original group through an address that had not been
-  updated yet.
+  Otherwise a member could reach the original group through an outdated address.
 - *Non-members may connect and receive responses.* A lagging member may not yet know that its new
   leader is a member. A removed member may still request votes, which the core denies.
 
@@ -107,9 +106,8 @@ class Members:
     def use(self, configuration: Configuration, index: int) -> tuple[str, ...]:
         """Switch to `configuration`, which is at `index` in the log.
 
-        Return the other members that the configuration adds or re-adds. A member counts as added if
-        it has no directory id in the new configuration, and was either absent from the previous
-        configuration or had an id there.
+        Return the other members that were added or re-added. Such a member has no directory id in
+        the new configuration. In the previous configuration, it either was absent or had an id.
 
         **Raises** ValueError if the member metadata was written by a newer release.
         """
@@ -125,7 +123,7 @@ class Members:
                 node=own_name,
                 addresses=self._configured_addresses,
                 before=self._logged_addresses,
-                advice="the address of every member differs between the settings and the log, "
+                advice="every member has a different address in the settings than in the log, "
                 "so the data directories must have been moved or copied. Only the addresses in "
                 "the settings are used",
             )
@@ -326,8 +324,9 @@ class Members:
         if hello.receiver_directory_id and hello.receiver_directory_id != self.own.directory_id:
             if self.directory_id_of(config.node) == self.own.directory_id:
                 return (
-                    f"{hello.sender!r} expects an older data directory for {config.node!r}: its "
-                    "configuration is from before this member was replaced, restored or rescued"
+                    f"{hello.sender!r} expects an older data directory for {config.node!r}: the "
+                    "sender's configuration predates this member's replacement, restore or "
+                    "rescue"
                 )
             log.error(
                 "member.folder_unknown",
@@ -463,4 +462,4 @@ def _directory_ids(hello: Hello) -> dict[str, int]:
 
 
 def _decode_error(hello: Hello, error: ValueError) -> PeerFrameError:
-    return PeerFrameError(f"{hello.sender!r} sent a configuration that cannot be decoded: {error}")
+    return PeerFrameError(f"cannot decode the configuration from {hello.sender!r}: {error}")

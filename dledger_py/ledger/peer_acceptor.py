@@ -9,7 +9,7 @@ Each hello specifies a group, and that group's ledger decides whether to accept 
 ledger runs a `GroupAcceptor`, which keeps its group registered while the ledger is running.
 
 Invariants:
-- No connection is accepted until every group has registered once. Earlier connections wait in the
+- Connections are accepted only after every group has registered. Earlier connections wait in the
   kernel's listen queue. Otherwise a group that is slow to open its data directory would reject its
   peers, and they would reconnect repeatedly.
 - After a `GroupAcceptor` has stopped, its ledger receives no further frames or events. A ledger
@@ -90,8 +90,8 @@ class PeerAcceptor:
         if admit is None:
             open_groups = ", ".join(sorted(self._open)) or "none"
             return (
-                f"{hello.sender!r} requested group {hello.group!r}, but the groups open in this "
-                f"process are: {open_groups}"
+                f"{hello.sender!r} requested group {hello.group!r}, which is not open in this "
+                f"process (open groups: {open_groups})"
             )
         return admit(hello)
 

@@ -171,8 +171,7 @@ def decode_hello(header: bytes, body: bytes) -> Hello:
     values = decode_array(header)
     if body or len(values) < 2 or values[0] != _HELLO_TAG or not are_integers(values[1:2]):
         raise PeerFrameError(
-            f"expected a hello, but received the header {values!r:.80} with a body of "
-            f"{len(body)} bytes"
+            f"expected a hello, got header {values!r:.80} with a {len(body)}-byte body"
         )
     if values[1] != PROTOCOL_VERSION:
         raise PeerFrameError(
@@ -184,7 +183,7 @@ def decode_hello(header: bytes, body: bytes) -> Hello:
         for value, kind in zip(values[1:], _HELLO_TYPES, strict=False)
     ]
     if len(values) != 1 + len(_HELLO_TYPES) or not all(valid):
-        raise PeerFrameError(f"the hello has the wrong number or types of fields: {values!r:.80}")
+        raise PeerFrameError(f"invalid fields in the hello: {values!r:.80}")
     return Hello(**dict(zip(_HELLO_NAMES, values[1:], strict=True)))
 
 
@@ -231,8 +230,8 @@ def decode_message(header: bytes, body: bytes) -> Message:
     kind, names = _BODYLESS_MESSAGES[tag]
     if body or len(values) != 1 + len(names):
         raise PeerFrameError(
-            f"{kind.__name__} must have {len(names)} fields and no body, but has "
-            f"{len(values) - 1} fields and a body of {len(body)} bytes"
+            f"invalid {kind.__name__}: expected {len(names)} fields and no body, got "
+            f"{len(values) - 1} fields and a {len(body)}-byte body"
         )
     return kind(**dict(zip(names, values[1:], strict=True)))
 
@@ -242,15 +241,13 @@ def _decode_integers(header: bytes) -> list[int]:
         return integers
     values = decode_array(header)
     if not values or not are_integers(values):
-        raise PeerFrameError(
-            f"a message header must contain a tag and integers, not {values!r:.80}"
-        )
+        raise PeerFrameError(f"invalid message header {values!r:.80} (expected a tag and integers)")
     return values
 
 
 def _decode_append(values: list[int], body: bytes) -> AppendEntries:
     if len(values) != 7:
-        raise PeerFrameError(f"AppendEntries must have 6 fields, not {len(values) - 1}")
+        raise PeerFrameError(f"invalid AppendEntries: expected 6 fields, got {len(values) - 1}")
     _, term, prev_index, prev_term, commit, round_, count = values
     return AppendEntries(
         term=term,
@@ -275,7 +272,7 @@ def split_entries(
     if count == 0 and not body:
         return ()
     if len(body) < ENTRY_HEADER_BYTES:
-        raise PeerFrameError(f"a body of {len(body)} bytes is too short for {count} entries")
+        raise PeerFrameError(f"a {len(body)}-byte body is too short for {count} entries")
     _, position, crc = peek_entry_header(body)
     walk_result = walk(body, End(before_index, before_term, position, crc))
     if walk_result.bad is not None:
@@ -363,11 +360,11 @@ class FrameReader:
             )
         if not 4 <= total <= self._limit_bytes:
             raise PeerFrameError(
-                f"a frame must be 4 to {self._limit_bytes} bytes long, not {total}"
+                f"invalid frame length {total} (expected 4 to {self._limit_bytes} bytes)"
             )
         if header_length > min(total - 4, HELLO_LIMIT_BYTES):
             raise PeerFrameError(
-                f"a header of {header_length} bytes is too long for a frame of {total} bytes"
+                f"a {header_length}-byte header is too long for a {total}-byte frame"
             )
         return total, header_length
 

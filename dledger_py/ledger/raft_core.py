@@ -34,7 +34,7 @@ def start_core(
         )
         return Raft(config=raft_config(config), log=view, hard=hard, random=host.random.randrange)
     except ValueError as error:
-        message = f"the log and the hard state of {config.node} contradict each other: {error}"
+        message = f"the log and the hard state of {config.node} are inconsistent: {error}"
         raise FailStop(message) from error
 
 
@@ -42,8 +42,8 @@ def hard_state(recovered: RecoveryResult, restored: StatePlace | None) -> raft.H
     """Return the saved term, vote and commit index.
 
     If the state machine was restored from a snapshot, `restored` identifies the snapshot's last
-    entry. A snapshot includes only committed entries, so the commit index is raised to at least the
-    index of that entry.
+    entry. A snapshot includes only committed entries, so the commit index is raised to that entry
+    if necessary.
     """
     stored = recovered.hard_state
     vote = None if stored.vote is None else raft.NodeId(stored.vote)

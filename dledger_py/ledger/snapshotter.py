@@ -101,7 +101,7 @@ async def restore_machine(
             load_latest_snapshot, files, config.data_dir, identity, raft_log
         )
     except (Corrupt, WrongIdentity, OSError) as error:
-        raise FailStop(f"the snapshots of {config.node} cannot be used: {error}") from error
+        raise FailStop(f"cannot load the snapshots of {config.node}: {error}") from error
     start = None
     _check_for_gap(config, raft_log, stored)
     if stored is not None and await _restore(machine, stored, raft_log, host):
@@ -175,21 +175,21 @@ def load_latest_snapshot(
             (entry,) = raft_log.read(place.index, 1)
         except Corrupt as error:
             raise Reopen(
-                f"the last entry of the latest snapshot is corrupt in the log: {error}"
+                f"the log entry at the end of the latest snapshot is corrupt: {error}"
             ) from error
         actual = (entry.term, entry_crc(entry.raw))
     if actual != (place.term, place.crc):
         raise Corrupt(
             data_dir,
             place.position,
-            f"entry {place.index} in the log does not match the last entry of the snapshot",
+            f"log entry {place.index} does not match the snapshot's last entry",
         )
     return snapshots, stored
 
 
 @frozen
 class _Trim:
-    """A request, made by the entry at index `requested_at`, to trim the log up to `index`."""
+    """A request to trim the log up to `index`. It was made by the entry at `requested_at`."""
 
     index: int
     requested_at: int
@@ -277,9 +277,7 @@ class Snapshotter:
                 await trio.sleep(CHECK_INTERVAL_S)
             size = await self._run_in_thread(self._write, place, snapshot)
         except OSError as error:
-            raise FailStop(
-                f"the snapshot at index {place.index} cannot be written: {error}"
-            ) from error
+            raise FailStop(f"cannot write the snapshot at index {place.index}: {error}") from error
         finally:
             snapshot.end()
         self._last_position = place.position
