@@ -1,4 +1,4 @@
-"""Blocking file storage for the Raft log, built on a small file system protocol.
+"""Blocking file storage for the Raft log, built on a small file system interface.
 
 This package does not use Trio. `recover` opens a directory and returns a `Log` and a
 `HardStateFile`. The ledger uses them from its event loop thread and its writer thread.

@@ -6,8 +6,8 @@ group, so it is correct no matter which of these writes reach the disk. The foll
 describe the effect of a crash during each operation.
 
 *Append.* The disk may contain none, some or all of the group's sectors. The writer has not reported
-the group as durable, and the newest readable watermark covers at most the previous group, so
-recovery removes the torn tail.
+the group as durable, and the newest readable watermark covers at most the previous group. Recovery
+therefore removes the torn tail.
 
 *Roll.* The full segment is synced. The next segment is then created, with watermarks that cover the
 full segment. Its header and the directory are synced before the first entry is written. A crash
@@ -106,7 +106,9 @@ class Appender:
         **Raises** LogFailed if an earlier change failed.
         """
         if self.broken:
-            raise LogFailed(f"{self._segments.directory}: an earlier write or sync failed")
+            raise LogFailed(
+                f"cannot write to {self._segments.directory}: an earlier write or sync failed"
+            )
 
     def __exit__(self, kind: type[BaseException] | None, *_details: object) -> None:
         """Forbid further writes after an exception, because the state of the files is unknown."""
@@ -155,7 +157,7 @@ class Appender:
         self.durable = end
 
     def persist_watermark(self) -> None:
-        """Write and sync a watermark for all durable entries, unless it is already up to date."""
+        """Write and sync a watermark for all durable entries, unless one already exists."""
         if self._advance_watermark():
             self._file.fdatasync()
 

@@ -13,9 +13,9 @@ Invariants:
 1. *The member may be running.* Its lock is not needed and its files are not changed. The backup
    first reads the hard state and the newest snapshot to determine the commit index. Entries up to
    that point never change, and later entries are not copied.
-2. *A backup contains everything that was on this disk when the backup started*, provided that those
-   entries become known to be committed before the wait ends. `keep_waiting` decides how long to
-   wait.
+2. *A backup contains every entry that was on disk when the backup started*, provided that the
+   member learns in time that the entry is committed. `keep_waiting` decides how long the backup
+   waits.
 3. *Concurrent trimming is safe.* If retention removes the oldest files during the copy, the copy
    starts again.
 4. *The manifest is renamed into place last*, after everything else is durable. Until then the
@@ -143,9 +143,9 @@ def back_up(
     """Copy a member's committed log to a new or empty directory.
 
     `members_of` extracts the members from the payload of a CONFIG entry. `keep_waiting` is called
-    while a running member has entries that it does not yet know to be committed. The callback
-    should pause briefly, and return true to keep waiting. If `whole` is true, the member must be
-    stopped, and all intact entries are copied.
+    while a running member has entries that are not yet known to be committed. The callback should
+    pause briefly, and return true to keep waiting. If `whole` is true, the member must be stopped,
+    and all intact entries are copied.
 
     **Durability**: the backup is on disk on return. **Raises** NoLog if the source has no log,
     NotEmpty if the target is not empty, BackupError if no valid backup can be made, Corrupt if the
@@ -154,9 +154,9 @@ def back_up(
     try:
         names = files.list(directory)
     except (FileNotFoundError, NotADirectoryError) as error:
-        raise NoLog(f"{directory}: no such directory") from error
+        raise NoLog(f"directory {directory} does not exist") from error
     if HARD_STATE_NAME not in names:
-        raise NoLog(f"{directory}: the directory contains no log ({HARD_STATE_NAME} is missing)")
+        raise NoLog(f"directory {directory} contains no log ({HARD_STATE_NAME} is missing)")
     check_empty(files, to)
     with ExitStack() as cleanup:
         running = False
@@ -167,7 +167,7 @@ def back_up(
                 running = True
         if running and whole:
             raise BackupError(
-                f"{directory}: a running member has the directory open and may still truncate "
+                f"directory {directory} is in use by a running member, which may still truncate "
                 "uncommitted entries; stop the member to copy the whole log"
             )
         job = _BackupJob(
@@ -190,11 +190,11 @@ def check_empty(files: FileSystem, directory: str) -> None:
     except FileNotFoundError:
         return
     except NotADirectoryError as error:
-        raise NotEmpty(f"{directory}: the path is not a directory") from error
+        raise NotEmpty(f"{directory} is not a directory") from error
     if UNFINISHED_NAME in names:
-        raise NotEmpty(f"{directory}: the directory contains an unfinished backup; remove it first")
+        raise NotEmpty(f"directory {directory} contains an unfinished backup; remove it first")
     if names:
-        raise NotEmpty(f"{directory} is not empty (it contains {names[0]})")
+        raise NotEmpty(f"directory {directory} is not empty (contains {names[0]})")
 
 
 def read_manifest(files: FileSystem, backup: str) -> Manifest:
@@ -206,11 +206,11 @@ def read_manifest(files: FileSystem, backup: str) -> Manifest:
     try:
         names = files.list(backup)
     except (FileNotFoundError, NotADirectoryError) as error:
-        raise NoLog(f"{backup}: no such directory") from error
+        raise NoLog(f"directory {backup} does not exist") from error
     if MANIFEST_NAME not in names:
         if UNFINISHED_NAME in names:
-            raise BadBackup(f"{backup}: the backup was not finished; take another one")
-        raise BadBackup(f"{backup}: the directory contains no backup ({MANIFEST_NAME} is missing)")
+            raise BadBackup(f"backup {backup} is unfinished; take another one")
+        raise BadBackup(f"directory {backup} contains no backup ({MANIFEST_NAME} is missing)")
     path = f"{backup}/{MANIFEST_NAME}"
     file = files.open(path)
     try:
@@ -255,7 +255,7 @@ def _difference(
     try:
         file = files.open(path)
     except FileNotFoundError:
-        return "it is missing"
+        return "file is missing"
     digest, size = sha256(), 0
     try:
         while chunk := file.pread(SCAN_BYTES, size):
@@ -263,13 +263,13 @@ def _difference(
             size += len(chunk)
             progress.advance(len(chunk))
     except OSError as error:
-        return f"reading from the disk failed: {error}"
+        return f"read error: {error}"
     finally:
         file.close()
     if size != expected.size_bytes:
-        return f"it has {size} bytes, but {expected.size_bytes} were written"
+        return f"wrong size: {size} bytes (expected {expected.size_bytes})"
     if digest.hexdigest() != expected.sha256:
-        return "its content does not match the checksum in the manifest"
+        return "checksum does not match the manifest"
     return None
 
 
@@ -317,7 +317,9 @@ class _BackupJob:
             if not keep_waiting():
                 break
         if not (committed or whole):
-            raise BackupError(f"{self._directory}: no entry is known to be committed")
+            raise BackupError(
+                f"cannot back up {self._directory}: no entry is known to be committed"
+            )
         self._begin()
         limit = max(committed, written_index) if whole else committed
         manifest = self._retry_if_trimmed(lambda: self._copy(limit, committed))
@@ -333,7 +335,8 @@ class _BackupJob:
                 if not self._running:
                     raise
         raise BackupError(
-            f"{self._directory}: log files were trimmed faster than they could be copied"
+            f"cannot back up {self._directory}: log files were trimmed faster than they could be "
+            "copied"
         )
 
     # -- finding the last entry to copy
@@ -395,7 +398,7 @@ class _BackupJob:
             segments.append(segment)
         if not segments:
             raise NoLog(
-                f"{self._directory}: the directory contains no log ({segment_name(0)} is missing)"
+                f"directory {self._directory} contains no log ({segment_name(0)} is missing)"
             )
         return segments
 
@@ -425,8 +428,8 @@ class _BackupJob:
         if start.index:
             if not snapshot:
                 raise BackupError(
-                    f"{self._directory}: the log starts after entry {start.index}, and there is "
-                    "no snapshot that covers the earlier entries"
+                    f"cannot back up {self._directory}: the log starts after entry "
+                    f"{start.index}, but no snapshot covers the earlier entries"
                 )
             self._copy_start_configuration()
         return Manifest(

@@ -151,7 +151,10 @@ def batch_from_verified(before: End, entries: Sequence[EntryLike], data: bytes) 
         before.crc,
     ) or term < before.term:
         raise BadBatch(
-            WalkError(at=0, reason=f"entry {index} at {position} does not continue {before}")
+            WalkError(
+                at=0,
+                reason=f"entry {index} at position {position} does not continue the log at {before}",
+            )
         )
     starts, terms, configurations, size = [], [(index, term)], [], 0
     for entry in entries:

@@ -14,7 +14,7 @@ created before the hard state, and is replaced only when an operator rescues a m
 group (`ledger.group_recovery`).
 
 Data directories from old versions have no id. Such a directory is assigned an id when it is opened.
-The flag is set in this case, because the directory may already contain votes.
+Flag 1 is set in this case, because the directory may already contain votes.
 
 See also: `ledger.members` stores directory ids and handles mismatches.
 """
@@ -81,7 +81,7 @@ def read_directory_id(files: FileSystem, directory: str) -> DirectoryId:
     try:
         content = file.pread(_COPIES[-1] + _RECORD.size, 0)
     except OSError as error:
-        raise Corrupt(path, 0, f"reading from the disk failed: {error}") from error
+        raise Corrupt(path, 0, f"read error: {error}") from error
     finally:
         file.close()
     return decode_directory_id(content, path)

@@ -218,7 +218,7 @@ class RealFile:
             # because the disk now contains a torn write, which recovery removes.
             raise OSError(
                 errno.ENOSPC,
-                f"short write: {count} of {len(content)} bytes at {offset}",
+                f"short write: {count} of {len(content)} bytes at offset {offset}",
                 self.path,
             )
 

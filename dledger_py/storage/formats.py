@@ -44,8 +44,8 @@ HEADER_BLOCK_BYTES = 4096
 class Corrupt(Exception):
     """A fatal error: the bytes on disk differ from the bytes that were made durable.
 
-    The process must exit. It must not "repair" the member by removing entries, because this member
-    may have acknowledged some of the damaged entries. `advice` describes what an operator can do.
+    The process must exit. It must not "repair" the log by removing entries, because this member may
+    have acknowledged some of them. `advice` describes what an operator can do.
     """
 
     def __init__(self, file: str, offset: int, reason: str, advice: str | None = None) -> None:
@@ -172,10 +172,9 @@ def encode_entry(
 class WalkError:
     """The reason why `walk` stopped before the end of its buffer.
 
-    If `needed` is positive, the buffer contains only the beginning of an entry that is valid so
-    far, and `needed` is the number of bytes required, counted from the start of that entry.
-    `foreign` means that the entry is intact but has a version or kind that this release does not
-    support.
+    If `needed` is positive, the buffer ends in the middle of an entry that is valid so far.
+    `needed` is then the number of bytes required, counted from the start of that entry. `foreign`
+    means that the entry is intact but has an unsupported version or kind.
     """
 
     at: int
@@ -231,9 +230,8 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
             break
         if own_index != index + 1 or own_position != position or chained != prev_crc:
             reason = (
-                f"found entry {own_index} at position {own_position} after crc {chained:#010x}, "
-                f"but expected entry {index + 1} at position {position} after crc "
-                f"{prev_crc:#010x}"
+                f"expected entry {index + 1} at position {position} after crc {prev_crc:#010x}, "
+                f"found entry {own_index} at position {own_position} after crc {chained:#010x}"
             )
             bad = WalkError(at=at, reason=reason)
             break
@@ -250,7 +248,7 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
             bad = WalkError(at=at, reason=reason, foreign=True)
             break
         if own_term < term:
-            bad = WalkError(at=at, reason=f"term {own_term} follows the higher term {term}")
+            bad = WalkError(at=at, reason=f"the term decreases from {term} to {own_term}")
             break
         entries.append((own_index, own_term, kind, at, stop))
         index, term, position, prev_crc = own_index, own_term, position + stop - at, crc

@@ -72,7 +72,7 @@ class HardStateFile:
 
     def _write(self, state: HardState) -> None:
         if self._broken:
-            raise LogFailed(f"{self._file.path}: an earlier save failed")
+            raise LogFailed(f"cannot write {self._file.path}: an earlier save failed")
         record = HardRecord(identity=self._identity, seq=self._seq + 1, state=state)
         self._broken = True
         self._file.pwrite(encode_hard_slot(record), hard_slot_offset(record.seq))
@@ -109,6 +109,6 @@ def read_hard_state(files: FileSystem, directory: str) -> HardRecord:
     try:
         return decode_hard_state(file.pread(HARD_FILE_BYTES, 0), path)
     except OSError as error:
-        raise Corrupt(path, 0, f"reading from the disk failed: {error}") from error
+        raise Corrupt(path, 0, f"read error: {error}") from error
     finally:
         file.close()

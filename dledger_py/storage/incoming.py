@@ -145,9 +145,7 @@ class IncomingLog:
         place = expected.place
         if self._end_at(place.index) != End(place.index, place.term, place.position, place.crc):
             self.drop_body()
-            raise BadSnapshot(
-                f"entry {place.index} of the log differs from the snapshot's last entry"
-            )
+            raise BadSnapshot(f"log entry {place.index} differs from the snapshot's last entry")
         crc = 0
         for chunk in self._body(expected.body_bytes):
             crc = crc32c(chunk, crc)

@@ -200,10 +200,10 @@ def _locked_directory(files: FileSystem, directory: str) -> Iterator[list[str]]:
     try:
         names = files.list(directory)
     except (FileNotFoundError, NotADirectoryError) as error:
-        raise NoLog(f"{directory}: no such directory") from error
+        raise NoLog(f"directory {directory} does not exist") from error
     if HARD_STATE_NAME not in names and not any(segment_start(name) is not None for name in names):
         raise NoLog(
-            f"{directory}: the directory contains no log (neither {HARD_STATE_NAME} nor "
+            f"directory {directory} contains no log (neither {HARD_STATE_NAME} nor "
             f"{segment_name(0)} exists)"
         )
     with ExitStack() as cleanup:
@@ -440,7 +440,9 @@ class _Inspector:
         path = f"{self._directory}/{HARD_STATE_NAME}"
         if HARD_STATE_NAME not in self._names:
             if has_segments:
-                reason = "the directory has a log, but the file with the term and vote is missing"
+                reason = (
+                    "the directory has a log, but the hard state file (term and vote) is missing"
+                )
                 self._report_damage(Corrupt(path, 0, reason), None)
             return None
         try:
@@ -483,10 +485,7 @@ class _Inspector:
         for name in self._names:
             start = segment_start(name)
             if start is not None and start < first:
-                reason = (
-                    "the file precedes the first segment of the log, which starts at position "
-                    f"{first}"
-                )
+                reason = f"the file precedes the start of the log (position {first})"
                 meaning = "the file was trimmed deliberately; the next startup removes it"
                 self._report_note(f"{self._directory}/{name}", 0, reason, meaning)
 
@@ -515,9 +514,9 @@ class _Inspector:
                 meaning=(
                     "the file was written by a newer version, so this version refuses to start"
                     if from_newer_version
-                    else "this is corruption, not the result of a crash: data that was durable "
-                    "has changed, so the member refuses to start rather than lose entries "
-                    "that other members rely on"
+                    else "this is corruption, not the result of a crash. Durable data has "
+                    "changed, so the member refuses to start rather than lose entries that "
+                    "other members rely on"
                 ),
                 advice=error.advice.removeprefix("Nothing was changed. "),
             )

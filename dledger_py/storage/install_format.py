@@ -94,9 +94,7 @@ def decode_marker(content: bytes, file: str) -> Marker:
             _START.unpack_from(body, first + _START.size * number)[0] for number in range(count)
         )
     except struct.error as error:
-        raise Corrupt(
-            file, 0, f"the file is too short, although its CRC is valid: {error}"
-        ) from error
+        raise Corrupt(file, 0, f"the file has a valid CRC but is too short: {error}") from error
     return Marker(
         phase=Phase(phase),
         last_index=numbers[0],

@@ -315,7 +315,7 @@ class Log:
 
     def _missing_entry_error(self, index: int) -> LookupError:
         return LookupError(
-            f"entry {index} is not in the log (it has entries {self.first_index} to "
+            f"entry {index} is not in the log (available entries: {self.first_index} to "
             f"{self._end.index})"
         )
 
@@ -501,8 +501,8 @@ class Log:
 
     def _out_of_range(self, position: int, length: int, limit: int) -> LookupError:
         return LookupError(
-            f"bytes {position} to {position + length} are not in the log, which covers bytes "
-            f"{self.first_position} to {limit} and starts at entry {self.first_index}"
+            f"bytes {position} to {position + length} are not in the log (available bytes: "
+            f"{self.first_position} to {limit}, starting at entry {self.first_index})"
         )
 
     def scrub(self, from_position: int, max_bytes: int) -> ScrubResult:

@@ -142,6 +142,6 @@ def _read(files: FileSystem, path: str) -> bytes | None:
     try:
         return file.pread(file.size(), 0)
     except OSError as error:
-        raise Corrupt(path, 0, f"reading from the disk failed: {error}") from error
+        raise Corrupt(path, 0, f"read error: {error}") from error
     finally:
         file.close()

@@ -99,12 +99,12 @@ def decode_manifest(content: bytes, file: str) -> Manifest:
     try:
         version = msgspec.json.decode(content, type=_AnyDocument).manifest.version
         if version != VERSION:
-            raise BadBackup(f"{file}: unsupported backup version {version} (expected {VERSION})")
+            raise BadBackup(f"unsupported backup version {version} in {file} (expected {VERSION})")
         document = msgspec.json.decode(content, type=_Document)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise BadBackup(f"{file}: the file is not a backup manifest: {error}") from error
+        raise BadBackup(f"{file} is not a backup manifest: {error}") from error
     if document.sha256 != _digest(document.manifest):
-        raise BadBackup(f"{file}: the manifest was changed after the backup was taken")
+        raise BadBackup(f"manifest {file} was changed after the backup was taken")
     return document.manifest
 
 

@@ -2,8 +2,8 @@
 
 Recovery never removes bytes that this member may have acknowledged as durable. The durable
 watermark records how far the log was synced, and the hard state records how far it was committed.
-Damage below either point raises Corrupt. Damage beyond both points is a torn tail, which is the
-remainder of an interrupted write that was never acknowledged. A torn tail is removed and reported.
+Damage below either point raises Corrupt. Damage beyond both points is a torn tail: the
+remains of an interrupted, unacknowledged write. A torn tail is removed and reported.
 
 There is one exception. The last write before a crash may have been synced without being covered by
 a watermark. The watermark catches up only with the next write, or after the log has been idle for
@@ -253,7 +253,7 @@ class _Recovery:
             return read_hard_state(self._files, self._directory)
         except FileNotFoundError as error:
             path = f"{self._directory}/{HARD_STATE_NAME}"
-            reason = "the directory has a log, but the file with the term and vote is missing"
+            reason = "the directory has a log, but the hard state file (term and vote) is missing"
             raise Corrupt(path, 0, reason) from error
 
     def _load_start_configuration(self, first: ScannedSegment, scan: LogScan) -> None:
@@ -278,7 +278,8 @@ class _Recovery:
         if identity != self._identity:
             raise WrongIdentity(
                 f"{self._directory} ({file}) belongs to {identity}, but this process is "
-                f"{self._identity}. Nothing was changed; check the data directory setting"
+                f"configured as {self._identity}. Nothing was changed; check the data directory "
+                "setting"
             )
 
     def _scan(self, segments: list[ScannedSegment], watermark: Watermark) -> LogScan:

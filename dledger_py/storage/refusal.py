@@ -1,4 +1,4 @@
-"""The `refused` file, which prevents a member from starting on its data directory.
+"""The `refused` file, which prevents a member from starting with this data directory.
 
 The file is written when the broker group has permanently rejected the member. This happens if
 another process is running as this member, or if this member belongs to a larger group but has

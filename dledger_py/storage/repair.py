@@ -21,8 +21,8 @@ Invariants:
    The repair can therefore restart after a crash at any point. The repair also never writes to the
    old file's bad sectors.
 2. *No file becomes shorter.* Every file except the last must end exactly where the next one starts.
-   The last file must reach the durable watermark and the commit index. The exception is a file that
-   contains a committed entry with a higher term than the watermark's. Such an entry proves that the
+   The last file must reach the durable watermark and the commit index. It may end before the
+   watermark only if it contains a committed entry from a later term. Such an entry proves that the
    missing entries below the watermark were never committed.
 3. *Intact local bytes are reused rather than fetched*, whether they are before, after or between
    damaged ranges.
@@ -105,7 +105,7 @@ class RepairTarget:
                 return True
             if end.index >= exact.index or end.position >= exact.position:
                 raise ConflictingEntries(
-                    f"the file now ends at {end}, but it originally ended at {exact}"
+                    f"the rebuilt file ends at {end}, but the original ended at {exact}"
                 )
             return False
         if end.index < self.commit or end.position < self.unfinished_segment:
@@ -178,7 +178,7 @@ class SegmentRepair:
         self._partial = content[walk_result.at :]
         if exact is not None and self._partial and self.next_position >= exact.position:
             raise ConflictingEntries(
-                f"an entry spans position {exact.position}, where a file begins"
+                f"an entry crosses the file boundary at position {exact.position}"
             )
         if not complete_entries:
             return
@@ -365,9 +365,7 @@ class _DamageScan:
         first = segments[0] if segments else None
         if first is None or (first.start and not first.start_marks):
             start = first.start if first is not None else 0
-            reason = (
-                "the beginning of the log is missing, and nothing else records where the log starts"
-            )
+            reason = "the beginning of the log is missing, and no start mark was found"
             raise self._header_errors.get(min(self._header_errors, default=-1)) or Corrupt(
                 f"{self._directory}/{segment_name(start)}", 0, reason
             )
@@ -378,7 +376,7 @@ class _DamageScan:
         if any(start > last.start for start in self._header_errors):
             raise self._header_errors[max(self._header_errors)]
         if last.has_successor and not self._unfinished_segment:
-            reason = "the segment is marked as having a successor, but that file is missing"
+            reason = "the segment has a successor mark, but the next segment is missing"
             raise Corrupt(last.path, SUCCESSOR_OFFSET, reason)
         return segments
 

@@ -119,8 +119,8 @@ def _copy_log(
             if segment is segments[-1]:
                 if end != manifest.end:
                     raise BadBackup(
-                        f"the log of backup {backup} ends at {end}, "
-                        f"but the manifest says {manifest.end}"
+                        f"corrupt backup {backup}: the log ends at {end}, but the manifest says "
+                        f"{manifest.end}"
                     )
                 end = _append(new_file, segment.start, end, manifest.term, configuration)
             if segment is segments[-1]:

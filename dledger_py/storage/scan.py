@@ -68,7 +68,7 @@ def read_header_block(file: File, start: int) -> ScannedSegment:
     watermarks = decode_watermarks(block)
     if header.before.position != start:
         reason = (
-            f"the header has start position {header.before.position}, which does not match the "
+            f"the start position in the header ({header.before.position}) does not match the "
             "file name"
         )
         raise Corrupt(path, 0, reason)
@@ -154,8 +154,8 @@ class LogScan:
             _index, term, _kind, start, stop = entries[self.watermark.index - before.index - 1]
             if (term, before.position + stop) != (self.watermark.term, self.watermark.position):
                 reason = (
-                    f"entry {self.watermark.index} has term {term}, but the durable entry had "
-                    f"term {self.watermark.term}, so an old version of these bytes has reappeared"
+                    f"entry {self.watermark.index} has term {term}, but the watermark records "
+                    f"term {self.watermark.term}, so stale data has reappeared"
                 )
                 raise Corrupt(path, offset + start, reason)
 
@@ -211,7 +211,7 @@ def check_continues(segment: ScannedSegment, end: End) -> None:
     before = segment.header.before
     if before.position != end.position:
         reason = (
-            f"the segment starts at position {before.position}, but the log before it ends at "
+            f"the segment starts at position {before.position}, but the preceding log ends at "
             f"{end.position}, so a file is missing or too short"
         )
         raise Corrupt(segment.path, 0, reason)
@@ -219,8 +219,8 @@ def check_continues(segment: ScannedSegment, end: End) -> None:
         raise Corrupt(
             segment.path,
             0,
-            f"the segment's header says that it follows {before}, but the preceding log ends "
-            f"at {end}",
+            f"the segment header expects the preceding log to end at {before}, but it ends at "
+            f"{end}",
         )
 
 
@@ -235,7 +235,7 @@ def check_end(
     offset = HEADER_BLOCK_BYTES + scan.end.position - last.start
     reason = scan.bad.reason if scan.bad else "the file ends"
     if last.has_successor:
-        reason += ", but the segment is marked as having a successor, and that file is missing"
+        reason += ", but the segment has a successor mark and the next segment is missing"
         raise Corrupt(last.path, offset, reason)
     if scan.end.position < scan.watermark.position:
         reason += (
@@ -258,7 +258,7 @@ def has_no_entry(file: File) -> bool:
 
 def missing_predecessor(path: str) -> Corrupt:
     """Return the error for a log whose only segment is unreadable and does not start at 0."""
-    reason = "the header is damaged or was never written, and no file comes before it"
+    reason = "the header is damaged or was never written, and there is no earlier segment"
     return Corrupt(path, 0, reason)
 
 
@@ -274,11 +274,11 @@ def read_at(file: File, size: int, offset: int) -> bytes:
     try:
         return file.pread(size, offset)
     except OSError as error:
-        raise Corrupt(file.path, offset, f"reading from the disk failed: {error}") from error
+        raise Corrupt(file.path, offset, f"read error: {error}") from error
 
 
 def read_into(file: File, buffer: memoryview, offset: int) -> int:
     try:
         return file.pread_into(buffer, offset)
     except OSError as error:
-        raise Corrupt(file.path, offset, f"reading from the disk failed: {error}") from error
+        raise Corrupt(file.path, offset, f"read error: {error}") from error

@@ -104,7 +104,7 @@ def decode_header(block: bytes, file: str) -> SnapshotHeader | None:
         ):
             return _decode_copy(copy, file, at)
     if any(copies[-1]):
-        raise Corrupt(file, 0, "no copy of the snapshot header can be read")
+        raise Corrupt(file, 0, "no copy of the snapshot header is readable")
     return None
 
 

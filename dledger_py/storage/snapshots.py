@@ -102,7 +102,7 @@ class Snapshots:
         """
         assert place.index > self.newest_index, "a new snapshot must have a higher index"
         if self._broken:
-            raise LogFailed(f"{self._directory}: an earlier snapshot could not be written")
+            raise LogFailed(f"cannot write to {self._directory}: an earlier snapshot write failed")
         self._broken = True
         path = self._path(place.index)
         file = self._files.create(path)
@@ -121,9 +121,7 @@ class Snapshots:
         **Raises** Corrupt if it is damaged, and LookupError if it does not exist.
         """
         if index not in self._indices:
-            raise LookupError(
-                f"no snapshot at index {index} (the stored indices are {self._indices})"
-            )
+            raise LookupError(f"no snapshot at index {index} (available indices: {self._indices})")
         path = self._path(index)
         file = self._files.open(path)
         try:
@@ -162,7 +160,7 @@ class Snapshots:
         header, chunk = self._read_header_and_chunk(index, offset, max_bytes)
         if not chunk:
             raise LookupError(
-                f"offset {offset} is outside snapshot {index}, which has {header.body_bytes} bytes"
+                f"offset {offset} is outside snapshot {index} ({header.body_bytes} bytes)"
             )
         return chunk
 

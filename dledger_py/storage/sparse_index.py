@@ -1,7 +1,7 @@
 """An in-memory sparse index with about one (index, position) pair per 64 KiB of log.
 
 Each pair takes 16 bytes, so the index for 100 GiB of log takes 25 MiB. Any entry can be found with
-one 64 KiB read, starting at an index point. The write groups of a busy broker are about that size,
+one 64 KiB read, starting at an index point. A busy broker writes about that much per group commit,
 so nearly every group has an indexed entry. This module does no I/O.
 """
 

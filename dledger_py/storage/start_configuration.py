@@ -83,7 +83,7 @@ def read_start_configuration(files: FileSystem, directory: str) -> tuple[int, by
         configuration = _read(files, f"{directory}/{configuration_name(index)}")
         if configuration is not None:
             return configuration
-    reason = "the log has been trimmed, but no file records the members at its new start"
+    reason = "the log has been trimmed, but no intact configuration file was found"
     raise Corrupt(directory, 0, reason)
 
 
@@ -104,7 +104,7 @@ def _read(files: FileSystem, path: str) -> tuple[int, bytes] | None:
     try:
         content = file.pread(file.size(), 0)
     except OSError as error:
-        raise Corrupt(path, 0, f"reading from the disk failed: {error}") from error
+        raise Corrupt(path, 0, f"read error: {error}") from error
     finally:
         file.close()
     if len(content) < _HEAD.size + _CRC.size:
