@@ -11,13 +11,14 @@ committed depends on the change:
 Invariants:
 - Only one change is in progress at a time. No change starts while the latest configuration is joint
   or uncommitted.
-- No change starts until the leader has committed an entry from its current term. Until then, the
-  leader cannot know whether its configuration has been superseded (Ongaro's erratum of 2015).
+- A change can start only after the leader has committed an entry from its current term. Before
+  that, the leader cannot know whether its configuration has been superseded (Ongaro's 2015
+  erratum).
 - A leader that finds a joint configuration in its log completes the change, even if another leader
   started it.
 - A leader that is being removed does not count itself towards a majority of the new configuration.
-  It steps down only after the other members have committed the entry that removes it (thesis
-  §4.2.2). The leader then asks the member with the longest log to take over.
+  It steps down only after its removal is committed (thesis §4.2.2). It then asks the member with
+  the longest log to take over.
 """
 
 from typing import TYPE_CHECKING
@@ -97,7 +98,7 @@ def _reason_to_wait(raft: "Raft", leader: Leader) -> str:
 def own_term_is_committed(raft: "Raft", leader: Leader) -> bool:
     """Check whether the leader has committed an entry from its current term.
 
-    Ongaro's erratum of 2015 to thesis §4.1 requires this before any membership change.
+    This is required before any membership change (Ongaro's 2015 erratum to thesis §4.1).
     """
     return raft.commit >= leader.start_index
 
@@ -106,8 +107,8 @@ def is_caught_up(raft: "Raft", leader: Leader, learner: NodeId) -> bool:
     """Check whether `learner` can become a voter without delaying commits (thesis §4.2.1).
 
     The learner must be in the streaming state and must have responded within an election timeout.
-    The entries that it is missing must fit in one append. A learner that is catching up from disk
-    qualifies only when it has every entry.
+    Its missing entries must fit in one append. A learner that is catching up from disk qualifies
+    only when it has every entry.
     """
     lag = raft.log.last_index - leader.match[learner]
     ticks_since_contact = raft.now - leader.heard[learner]

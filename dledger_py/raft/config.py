@@ -8,7 +8,7 @@ from attrs import frozen
 from dledger_py.raft.types import NodeId
 
 SLACK_TICKS = 2
-"""The safety margin for leases. The longest lease is half an election timeout minus this value.
+"""The safety margin for leases. The longest lease is `election_timeout_ticks // 2 - SLACK_TICKS`.
 
 A tick may be delivered one interval late, and it may take another interval to detect the delay.
 """
@@ -51,8 +51,8 @@ class RaftConfig:
     lease_ticks: int = 0
     """The duration of a leader lease (see lease.py), or 0 to disable leases.
 
-    The value must be the same on all members, and at most half an election timeout minus
-    `SLACK_TICKS`.
+    The value must be the same on all members, and must not exceed `election_timeout_ticks // 2 -
+    SLACK_TICKS`.
     """
 
     append_entries_max: int = 512
@@ -88,7 +88,7 @@ class RaftConfig:
     """The total size of the entries that stay in memory even if no follower is known to need them.
 
     Followers may need these entries if this member becomes the leader. The limit is small so that
-    the memory is reused while it is still in the CPU cache.
+    memory is reused while still in the CPU cache.
     """
 
     tail_bytes_max: int = 32 << 20
@@ -101,24 +101,23 @@ class RaftConfig:
     def __attrs_post_init__(self) -> None:
         if self.joining and self.node in self.members:
             raise ValueError(
-                f"node {self.node!r} cannot join, because it is already one of the initial "
-                f"members {self.members!r}"
+                f"node {self.node!r} cannot join: it is already an initial member {self.members!r}"
             )
         if not self.joining and self.node not in self.members:
             raise ValueError(f"node {self.node!r} is not among the members {self.members!r}")
         if len(set(self.members)) != len(self.members):
-            raise ValueError(f"the member list {self.members!r} contains a duplicate name")
+            raise ValueError(f"duplicate name in the member list {self.members!r}")
         if not 1 <= self.heartbeat_ticks < self.election_timeout_ticks:
             raise ValueError(
                 "heartbeat_ticks must be at least 1 and less than election_timeout_ticks "
-                f"({self.election_timeout_ticks}), not {self.heartbeat_ticks}"
+                f"({self.election_timeout_ticks}), got {self.heartbeat_ticks}"
             )
         lease_max = max(0, self.election_timeout_ticks // 2 - SLACK_TICKS)
         if not 0 <= self.lease_ticks <= lease_max:
             raise ValueError(
                 f"lease_ticks must be between 0 and {lease_max} with an election timeout of "
-                f"{self.election_timeout_ticks} ticks, not {self.lease_ticks}"
+                f"{self.election_timeout_ticks} ticks, got {self.lease_ticks}"
             )
         for name in ("append_entries_max", "append_bytes_max", "window_messages", "window_bytes"):
             if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, not {getattr(self, name)}")
+                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")

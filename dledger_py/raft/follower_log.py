@@ -57,9 +57,9 @@ def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) 
 def truncate_conflicting_entries(raft: "Raft", conflicting: Entry) -> None:
     """Remove the local entry at the index of `conflicting`, and all later entries (§5.3).
 
-    While a member is running, this is the only function that removes entries from the end of its
-    log. At startup, storage/recovery.py may also remove a torn write. The log on disk is truncated
-    by the same write that appends the leader's entries (see `Persist`, and `Log.truncate` in
+    While a member is running, this is the only function that removes entries from the end of the
+    log. At startup, storage/recovery.py may also remove a torn write. On disk, a single write both
+    truncates the log and appends the leader's entries (see `Persist`, and `Log.truncate` in
     storage/log.py).
 
     Retention trims the beginning of the log (broker/retention/retention.py), and a member that is
@@ -87,7 +87,7 @@ def skip_known_entries(raft: "Raft", entries: tuple[Entry, ...]) -> tuple[Entry,
 
 
 def handle_too_far_behind(raft: "Raft", sender: NodeId, message: TooFarBehind) -> None:
-    """Handle a heartbeat from a leader that has trimmed the entries that this member needs.
+    """Handle a heartbeat from a leader that has trimmed this member's next entry.
 
     If the local log now extends to the start of the leader's log, acknowledge the heartbeat.
     Otherwise report that this member fell behind (see far_behind.py).

@@ -17,8 +17,8 @@ Invariants:
   Without leases, a member requests votes as soon as its connection to the leader breaks.
 - `TimeoutNow` overrides leader stickiness. A leader that sends this message therefore gives up its
   lease for the rest of the term.
-- A lease lasts at most half an election timeout minus `SLACK_TICKS`, so one member's clock may run
-  up to twice as fast as another's.
+- A lease lasts at most `election_timeout_ticks // 2 - SLACK_TICKS` ticks, so one member's clock may
+  run up to twice as fast as another's.
 - Missed ticks are not replayed, so after a stall the core would rely on a lease that has long
   expired. The driver must detect the stall and post `ClockStalled` *before* it posts a read
   barrier.
@@ -47,7 +47,7 @@ def _never() -> dict[NodeId, int]:
 
 @define(eq=False)
 class Lease:
-    """Tracks the send times of the rounds that followers have acknowledged."""
+    """Tracks when each acknowledged round was sent."""
 
     ticks: int
     since: dict[NodeId, int] = field(factory=_never)

@@ -73,15 +73,15 @@ class LogView:
         if last_index >= first_index and (not runs or runs[0][0] != first_index):
             raise ValueError(f"term runs {runs[:1]} must start at first_index {first_index}")
         if any(b[0] <= a[0] or b[1] <= a[1] for a, b in pairwise(runs)):
-            raise ValueError(f"term runs must increase in both index and term, but they are {runs}")
+            raise ValueError(f"term runs must increase in both index and term, got {runs}")
         if tail and (tail[-1].index != last_index or tail[0].index != last_index - len(tail) + 1):
             raise ValueError(f"tail {tail[0].index}..{tail[-1].index} must end at {last_index}")
         history = list(configurations)
         indices = [index for index, _ in history]
         if any(b <= a for a, b in pairwise(indices)) or max(indices, default=0) > last_index:
             raise ValueError(
-                f"configuration indices must increase and must not exceed {last_index}, but they "
-                f"are {indices}"
+                f"configuration indices must increase and must not exceed {last_index}, got "
+                f"{indices}"
             )
         self._configurations: list[tuple[Index, Configuration]] = history
         self.first_index = first_index
@@ -103,8 +103,8 @@ class LogView:
         if not self._configurations or self._configurations[0][0] >= self.first_index:
             if self.first_index > 1:
                 raise ValueError(
-                    f"the log starts at index {self.first_index}, so the configuration before "
-                    "that index must be given"
+                    f"the log starts at index {self.first_index}, so the preceding configuration "
+                    "is required"
                 )
             self._configurations.insert(0, (self.first_index - 1, configuration))
             self._use_latest()
@@ -126,10 +126,10 @@ class LogView:
     def may_campaign(self, node: NodeId, commit: Index) -> bool:
         """Check whether `node` is a voter, or a former voter whose removal may be uncommitted.
 
-        A leader may append the entry that removes it from the group, and then lose its leadership
-        before that entry is replicated (thesis §4.2.2). The former leader then has the most
-        up-to-date log, so it denies its vote to the other members, although they may need that
-        vote. No member can win unless the former leader stands for election itself.
+        A leader may append its own removal and then lose leadership before that entry is replicated
+        (thesis §4.2.2). The former leader then has the most up-to-date log, so it denies its vote
+        to the other members. If they need that vote, no member can win unless the former leader
+        stands for election itself.
         """
         self.forget_old_configurations(commit)
         return any(node in configuration.electors for _, configuration in self._configurations)
@@ -165,7 +165,7 @@ class LogView:
         return index < self.first_index - 1 or self.matches(index, term)
 
     def last_index_up_to_term(self, index: Index, term: Term) -> Index:
-        """Return the highest index at or below `index` whose entry's term is at most `term`.
+        """Return the highest index, up to `index`, at which the term is at most `term`.
 
         Return `index` itself if it is before the start of the log, and `first_index - 1` if all
         entries have higher terms.

@@ -85,14 +85,12 @@ class Configuration:
             raise ValueError("a configuration needs at least one voter")
         for names in (self.voters + self.learners, self.voters_old + self.learners):
             if len(dict.fromkeys(names)) != len(names):
-                raise ValueError(f"the member list {names} contains a duplicate name")
+                raise ValueError(f"duplicate name in the member list {names}")
         described = [node for node, _ in self.details]
         if len(dict.fromkeys(described)) != len(described):
-            raise ValueError(f"a member appears twice in the details for {described}")
+            raise ValueError(f"duplicate name in the member metadata: {described}")
         if not set(described).issubset(self.members):
-            raise ValueError(
-                f"details were given for {described}, but not all of these nodes are members"
-            )
+            raise ValueError(f"the metadata for {described} includes a node that is not a member")
 
     @property
     def is_joint(self) -> bool:
@@ -140,13 +138,12 @@ class Configuration:
                 )
                 _require(
                     0 < len(node.encode()) <= NAME_BYTES_MAX,
-                    f"{node!r} is not a valid member name: it must be 1 to {NAME_BYTES_MAX} "
-                    "bytes long",
+                    f"invalid member name {node!r} (expected 1 to {NAME_BYTES_MAX} bytes)",
                 )
                 _require(
                     len(details) <= DETAILS_BYTES_MAX,
-                    f"the details of {node} are too long: {len(details)} bytes, but the limit is "
-                    f"{DETAILS_BYTES_MAX}",
+                    f"the metadata for {node} is too long: {len(details)} bytes (the limit is "
+                    f"{DETAILS_BYTES_MAX})",
                 )
                 new_details = ((node, details),) if details else ()
                 return evolve(self, learners=(*learners, node), details=self.details + new_details)
@@ -175,13 +172,13 @@ class Configuration:
                 nodes = tuple(node for node, _ in details)
                 _require(
                     set(nodes).issubset(self.members),
-                    f"details were given for {nodes}, but not all of these nodes are members",
+                    f"the metadata for {nodes} includes a node that is not a member",
                 )
                 longest = max((len(encoded) for _, encoded in details), default=0)
                 _require(
                     longest <= DETAILS_BYTES_MAX,
-                    f"the details of {nodes} are too long: {longest} bytes, but the limit is "
-                    f"{DETAILS_BYTES_MAX}",
+                    f"the metadata for {nodes} is too long: {longest} bytes (the limit is "
+                    f"{DETAILS_BYTES_MAX})",
                 )
                 return evolve(self, details=(*_details_without(self.details, nodes), *details))
 
@@ -227,8 +224,7 @@ def decode(payload: bytes | memoryview) -> Configuration:
         )
         if version != VERSION:
             raise ValueError(
-                f"the configuration has format version {version}, but only version {VERSION} is "
-                "supported"
+                f"unsupported configuration format version {version} (expected {VERSION})"
             )
         groups = [
             tuple(reader.name() for _ in range(count)) for count in (voters, learners, voters_old)
@@ -241,9 +237,7 @@ def decode(payload: bytes | memoryview) -> Configuration:
     except (IndexError, struct_error):
         raise ValueError(f"the configuration is truncated after {len(reader.data)} bytes") from None
     if reader.offset != len(reader.data):
-        raise ValueError(
-            f"the configuration is followed by {len(reader.data) - reader.offset} unexpected bytes"
-        )
+        raise ValueError(f"the configuration has {len(reader.data) - reader.offset} trailing bytes")
     return Configuration(
         voters=groups[0], learners=groups[1], voters_old=groups[2], details=tuple(details)
     )

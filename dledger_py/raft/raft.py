@@ -462,7 +462,7 @@ class Raft:
         self._request_votes(role)
 
     def _request_votes(self, role: Role) -> None:
-        """Request a vote from each member that has not granted one.
+        """Request a vote from each member that has not yet granted one.
 
         The requests are repeated once per heartbeat interval.
         """

@@ -211,8 +211,8 @@ def ignore(raft: "Raft", sender: NodeId, message: Message) -> None:
 def impossible(raft: "Raft", sender: NodeId, message: Message) -> None:
     """Stop the process, because a correct cluster cannot produce this message.
 
-    Either the term has two leaders, or this member has received a response that is meant for the
-    leader although it was never the leader in this term.
+    Either the term has two leaders, or this member has received an append acknowledgement in a term
+    that it never led.
     """
     raise Impossible(
         f"the {raft.role.name} of term {raft.term} received an impossible message from {sender}: "

@@ -19,9 +19,9 @@ from collections.abc import Callable
 from dledger_py.raft.config import RaftConfig
 
 RANK_DELAY_TICKS = 4
-"""The delay between the election timeouts of two consecutive members in the configuration.
+"""The gap between the election timeouts of consecutive members, in configuration order.
 
-The delay allows for several round trips and a write to a busy disk.
+The gap allows for several round trips and a write to a busy disk.
 """
 
 

@@ -115,7 +115,7 @@ def leadership_ended(raft: "Raft", transfer: Transfer) -> None:
 
 
 def leader_known(raft: "Raft", transfer: Transfer, leader: NodeId) -> None:
-    """Complete the transfer, which has succeeded if the new `leader` is the target."""
+    """Complete the transfer. It has succeeded if the new `leader` is the target."""
     if leader == transfer.to:
         _complete(raft, transfer, Transferred(leader=leader))
     else:

@@ -175,8 +175,8 @@ class AppendAccepted(Struct, frozen=True, kw_only=True):
 class AppendRefused(Struct, frozen=True, kw_only=True):
     """The follower has no entry with the append's `prev_term` at `prev_index`.
 
-    `hint_index` is the follower's last entry at or before `prev_index` whose term is at most
-    `prev_term`, and `hint_term` is that entry's term. The logs cannot match above that index, so
+    `hint_index` is the follower's highest index, up to `prev_index`, at which the term is at most
+    `prev_term`. `hint_term` is the term at that index. The logs cannot match above `hint_index`, so
     the leader can skip back a whole term at a time (end of §5.3).
 
     If all fields except `term` are 0, the append was rejected because it came from an older term.
@@ -205,7 +205,7 @@ class TooFarBehind(Struct, frozen=True, kw_only=True):
 
 
 class TimeoutNow(Struct, frozen=True, kw_only=True):
-    """Asks a follower that has the leader's entire log to start an election (thesis §3.10)."""
+    """Asks a fully caught-up follower to start an election (thesis §3.10)."""
 
     term: Term
 
@@ -543,7 +543,7 @@ class Complete(Struct, frozen=True, kw_only=True):
 
 
 class RoleChanged(Struct, frozen=True, kw_only=True):
-    """The role, the term or the known leader has changed. On the leader, `leader` is its own id."""
+    """The role, the term or the known leader has changed. `leader` may be this member's id."""
 
     role: RoleName
     term: Term

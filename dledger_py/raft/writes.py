@@ -3,8 +3,8 @@
 Invariants:
 - Writes complete in the order in which they were issued, and their numbers are never reused.
 - The *number* of a completed write determines which entries are durable, and a truncation lowers
-  the last index of every write in flight. Otherwise, if a write completed after its entry was
-  overwritten, the replacement entry would wrongly appear durable. For example, suppose that write 1
+  the last index of every write in flight. Otherwise a late completion could make a replacement
+  entry appear durable too early. For example, suppose that write 1
   contains entry 5 of term 1, and that write 2 replaces it with entry 5 of term 2 while write 1 is
   still in flight. When write 1 completes, the log is durable only up to entry 4.
 - A held message is sent once all writes that were issued before it are durable. It is dropped if
