@@ -1,7 +1,8 @@
 """Reads the `namesrv.conf` of a RocketMQ name server.
 
 As in RocketMQ, the name server listens on all interfaces unless `bindAddress` is set.
-`kvConfigPath` is the file of configuration entries, and its directory becomes `data_dir`.
+`kvConfigPath` names the file that stores the configuration entries, and its directory becomes
+`data_dir`.
 
 **Source**: RocketMQ 5.3's `NamesrvConfig.java`, `NamesrvStartup.java`.
 """

@@ -74,7 +74,7 @@ UNIT_FLAG = 1
 """The `topicSysFlag` bit for a topic that belongs to a unit (RocketMQ's term for a site)."""
 
 UNIT_SUBSCRIBED_FLAG = 2
-"""The `topicSysFlag` bit for a topic that the consumers in a unit subscribe to."""
+"""The `topicSysFlag` bit for a topic that has subscribers in a unit."""
 
 SERVICE_WAIT_MS = 45_000
 """How long route requests are rejected after startup if `need_wait_for_service` is set.
@@ -191,7 +191,7 @@ class RegistrationHandler:
         return b"" if orders is None else encode_body(KeyValueTable(table=orders))
 
     def _remove_when_closed(self, connection: Connection) -> None:
-        """Remove this connection's registered members when the connection closes."""
+        """Arrange to remove the members registered on `connection` when it closes."""
         if connection.attributes.setdefault("brokers", False):
             return
         connection.attributes["brokers"] = True
@@ -368,7 +368,7 @@ class ConfigEntryHandler:
             self.file.save(changed.to_text())
         except OSError as error:
             log.warning("entries.save_failed", error=str(error))
-            raise Refused(f"the entries could not be saved: {error}") from error
+            raise Refused(f"cannot save the configuration entries: {error}") from error
         self.table = changed
 
 

@@ -37,10 +37,10 @@ class KvTable:
 
     def put(self, namespace: str, key: str, value: str) -> None:
         if len(namespace) + len(key) + len(value) > ENTRY_MAX_BYTES:
-            raise EntryRefused(f"the entry is too large; the limit is {ENTRY_MAX_BYTES} bytes")
+            raise EntryRefused(f"the entry is too large (the limit is {ENTRY_MAX_BYTES} bytes)")
         key_exists = key in self._namespaces.get(namespace, ())
         if not key_exists and self.size >= ENTRIES_MAX:
-            raise EntryRefused(f"the table is full; the limit is {ENTRIES_MAX} entries")
+            raise EntryRefused(f"too many configuration entries (the limit is {ENTRIES_MAX})")
         self._namespaces.setdefault(namespace, {})[key] = value
 
     def get(self, namespace: str, key: str) -> str | None:

@@ -13,15 +13,17 @@ from dledger_py.runtime.text_files import read_text
 from dledger_py.storage import DirectoryInUse, RealFiles
 
 FILE_NAME = "kvConfig.json"
-"""The file's name. It is the same as in RocketMQ, so that an existing file can be copied."""
+"""The same file name as in RocketMQ, so that an existing file can be copied."""
 
 LOCK_NAME = "namesrv.lock"
-"""The lock file's name. Brokers use a different name, so they can share the directory."""
+"""The lock file's name. Brokers use a different name, so both servers can share a directory."""
 
 
 @frozen
 class KvFile:
-    """The file of configuration entries. Only one name server at a time may use its directory."""
+    """The file that stores the configuration entries. Its directory serves one name server at a
+    time.
+    """
 
     directory: Path
 
@@ -39,9 +41,7 @@ class KvFile:
             self.directory.mkdir(parents=True, exist_ok=True)
             lock = RealFiles().lock(str(self.directory / LOCK_NAME))
         except (OSError, DirectoryInUse) as error:
-            raise FailStop(
-                f"the data directory {self.directory} cannot be used: {error}"
-            ) from error
+            raise FailStop(f"cannot use data directory {self.directory}: {error}") from error
         try:
             yield
         finally:
@@ -58,7 +58,7 @@ class KvFile:
         except FileNotFoundError:
             return KvTable()
         except (OSError, ValueError, EntryRefused) as error:
-            raise FailStop(f"{self.path} cannot be read: {error}") from error
+            raise FailStop(f"cannot read {self.path}: {error}") from error
 
     def save(self, text: str) -> None:
         """Replace the file.

@@ -1,4 +1,4 @@
-"""Provides a name server's metrics and readiness."""
+"""Reports a name server's metrics and readiness."""
 
 from attrs import frozen
 

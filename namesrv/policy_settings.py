@@ -28,7 +28,7 @@ from dledger_py.storage.files import replace_file
 log = structlog.get_logger()
 
 FILE_NAME: Final = "namesrv-settings.json"
-"""The file's name. Brokers use a different name, so they can share the directory."""
+"""The file's name. Brokers use a different name, so both servers can share a directory."""
 
 VERSION_KEY: Final = "dledgerVersion"
 """The key under which a name server reports its version, alongside its settings."""
@@ -47,7 +47,7 @@ FLAGS: Final[Mapping[str, bool]] = {"true": True, "false": False}
 
 @frozen
 class PolicyFile:
-    """The file of changed settings, which maps RocketMQ's names to `true` or `false`."""
+    """The file that stores runtime changes, as a map from RocketMQ setting names to booleans."""
 
     directory: Path
 
@@ -88,7 +88,7 @@ class PolicySettings:
     fixed: Mapping[str, object] = field(factory=dict)
     """The settings that are shown but cannot be changed."""
     _initial_policy: RoutePolicy = field(init=False)
-    """The policy from the file, the environment and the command line."""
+    """The policy from the configuration file, the environment and the command line."""
 
     def __attrs_post_init__(self) -> None:
         self.changed = self.file.load()
@@ -110,8 +110,8 @@ class PolicySettings:
         for name, text in updates.items():
             if name not in CHANGEABLE:
                 raise Refused(
-                    f"{name!r:.80} cannot be changed while the name server is running; the "
-                    f"settings that can be changed are: {', '.join(CHANGEABLE)}",
+                    f"{name!r:.80} cannot be changed while the name server is running "
+                    f"(changeable settings: {', '.join(CHANGEABLE)})",
                     code=ResponseCode.NO_PERMISSION,
                 )
             if not text:
@@ -127,7 +127,7 @@ class PolicySettings:
             self.file.save(changed)
         except OSError as error:
             log.warning("settings.save_failed", error=str(error))
-            raise Refused(f"the change cannot be saved: {error}") from error
+            raise Refused(f"cannot save the change: {error}") from error
         self.changed = changed
         self.table.policy = self._policy_with(changed)
         log.info("settings.changed", **updates)

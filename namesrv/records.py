@@ -14,7 +14,7 @@ MASTER_ID: Final = 0
 """The broker id of a group's only writable member: the leader of the Raft group."""
 
 _LOCATION_HASH_DIGITS: Final = 16
-"""The number of hexadecimal digits in a location hash, which is always at least 2**63.
+"""The number of hexadecimal digits in a location hash. A hash is always at least 2**63.
 
 See also: `dledger_py.ledger.members.LOCATION_HASH_BIT`.
 """
@@ -91,8 +91,8 @@ class Registration:
     enable_acting_master: bool | None = None
     """Whether a slave may act as the master.
 
-    This is None if the broker does not support the feature, in which case the topics that slaves
-    register are ignored.
+    None means that the broker does not support this feature. Topics registered by such a slave are
+    ignored.
     """
     zone_name: str | None = None
     origin: RegistrationOrigin | None = None
@@ -141,7 +141,7 @@ def _option(default: bool, doc: str) -> bool:
 class RoutePolicy:
     """RocketMQ's optional routing behaviours.
 
-    The defaults are the same as in RocketMQ. The request UPDATE_NAMESRV_CONFIG changes them at
+    The defaults are the same as in RocketMQ. An UPDATE_NAMESRV_CONFIG request changes them at
     runtime.
     """
 

@@ -12,8 +12,8 @@ Invariants:
   turns out to belong to another group. (RocketMQ adds the cluster and an empty group even if it
   rejects the registration.)
 - While a broker group has a live member, no other group can register with the same broker name.
-  This applies only to members that identify their group (`RegistrationOrigin`), which RocketMQ's
-  brokers do not.
+  This applies only to members that identify their group (`RegistrationOrigin`). RocketMQ's brokers
+  do not.
 - A topic exists as long as a registered group hosts it. By default, a topic is not removed when it
   is missing from a later registration.
 - A partial registration results in the same routes as a full one would (`can_update`).
@@ -49,7 +49,9 @@ from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRout
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, DataVersion, TopicConfig
 
 DEFAULT_EXPIRY_MS = 120_000
-"""How long a member stays registered without contact. Members register every 30 s, as in RocketMQ.
+"""How long a member stays registered without contact.
+
+Members register every 30 s, as in RocketMQ.
 """
 
 EXPIRY_MS_MAX = 3_600_000
@@ -68,9 +70,9 @@ For comparison, RocketMQ's name server remains usable up to about 50,000 topics.
 """
 
 LEADERLESS_SCANS: Final = 2
-"""The number of consecutive expiry scans without a leader before the master is removed from routes.
+"""The number of consecutive leaderless expiry scans after which routes stop showing a master.
 
-Until then, routes still show the stable address as the master's address, because clients cache a
+Before that, routes still show the stable address as the master's address, because clients cache a
 route for 30 s and an election is much shorter. Afterwards, routes show the stable address as a
 slave's address.
 """
@@ -106,7 +108,7 @@ class _Group:
 
 @define
 class _Member:
-    """A live member. Its id is unset if another member has taken it over."""
+    """A live member. It has no broker id if another member has taken over its id."""
 
     broker_name: str
     last_contact_ms: int
@@ -137,8 +139,7 @@ class RouteTable:
     """The registered broker groups and their topics. This class is not thread-safe."""
 
     policy: RoutePolicy = RoutePolicy()
-    """The optional behaviours. The policy may be replaced at any time and applies to later calls.
-    """
+    """The optional behaviours. The policy can be replaced at any time."""
     _groups: dict[str, _Group] = field(factory=dict, init=False)
     _topics: dict[str, dict[str, QueueData]] = field(factory=dict, init=False)
     _members: dict[_MemberKey, _Member] = field(factory=dict, init=False)
@@ -205,8 +206,8 @@ class RouteTable:
     def can_update(self, registration: Registration, *, connection: ConnectionId) -> bool:
         """Check whether a partial registration may be passed to `register`.
 
-        This is allowed if the member's previous registration used the same connection and id, and
-        the table still reflects that registration.
+        The member's previous registration must have used the same connection and id, and must still
+        be in effect.
         """
         member = self._members.get((registration.cluster, registration.address))
         group = self._groups.get(registration.broker_name)
@@ -277,7 +278,7 @@ class RouteTable:
         )
 
     def can_have_write_only_name(self, broker_name: str) -> bool:
-        """Check whether the group's write-only alias is free and its followers forward sends."""
+        """Check whether the write-only alias is unused and the followers can forward sends."""
         group = self._groups[broker_name]
         members = (
             self._members.get((group.cluster, address)) for address in group.addresses.values()
@@ -403,8 +404,8 @@ class RouteTable:
     ) -> None:
         """Reject a broker whose name belongs to another broker group.
 
-        An earlier registration from the same address is ignored, because that process cannot still
-        be running.
+        An earlier registration from the same address is ignored, because the process that sent it
+        cannot still be running.
         """
         name, own_address = registration.broker_name, registration.address
         others = {
@@ -436,7 +437,7 @@ class RouteTable:
             if other.directory_ids and (registration.broker_id == MASTER_ID or address == holder):
                 raise RegistrationRefused(
                     f"broker name {registration.broker_name!r} is in use by {address}, and this "
-                    "broker cannot tell yet whether it belongs to the same group"
+                    "broker cannot yet determine whether it belongs to the same group"
                 )
 
     def _is_fenced(self, holder: str | None, registration: Registration) -> bool:
@@ -459,9 +460,7 @@ class RouteTable:
         if not id_is_registered and len(registration.topics) == 1:
             raise RegistrationRefused("register broker failed")  # The remark is RocketMQ's.
         if group is None and len(self._groups) >= GROUPS_MAX:
-            raise RegistrationRefused(
-                f"too many broker groups: the limit of {GROUPS_MAX} has been reached"
-            )
+            raise RegistrationRefused(f"too many broker groups (the limit is {GROUPS_MAX})")
         self._check_topics_max([topic.topic_name for topic in registration.topics])
 
     def _check_topics_max(self, topics: list[str]) -> None:
@@ -612,21 +611,20 @@ def _name_conflict_message(
     name: str, address: str, origin: RegistrationOrigin, other: RegistrationOrigin
 ) -> str:
     if origin.cluster != other.cluster:
-        detail = f"with cluster_id {other.cluster!r} instead of {origin.cluster!r}"
+        detail = f"The other group has cluster_id {other.cluster!r} instead of {origin.cluster!r}"
     elif origin.is_copy(other):
         detail = (
-            "which has the same data directories at other addresses, so one of the two groups "
-            "is a copy (if this group was moved, stop the members that are still running at the "
-            "old addresses)"
+            "Both groups have the same data directories at different addresses, so one is a "
+            "copy (if this group was moved, stop the members that are still running at the old "
+            "addresses)"
         )
     else:
         detail = (
-            "which was created separately from this broker's group (to make them one group, "
-            "give all members the same list of members, and give this broker an empty data "
-            "directory)"
+            "The two groups were created separately (to merge them, give all members the same "
+            "member list, and give this broker an empty data directory)"
         )
     return (
-        f"broker name {name!r} is taken by {address}, a member of another group, {detail}; give "
+        f"broker name {name!r} is taken by {address}, a member of another group. {detail}. Give "
         "one of the two groups a different broker_name or different name servers, or stop the "
         "other group if this one should replace it"
     )

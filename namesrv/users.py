@@ -1,4 +1,4 @@
-"""The users that a name server knows. Brokers register users in the same way as topics.
+"""The users known to a name server. Brokers register users in the same way as topics.
 
 For each broker group, the name server uses the newest table from a connected member. A group's
 users are therefore removed when all its members have disconnected. However, if no brokers are
@@ -76,6 +76,6 @@ class UserRegistrations:
             for user in msgspec.json.decode(context.frame.body, type=list[User]):
                 users.put(user)
         except msgspec.DecodeError as error:
-            raise Refused(f"the body is not a list of users: {error}") from error
+            raise Refused(f"invalid user list in the request body: {error}") from error
         self.registered.register(context.connection, request, users)
         return Response()

@@ -11,9 +11,9 @@ Invariants:
 - The mailbox belongs to the *child* rather than to one incarnation (one run of the actor), so a
   `Ref` exists before its actor starts and survives restarts. Queued messages are dropped when the
   incarnation exits, and their senders get `ActorDown`.
-- A call never waits for a dead actor. When an incarnation exits, a call that is still queued fails
-  with `ActorDown(definite=True)`, because it was never started. A call that the actor has received
-  fails with `ActorDown(definite=False)`, because it may have taken effect.
+- A call never waits for a dead actor. When an incarnation exits, queued calls fail with
+  `ActorDown(definite=True)`, because they were never started. Calls already received by the actor
+  fail with `ActorDown(definite=False)`, because they may have taken effect.
 - There are no built-in timeouts, so callers use `with trio.fail_after(seconds)`. A cancelled `ask`
   leaves its call in the mailbox.
 
@@ -38,9 +38,11 @@ M_contra = TypeVar("M_contra", contravariant=True)
 T = TypeVar("T")
 
 MAILBOX_LENGTH_MAX = 256
-"""The default capacity of a mailbox. It is large enough to absorb one slow event loop iteration,
-and small enough that a single burst of messages reveals a stuck actor. Actors that receive batches
-need a smaller mailbox, and actors with many senders need a larger one.
+"""The default capacity of a mailbox.
+
+It is large enough to absorb one slow event loop iteration, and small enough that a single burst of
+messages reveals a stuck actor. Actors that receive batches need a smaller mailbox, and actors with
+many senders need a larger one.
 """
 
 
@@ -158,7 +160,7 @@ class Ref(Generic[M_contra]):
 
 @define(eq=False)
 class Inbox(Generic[M]):
-    """The receiving end of the mailbox for one incarnation. Only its actor iterates over it.
+    """The receiving end of the mailbox for one incarnation. Only the actor may iterate over it.
 
     `async for message in inbox` and `async for batch in inbox.batches(limit)` finish once a stop
     has been requested and all earlier messages have been received. The first iteration notifies the
@@ -196,7 +198,7 @@ class Inbox(Generic[M]):
     def batches(self, limit: int) -> Batches[M]:
         """Iterate over the messages in order, in batches of between one and `limit` messages."""
         if limit < 1:
-            raise ValueError(f"the batch limit must be at least 1, not {limit}")
+            raise ValueError(f"the batch limit must be at least 1, got {limit}")
         return Batches(self, limit)
 
 
@@ -237,7 +239,7 @@ class Mailbox(Generic[M]):
     def __attrs_post_init__(self) -> None:
         if self.length_max < 1:
             raise ValueError(
-                f"the mailbox of {self.name!r} must hold at least 1 message, not {self.length_max}"
+                f"the capacity of mailbox {self.name!r} must be at least 1, got {self.length_max}"
             )
 
     def __len__(self) -> int:

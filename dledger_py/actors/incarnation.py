@@ -27,22 +27,25 @@ M = TypeVar("M")
 log = structlog.get_logger()
 
 GRACE_PERIOD_S = 5.0
-"""The default grace period. It is long enough for a final batch and its fdatasync on a busy disk,
-and short enough that an operator does not resort to SIGKILL (init systems wait tens of seconds).
+"""The default grace period.
+
+It is long enough for a final batch and its fdatasync on a busy disk, and short enough that an
+operator does not resort to SIGKILL (init systems wait tens of seconds).
 """
 
 EXIT_FAIL_STOP = 70
-"""The exit code of a process that stopped itself. The value is EX_SOFTWARE from sysexits.h, and is
-not used by Python or by shells.
+"""The exit code after a `FailStop`.
+
+The value is EX_SOFTWARE from sysexits.h, and is not used by Python or by shells.
 """
 
 
 class FailStop(Exception):
     """A fatal error, raised when this process cannot continue without breaking a guarantee.
 
-    Supervisors never restart a child that raises this error, and always propagate it to the top of
-    the process. The message is shown to an operator on one line, so it should name the file or
-    command and describe the problem.
+    Supervisors never restart a child that raises this error. They propagate the error to the top of
+    the supervision tree. The message is shown to an operator on one line, so it should name the
+    file or command and describe the problem.
     """
 
     exit_code = EXIT_FAIL_STOP
@@ -130,8 +133,8 @@ class TreeNode:
 class Parent(Protocol):
     """An actor that has children.
 
-    A parent has no grace period of its own, and waits until all its children have stopped. When
-    it propagates a child's failure, the failure is not logged a second time.
+    A parent has no grace period of its own, and waits until all its children have stopped. A
+    child's failure is not logged again when the parent propagates it.
     """
 
     def tree(self) -> TreeNode: ...
@@ -200,7 +203,7 @@ class Slot:
             await self._exited.wait()
 
     def cancel(self) -> None:
-        """Cancel the incarnation. The incarnation may keep running until its nursery has closed."""
+        """Cancel the incarnation. It may keep running until its nursery has closed."""
         if self.state in ALIVE:
             self.state = State.STOPPING
             self.child._mailbox.close()

@@ -12,7 +12,7 @@ Invariants:
   would hide faults.
 - A child that raises `FailStop` is never restarted, even if the error is inside an exception group.
   Its siblings are cancelled immediately, because draining them would hit the same failure. Each
-  supervisor then unwraps and re-raises the error, until it reaches the top of the process.
+  supervisor then unwraps and re-raises the error, up to the top of the tree.
 
 A supervisor is itself an actor, so trees can be nested. `serve` runs the outermost supervisor, and
 cancelling it stops the tree gracefully.
@@ -37,8 +37,9 @@ from dledger_py.actors.incarnation import ALIVE, Child, Restart, Slot, State, Tr
 log = structlog.get_logger()
 
 RESTARTS_MAX = 3
-"""The number of restarts allowed per period. This limit tolerates a transient fault, but not a
-fault that recurs immediately.
+"""The number of restarts allowed per period.
+
+This limit tolerates a transient fault, but not a fault that recurs immediately.
 """
 
 PERIOD_S = 60.0

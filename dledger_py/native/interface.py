@@ -31,9 +31,9 @@ class HotPath(Protocol):
 
         This is equivalent to `Framer.feed` followed by `FastSends.try_handle`, or by
         `SendHandler.send` for a batch. Return the number of frames handled, their total size, and
-        the total size of their records. If `publisher_secret` is given, it is called to get the
-        secret, and requests that are not signed with that secret are declined. (sends.c,
-        signatures.c)
+        the total size of their records. If the `publisher_secret` callback is given, each request
+        must be signed with the secret that the callback returns. Other requests are declined.
+        (sends.c, signatures.c)
         """
 
     def render_answers(
@@ -87,9 +87,9 @@ class HotPath(Protocol):
     ) -> tuple[list[Any], int]:
         """Append index entries (units) to consume queues, like `ConsumeQueues._append`.
 
-        The entries go into each queue's in-memory buffer, which is called its tail. An effect is
-        declined if it would start a new tail or fill an existing tail. Return the declined effects
-        and the number of bytes appended. (tails.c)
+        The entries go into each queue's tail (its in-memory buffer). An effect is declined if it
+        would start a new tail or fill an existing one. Return the declined effects and the number
+        of bytes appended. (tails.c)
         """
 
     def plan_reads(
