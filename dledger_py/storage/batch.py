@@ -153,7 +153,7 @@ def batch_from_verified(before: End, entries: Sequence[EntryLike], data: bytes) 
         raise BadBatch(
             WalkError(
                 at=0,
-                reason=f"entry {index} at position {position} does not continue the log at {before}",
+                reason=f"entry {index} at position {position} does not continue {before}",
             )
         )
     starts, terms, configurations, size = [], [(index, term)], [], 0
