@@ -25,7 +25,7 @@ from dledger_py.runtime.property_settings import (
 
 LISTEN_PORT: Final = 9876
 
-MEANINGS: Final[Mapping[str, KeyMapping]] = {
+KEY_MAPPINGS: Final[Mapping[str, KeyMapping]] = {
     "scanNotActiveBrokerInterval": KeyMapping("expiry_scan_ms", number),
     "supportActingMaster": KeyMapping("policy.support_acting_master", flag),
     "deleteTopicWithBrokerRegistration": KeyMapping(
@@ -40,13 +40,13 @@ MEANINGS: Final[Mapping[str, KeyMapping]] = {
     "needWaitForService": KeyMapping("policy.need_wait_for_service", flag),
 }
 
-COMBINED: Final[Mapping[str, str]] = {
+COMBINED_KEYS: Final[Mapping[str, str]] = {
     "listenPort": "listen",
     "bindAddress": "listen",
     "kvConfigPath": "data_dir",
 }
 
-INSTEAD: Final = (
+IGNORED_KEYS: Final = (
     ignore_keys(
         "broker groups elect their own leaders and do not use a controller",
         *(
@@ -87,8 +87,8 @@ def _combine(properties: Properties) -> None:
 
 NAMESRV_CONF: Final = PropertyFormat(
     name="the namesrv.conf of a RocketMQ name server",
-    key_mappings=MEANINGS,
-    combined=COMBINED,
+    key_mappings=KEY_MAPPINGS,
+    combined=COMBINED_KEYS,
     combine=_combine,
-    ignored_keys=INSTEAD,
+    ignored_keys=IGNORED_KEYS,
 )

@@ -58,14 +58,14 @@ class NameServer:
         entries = ConfigEntryHandler(file.load(), file)
         keys = self.config.access.read_keys()
         users = RegisteredUsers(keys)
-        public = ROUTE_CODES if self.config.anonymous_routes else ()
+        public_codes = ROUTE_CODES if self.config.anonymous_routes else ()
         guard = Guard(
             self.config.access,
             keys,
             users,
             is_current=users.any_registered,
             monotonic_ns=self.host.monotonic_ns,
-            public_codes=public,
+            public_codes=public_codes,
         )
         handlers = [
             UserRegistrations(guard, users),
@@ -88,7 +88,7 @@ class NameServer:
             [self.config.listen_address],
             host=self.host,
             tls=tls,
-            authenticates=self.config.access.enforces and not public,
+            authenticates=self.config.access.enforces and not public_codes,
             proxy_protocol_from=self.config.proxy_protocol_from,
         )
         self.monitor = NameServerMonitor(self.table, self.server, tls)

@@ -159,12 +159,14 @@ class RegistrationHandler:
     def query_data_version(
         self, request: QueryDataVersion, context: RequestContext
     ) -> Response[QueryDataVersionReply]:
-        reported = decode_body(DataVersion, context.frame.body)
+        reported_version = decode_body(DataVersion, context.frame.body)
         member = {"cluster": request.cluster_name, "address": request.broker_addr}
         stored_version = self.table.data_version(**member)
         self.table.refresh(**member, now_ms=self.clock())
         body = b"" if stored_version is None else encode_body(stored_version)
-        return Response(QueryDataVersionReply(changed=stored_version != reported), body=body)
+        return Response(
+            QueryDataVersionReply(changed=stored_version != reported_version), body=body
+        )
 
     @handles(BrokerHeartbeat)
     def heartbeat(self, request: BrokerHeartbeat, context: RequestContext) -> Response[None]:
@@ -288,8 +290,8 @@ class RouteQueryHandler:
     def foreign_unit_subscribed_topics(
         self, request: GetForeignUnitSubscribedTopics, context: RequestContext
     ) -> Response[None]:
-        both = UNIT_FLAG | UNIT_SUBSCRIBED_FLAG
-        return self._topics_with_flags(lambda flags: flags & both == UNIT_SUBSCRIBED_FLAG)
+        both_flags = UNIT_FLAG | UNIT_SUBSCRIBED_FLAG
+        return self._topics_with_flags(lambda flags: flags & both_flags == UNIT_SUBSCRIBED_FLAG)
 
     def _topics_with_flags(self, matches: Callable[[int], bool]) -> Response[None]:
         self._check_topic_list()

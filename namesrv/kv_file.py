@@ -66,12 +66,12 @@ class KvFile:
         **Blocks** for a few milliseconds, which is acceptable because entries rarely change.
         """
         self.directory.mkdir(parents=True, exist_ok=True)
-        new = self.path.with_suffix(".new")
-        with new.open("w", encoding="utf-8") as file:
+        temporary_path = self.path.with_suffix(".new")
+        with temporary_path.open("w", encoding="utf-8") as file:
             file.write(text)
             file.flush()
             os.fsync(file.fileno())
-        os.replace(new, self.path)
+        os.replace(temporary_path, self.path)
         directory_fd = os.open(self.directory, os.O_RDONLY)
         try:
             os.fsync(directory_fd)

@@ -39,7 +39,9 @@ def _camel(name: str) -> str:
     return first + "".join(word.capitalize() for word in others)
 
 
-CHANGEABLE: Final[Mapping[str, str]] = {_camel(name): name for name in asdict(RoutePolicy())}
+CHANGEABLE_SETTINGS: Final[Mapping[str, str]] = {
+    _camel(name): name for name in asdict(RoutePolicy())
+}
 """The fields of `RoutePolicy`, keyed by their RocketMQ names."""
 
 FLAGS: Final[Mapping[str, bool]] = {"true": True, "false": False}
@@ -61,9 +63,9 @@ class PolicyFile:
         except (OSError, ValueError) as error:
             log.warning("settings.unreadable", file=FILE_NAME, reason=str(error))
             return {}
-        for name in saved.keys() - CHANGEABLE.keys():
+        for name in saved.keys() - CHANGEABLE_SETTINGS.keys():
             log.warning("settings.passed_over", setting=name, reason="unknown")
-        return {name: value for name, value in saved.items() if name in CHANGEABLE}
+        return {name: value for name, value in saved.items() if name in CHANGEABLE_SETTINGS}
 
     def save(self, changed: Mapping[str, bool]) -> None:
         """Replace the file. **Blocks** for a few milliseconds.
@@ -108,10 +110,10 @@ class PolicySettings:
         changed = dict(self.changed)
         updates = decode_settings(context.frame.body)
         for name, text in updates.items():
-            if name not in CHANGEABLE:
+            if name not in CHANGEABLE_SETTINGS:
                 raise Refused(
                     f"{name!r:.80} cannot be changed while the name server is running "
-                    f"(changeable settings: {', '.join(CHANGEABLE)})",
+                    f"(changeable settings: {', '.join(CHANGEABLE_SETTINGS)})",
                     code=ResponseCode.NO_PERMISSION,
                 )
             if not text:
@@ -135,5 +137,6 @@ class PolicySettings:
 
     def _policy_with(self, changed: Mapping[str, bool]) -> RoutePolicy:
         return evolve(
-            self._initial_policy, **{CHANGEABLE[name]: value for name, value in changed.items()}
+            self._initial_policy,
+            **{CHANGEABLE_SETTINGS[name]: value for name, value in changed.items()},
         )

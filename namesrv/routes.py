@@ -452,8 +452,8 @@ class RouteTable:
             ),
             None,
         )
-        claimed = registration.version.state_version
-        return incumbent is not None and incumbent.version.state_version > claimed
+        claimed_version = registration.version.state_version
+        return incumbent is not None and incumbent.version.state_version > claimed_version
 
     def _check_admission(self, registration: Registration, group: _Group | None) -> None:
         id_is_registered = group is not None and registration.broker_id in group.addresses
@@ -466,10 +466,10 @@ class RouteTable:
     def _check_topics_max(self, topics: list[str]) -> None:
         if len(self._topics) + len(topics) <= TOPICS_MAX:
             return
-        new = sum(1 for topic in set(topics) if topic not in self._topics)
-        if len(self._topics) + new > TOPICS_MAX:
+        new_count = sum(1 for topic in set(topics) if topic not in self._topics)
+        if len(self._topics) + new_count > TOPICS_MAX:
             raise RegistrationRefused(
-                f"cannot register {new} more topics: the limit is {TOPICS_MAX}"
+                f"cannot register {new_count} more topics: the limit is {TOPICS_MAX}"
             )
 
     def _leave_other_group(self, key: _MemberKey, broker_name: str) -> None:

@@ -17,7 +17,7 @@ def in_zone(route: TopicRoute, zone: str) -> TopicRoute:
         for broker in route.broker_datas
         if MASTER_ID in broker.broker_addrs and (broker.zone_name or "").lower() != zone.lower()
     }
-    excluded = {
+    excluded_addresses = {
         address
         for broker in route.broker_datas
         if broker.broker_name in other_zones
@@ -34,7 +34,7 @@ def in_zone(route: TopicRoute, zone: str) -> TopicRoute:
         filter_server_table={
             address: servers
             for address, servers in route.filter_server_table.items()
-            if address not in excluded
+            if address not in excluded_addresses
         },
     )
 
@@ -47,7 +47,7 @@ def with_acting_master(broker: BrokerData, queue: QueueData) -> BrokerData:
         or queue.perm & PERM_WRITE
     ):
         return broker
-    smallest, *others = sorted(broker.broker_addrs)
-    addresses = {MASTER_ID: broker.broker_addrs[smallest]}
+    lowest_id, *others = sorted(broker.broker_addrs)
+    addresses = {MASTER_ID: broker.broker_addrs[lowest_id]}
     addresses.update((id_, broker.broker_addrs[id_]) for id_ in others)
     return evolve(broker, broker_addrs=addresses)

@@ -193,7 +193,7 @@ class Inbox(Generic[M]):
 
     async def __anext__(self) -> M:
         self._on_ready()
-        return (await self._mailbox.take(self, 1))[0]
+        return (await self._mailbox.receive(self, 1))[0]
 
     def batches(self, limit: int) -> Batches[M]:
         """Iterate over the messages in order, in batches of between one and `limit` messages."""
@@ -214,7 +214,7 @@ class Batches(Generic[M]):
 
     async def __anext__(self) -> list[M]:
         self._inbox.ready()
-        return await self._inbox._mailbox.take(self._inbox, self._limit)
+        return await self._inbox._mailbox.receive(self._inbox, self._limit)
 
 
 @define(eq=False)
@@ -227,7 +227,7 @@ class Mailbox(Generic[M]):
     name: str
     length_max: int = MAILBOX_LENGTH_MAX
     closed: bool = field(default=False, init=False)
-    taken_total: int = field(default=0, init=False)
+    received_total: int = field(default=0, init=False)
     _queue: deque[M] = field(factory=deque, init=False)
     _in_progress: set[Call[Any]] = field(factory=set, init=False)
     _reader: Inbox[M] | None = field(default=None, init=False)
@@ -294,7 +294,7 @@ class Mailbox(Generic[M]):
                 await self._space.park()
             self.put_nowait(message)
 
-    async def take(self, reader: Inbox[M], limit: int) -> list[M]:
+    async def receive(self, reader: Inbox[M], limit: int) -> list[M]:
         """Wait for messages and return up to `limit` of them. This is always a checkpoint.
 
         **Raises** `StopAsyncIteration` if the mailbox is closed and empty.
@@ -310,7 +310,7 @@ class Mailbox(Generic[M]):
             if isinstance(message, Call) and not message.answered:
                 self._in_progress.add(message)
                 message._tracked_in = self._in_progress
-        self.taken_total += len(messages)
+        self.received_total += len(messages)
         self._space.unpark()
         return messages
 

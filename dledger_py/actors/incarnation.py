@@ -57,8 +57,8 @@ def fail_stop_in(error: BaseException) -> FailStop | None:
         return error
     if isinstance(error, BaseExceptionGroup):
         for part in error.exceptions:
-            if (found := fail_stop_in(part)) is not None:
-                return found
+            if (fail_stop := fail_stop_in(part)) is not None:
+                return fail_stop
     return None
 
 
@@ -108,7 +108,7 @@ class State(enum.Enum):
     STOPPED = "stopped"
 
 
-ALIVE = frozenset({State.STARTING, State.RUNNING, State.STOPPING})
+ALIVE_STATES = frozenset({State.STARTING, State.RUNNING, State.STOPPING})
 
 
 @frozen(kw_only=True)
@@ -158,7 +158,7 @@ class Slot:
 
     def spawn(self, nursery: trio.Nursery) -> None:
         """Start an incarnation without waiting for it."""
-        assert self.state not in ALIVE, f"{self.child.name!r} is {self.state.value}"
+        assert self.state not in ALIVE_STATES, f"{self.child.name!r} is {self.state.value}"
         self.state = State.STARTING
         self.incarnations += 1
         self.error = None
@@ -185,7 +185,7 @@ class Slot:
 
         If this call is cancelled, the incarnation continues to stop.
         """
-        if self.state not in ALIVE:
+        if self.state not in ALIVE_STATES:
             return
         self.state = State.STOPPING
         self.child._mailbox.close()
@@ -204,7 +204,7 @@ class Slot:
 
     def cancel(self) -> None:
         """Cancel the incarnation. It may keep running until its nursery has closed."""
-        if self.state in ALIVE:
+        if self.state in ALIVE_STATES:
             self.state = State.STOPPING
             self.child._mailbox.close()
             self._scope.cancel()
@@ -218,7 +218,7 @@ class Slot:
             incarnations=self.incarnations,
             mailbox_length=len(mailbox),
             mailbox_length_max=mailbox.length_max,
-            messages_taken=mailbox.taken_total,
+            messages_taken=mailbox.received_total,
             last_error=repr(self.error) if self.error is not None else None,
             statistics=statistics() if statistics is not None else None,
             children=actor.tree().children if isinstance(actor, Parent) else (),
@@ -233,8 +233,9 @@ class Slot:
             with self._scope:
                 self.actor = self.child.make()
                 await self.actor.run(inbox)
-        except BaseException as raised:  # `on_end` propagates errors that are not an Exception.
-            error = raised
+        except BaseException as caught_error:
+            # `on_end` propagates errors that are not an Exception.
+            error = caught_error
         self._end(error)
 
     def _set_running(self) -> None:

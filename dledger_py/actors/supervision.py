@@ -32,7 +32,15 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py.actors.actors import ActorDown, Call, Inbox, Mailbox
-from dledger_py.actors.incarnation import ALIVE, Child, Restart, Slot, State, TreeNode, fail_stop_in
+from dledger_py.actors.incarnation import (
+    ALIVE_STATES,
+    Child,
+    Restart,
+    Slot,
+    State,
+    TreeNode,
+    fail_stop_in,
+)
 
 log = structlog.get_logger()
 
@@ -275,7 +283,7 @@ class Supervisor:
 
     async def _handle_exit(self, exited_slot: Slot) -> None:
         if (
-            exited_slot.state in ALIVE
+            exited_slot.state in ALIVE_STATES
             or exited_slot in self._pending_starts
             or not _should_restart(exited_slot)
         ):

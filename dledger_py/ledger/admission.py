@@ -60,7 +60,7 @@ class Admission:
         members = self.members
         reason = members.rejection(hello)
         if reason is None and (reason := members.directory_rejection(hello)):
-            self.driver.found_unknown_directory(hello)
+            self.driver.on_unknown_directory(hello)
         if reason is None and (reason := members.contradiction(hello)):
             self.on_settings_conflict(reason)
         if reason is None and hello.channel == CHANNEL_FETCH and hello.sender not in members.names:
@@ -71,8 +71,8 @@ class Admission:
             return self.driver
         if hello.channel == CHANNEL_FETCH:
             return RequestServer(self.fetch_server.serve)
-        unknown = f"{hello.sender!r} {_UNKNOWN_CHANNEL} {hello.channel!r}"
-        return self.channels.get(hello.channel, unknown)
+        unknown_channel_reason = f"{hello.sender!r} {_UNKNOWN_CHANNEL} {hello.channel!r}"
+        return self.channels.get(hello.channel, unknown_channel_reason)
 
     def refused(self, peer: str, reason: str) -> None:
         """Handle a connection attempt that `peer` has rejected."""
@@ -96,7 +96,9 @@ class Admission:
             self.new_directory and trio.current_time() < self._started_at + NEW_GROUP_GRACE_S
         )
         if members.is_new_group and (just_created or not alone):
-            self.driver.fail(settings_differ(config.node, config.data_dir, reason, alone=alone))
+            self.driver.fail(
+                settings_conflict_error(config.node, config.data_dir, reason, alone=alone)
+            )
 
 
 def is_unknown_channel_rejection(reason: str) -> bool:
@@ -115,7 +117,9 @@ def already_running_error(node: str, directory: str, detail: str) -> MemberRejec
     )
 
 
-def settings_differ(node: str, directory: str, detail: str, *, alone: bool) -> MemberRejected:
+def settings_conflict_error(
+    node: str, directory: str, detail: str, *, alone: bool
+) -> MemberRejected:
     """Create the error for a member whose initial member list differs from a peer's.
 
     `alone` means that this member has already started a single-member group.

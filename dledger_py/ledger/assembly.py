@@ -43,7 +43,7 @@ from dledger_py.ledger.membership_updater import MembershipUpdater
 from dledger_py.ledger.peer_acceptor import GroupAcceptor, PeerAcceptor
 from dledger_py.ledger.peer_listener import PeerListener, RequestServer
 from dledger_py.ledger.pending_proposals import PendingProposals
-from dledger_py.ledger.raft_core import hard_state, start_core
+from dledger_py.ledger.raft_core import initial_hard_state, start_core
 from dledger_py.ledger.scrubber import Scrubber
 from dledger_py.ledger.snapshotter import MachineSnapshots, Snapshotter
 from dledger_py.ledger.ticker import RaftTicker
@@ -110,7 +110,7 @@ def assemble(
     """
     log = recovered.log
     start = restored.start if restored is not None else None
-    hard = hard_state(recovered, start)
+    hard = initial_hard_state(recovered, start)
     core = start_core(config, recovered, hard, host)
     tail = LogTail(int(config.tail_max_bytes * TAIL_SIZE_FACTOR), log)
     members = _members(config, recovered, listener, core)
@@ -252,10 +252,10 @@ def _connections(
     return PeerListener(listener, admission.admit, host, credentials), links
 
 
-def _ticker(config: LedgerConfig, driver: Driver, watch: CatchUpMonitor) -> RaftTicker:
+def _ticker(config: LedgerConfig, driver: Driver, monitor: CatchUpMonitor) -> RaftTicker:
     def tick() -> None:
         driver.tick()
-        watch.tick()
+        monitor.tick()
 
     return RaftTicker(
         config.tick_ms / 1000,

@@ -30,11 +30,11 @@ class PeerCredentials:
 
     node: str
     files: TlsFiles
-    _watched: WatchedFiles[Contexts] = field(init=False)
+    _watched_files: WatchedFiles[Contexts] = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         files = (self.files.certificate, self.files.key, self.files.ca)
-        self._watched = WatchedFiles(files, self._load, used_for="members")
+        self._watched_files = WatchedFiles(files, self._load, used_for="members")
 
     @classmethod
     def of(cls, config: LedgerConfig) -> PeerCredentials | None:
@@ -44,7 +44,7 @@ class PeerCredentials:
     @property
     def expires(self) -> Expiry | None:
         """The expiry time of the current certificate, or None if none has been loaded yet."""
-        return self._watched.loaded.expires if self._watched.loaded else None
+        return self._watched_files.loaded.expires if self._watched_files.loaded else None
 
     async def connect_tls(self, sock: Socket, peer: str, host: Host) -> TlsSocket:
         """Perform the client side of the TLS handshake, and verify that the server is `peer`.
@@ -82,13 +82,13 @@ class PeerCredentials:
 
     async def watch(self, host: Host) -> None:
         """Keep checking the certificate, and log a warning when it is about to expire."""
-        await self._watched.watch(host)
+        await self._watched_files.watch(host)
 
     async def _current(self, host: Host) -> Contexts:
-        await host.run_in_thread(self._watched.reload_and_log, abandon_on_cancel=True)
-        if self._watched.loaded is None:
+        await host.run_in_thread(self._watched_files.reload_and_log, abandon_on_cancel=True)
+        if self._watched_files.loaded is None:
             raise TlsError("cannot load this member's TLS certificate")
-        return self._watched.loaded
+        return self._watched_files.loaded
 
     def _load(self) -> Contexts:
         return self.files.load(self.node)

@@ -352,7 +352,7 @@ class Driver:
         self._update_electability()
         self._on_members()
 
-    def found_unknown_directory(self, hello: Hello) -> None:
+    def on_unknown_directory(self, hello: Hello) -> None:
         """Handle a peer whose data directory id differs from the id in the local log.
 
         The local configuration may be out of date. If no leader is known, close the incoming
@@ -420,8 +420,10 @@ class Driver:
                 # time applying older ones.
                 if not events and self._committed > self._applier.target:
                     self._applier.advance(self._committed)
-                    needed = min(self._core.log.tail_first, self._applier.applied_index + 1)
-                    self._tail.trim_before(needed)
+                    first_needed_index = min(
+                        self._core.log.tail_first, self._applier.applied_index + 1
+                    )
+                    self._tail.trim_before(first_needed_index)
                 if self._pending_proposals.changed:
                     self._pending_proposals.end_iteration()
                 if not events:

@@ -104,7 +104,7 @@ class PeerConnections:
     _previous: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
     """For each member, the last connection that ended without being replaced."""
     _checks: dict[PeerKey, _LivenessCheck] = field(factory=dict, init=False)
-    _refused: dict[PeerKey, tuple[Process, Process]] = field(factory=dict, init=False)
+    _rejected_duplicates: dict[PeerKey, tuple[Process, Process]] = field(factory=dict, init=False)
     """For each member, the process that was kept and the last duplicate that was rejected."""
 
     def get(self, key: PeerKey) -> PeerConnection | None:
@@ -141,11 +141,11 @@ class PeerConnections:
         older = self._current.get(key) or self._recently_ended_connection(key)
         if older is None or older.process == newer.process:
             return None
-        if self._refused.get(key) != (older.process, newer.process):
+        if self._rejected_duplicates.get(key) != (older.process, newer.process):
             survivor = await self._check_liveness(key, older, newer.process)
             if survivor is None:
                 return None
-            self._refused[key] = (survivor, newer.process)
+            self._rejected_duplicates[key] = (survivor, newer.process)
         address = older.hello.address or older.process.machine
         return f"{_DUPLICATE_PREFIX}already running as {key[1]!r} at {address}"
 

@@ -166,7 +166,7 @@ def rescue_member(
     identity = extent.identity
     recovered = recover(files, directory, identity, random_bits=random_bits)
     try:
-        log, hard = recovered.log, recovered.hard_state_file
+        log, hard_state_file = recovered.log, recovered.hard_state_file
         configurations = [decode(payload) for _index, payload in recovered.configurations]
         directory_id = DirectoryId(1 + random_bits(DIRECTORY_ID_BITS), older=False)
         payload = encode(
@@ -176,12 +176,12 @@ def rescue_member(
                 directory_id,
             )
         )
-        state = hard.load()
+        state = hard_state_file.load()
         term = max(state.term, log.last_term) + 1
-        hard.save(term, None, state.commit)
+        hard_state_file.save(term, None, state.commit)
         entry = Entry(index=log.last_index + 1, term=term, kind=Kind.CONFIG, payload=payload)
         log.write([log.encode([entry])])
-        hard.save(term, None, log.last_index)
+        hard_state_file.save(term, None, log.last_index)
         replace_directory_id(files, directory, directory_id)
         remove_refusal_file(files, directory)
         end = End(log.last_index, log.last_term, log.end_position, log.last_crc)

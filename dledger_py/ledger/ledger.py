@@ -172,7 +172,7 @@ class Ledger:
         self._channels: dict[str, RequestServer] = {}
         self._pending_proposals = PendingProposals(config.uncommitted_max_bytes)
         self._parts: Parts | None = None
-        self._ran = False
+        self._has_run = False
         self._opened = trio.Event()
 
     # ---- writing and reading
@@ -285,13 +285,13 @@ class Ledger:
         statistics = self.statistics()
         if statistics is None:
             return None
-        responsive = [
+        responsive_members = [
             name for name in self._recently_active_members() if among is None or name in among
         ]
         candidates = [
             peer
             for peer in statistics.raft.peers
-            if peer.peer in responsive and peer.peer in self.members.voters
+            if peer.peer in responsive_members and peer.peer in self.members.voters
         ]
         return max(candidates, key=lambda peer: peer.match).peer if candidates else None
 
@@ -369,17 +369,19 @@ class Ledger:
         statistics = self.statistics()
         if statistics is None or not statistics.raft.peers:
             return None
-        remaining = [voter for voter in self.members.voters if voter != name]
-        alive = [
+        remaining_voters = [voter for voter in self.members.voters if voter != name]
+        live_voters = [
             voter
-            for voter in remaining
+            for voter in remaining_voters
             if voter == self.config.node or voter in self._recently_active_members()
         ]
-        if 2 * len(alive) > len(remaining) or name not in self.members.voters:
+        if 2 * len(live_voters) > len(remaining_voters) or name not in self.members.voters:
             return None
-        unreachable = ", ".join(voter for voter in remaining if voter not in alive)
+        unreachable_voters = ", ".join(
+            voter for voter in remaining_voters if voter not in live_voters
+        )
         return (
-            f"removing {name} would leave the group with no majority, because {unreachable} "
+            f"removing {name} would leave the group with no majority, because {unreachable_voters} "
             "cannot be reached"
         )
 
@@ -611,10 +613,10 @@ class Ledger:
         a failed disk write.
         """
         config = self.config
-        assert not self._ran, (
+        assert not self._has_run, (
             "a ledger can be run only once; create a new ledger with a new state machine"
         )
-        self._ran = True
+        self._has_run = True
         recovered = await self._open(inbox)
         if recovered is None:
             return

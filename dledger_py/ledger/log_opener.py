@@ -90,9 +90,9 @@ class LogOpener:
         )
         try:
             recovered = await self._recover_or_repair(run_recovery, identity)
-        except NeedsCopy as needed:
+        except NeedsCopy as needs_copy:
             await self.host.run_in_thread(mark_for_replacement, self.files, config.data_dir)
-            await self._new_installer(identity, needed.others, needed.end_position).run()
+            await self._new_installer(identity, needs_copy.others, needs_copy.end_position).run()
             return await self.host.run_in_thread(run_recovery)
         if await self.host.run_in_thread(is_marked_for_replacement, self.files, config.data_dir):
             await self._install(recovered, identity)

@@ -382,9 +382,9 @@ class LogWriter:
                 return
 
     def _sync_log(self) -> None:
-        started = self._monotonic()
+        started_at = self._monotonic()
         self._log.sync()
-        self._syncs_s.add(self._monotonic() - started)
+        self._syncs_s.add(self._monotonic() - started_at)
 
     def _persist_watermark(self, inline_groups: int) -> bool:
         """Write the watermark and return True. Do nothing and return False after a new inline
@@ -402,7 +402,7 @@ class LogWriter:
 
         Return False if the thread must exit.
         """
-        started = self._monotonic()
+        started_at = self._monotonic()
         keep_running = True
         writes, trims = _split_jobs(jobs)
         size = _size(writes)
@@ -426,15 +426,15 @@ class LogWriter:
                 self._thread.call_soon(trim.done, first_index)
         except trio.RunFinishedError:
             return False
-        return self._write_all(writes, started) and keep_running
+        return self._write_all(writes, started_at) and keep_running
 
-    def _write_all(self, writes: list[Write], started: float) -> bool:
+    def _write_all(self, writes: list[Write], started_at: float) -> bool:
         """Write one group and report it. Return False if the event loop has exited."""
         if not writes:
             return True
         with self._lock:
             self._perform(writes)
-        self._longest_group_s = max(self._longest_group_s, self._monotonic() - started)
+        self._longest_group_s = max(self._longest_group_s, self._monotonic() - started_at)
         try:
             self._thread.call_soon(self._report, writes[-1].number)
         except trio.RunFinishedError:
@@ -443,7 +443,7 @@ class LogWriter:
 
     def _perform(self, writes: list[Write]) -> float:
         """Perform the writes, and return their duration in seconds."""
-        started = self._monotonic()
+        started_at = self._monotonic()
         hard_state = None
         for write in writes:
             hard_state = write.hard or hard_state
@@ -468,7 +468,7 @@ class LogWriter:
             self._log.write(batches, truncation, sync=self._sync)
         self._writes += len(writes)
         self._groups += 1
-        elapsed_s = self._monotonic() - started
+        elapsed_s = self._monotonic() - started_at
         self._mean_s += (elapsed_s - self._mean_s) / min(self._groups, MEASURED_GROUPS)
         if self._sync:
             self._syncs_s.add(elapsed_s)

@@ -32,14 +32,14 @@ class CatchUpMonitor:
     def __init__(self, core: Raft) -> None:
         self._core = core
         self._ticks = 0
-        self._behind: dict[str, tuple[int, LoggedProgress]] = {}
+        self._lagging_followers: dict[str, tuple[int, LoggedProgress]] = {}
 
     def tick(self) -> None:
         self._ticks += 1
         if self._ticks % POLL_TICKS:
             return
         statistics = self._core.statistics()
-        previously_behind, self._behind = self._behind, {}
+        previously_behind, self._lagging_followers = self._lagging_followers, {}
         for peer in statistics.peers:
             caught_up = peer.state == "streaming" or peer.match == statistics.last_index
             if caught_up and peer.peer in previously_behind:
@@ -50,5 +50,5 @@ class CatchUpMonitor:
                 progress = LoggedProgress(peer=peer.peer)
                 progress.begin("catching up", statistics.last_index - peer.match, "entries")
                 previously_behind[peer.peer] = peer.match, progress
-            first, progress = self._behind[peer.peer] = previously_behind[peer.peer]
+            first, progress = self._lagging_followers[peer.peer] = previously_behind[peer.peer]
             progress.update(peer.match - first, statistics.last_index - first)

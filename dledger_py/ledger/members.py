@@ -180,11 +180,11 @@ class Members:
         and both the settings and the log are out of date.
         """
         addresses = addresses_of(name, self.config.peers, self._logged_addresses, moved=self._moved)
-        reported = self._heard.get(name)
+        reported_details = self._heard.get(name)
         return (
             addresses
-            if reported is None or reported.address in addresses
-            else (*addresses, reported.address)
+            if reported_details is None or reported_details.address in addresses
+            else (*addresses, reported_details.address)
         )
 
     @property
@@ -423,14 +423,16 @@ class Members:
         outdated = []
         for name in self._configuration.members:
             logged_details = self._details.get(name)
-            reported = self._heard.get(name)
-            if reported is None and self._moved and logged_details is not None:
+            reported_details = self._heard.get(name)
+            if reported_details is None and self._moved and logged_details is not None:
                 address = self.config.peers.get(name, "")
-                reported = Details(address=address, directory_id=logged_details.directory_id)
-            if reported is None:
+                reported_details = Details(
+                    address=address, directory_id=logged_details.directory_id
+                )
+            if reported_details is None:
                 continue
             stays_learner = logged_details is not None and logged_details.stays_learner
-            new_details = evolve(reported, stays_learner=stays_learner)
+            new_details = evolve(reported_details, stays_learner=stays_learner)
             if new_details != logged_details:
                 outdated.append((name, new_details))
         return tuple(outdated)

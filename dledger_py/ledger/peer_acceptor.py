@@ -45,8 +45,8 @@ class PeerAcceptor:
         self.listener = listener
         self._expected_groups: set[str] = set()
         self._all_registered = trio.Event()
-        self._open: dict[str, Admit] = {}
-        self._closed: set[str] = set()
+        self._admit_by_group: dict[str, Admit] = {}
+        self._closed_groups: set[str] = set()
         self._acceptor = PeerListener(listener, self._admit, host, credentials)
 
     def expect(self, group: str) -> None:
@@ -59,16 +59,16 @@ class PeerAcceptor:
         self._expected_groups.add(group)
 
     def open(self, group: str, admit: Admit) -> None:
-        self._open[group] = admit
-        self._closed.discard(group)
+        self._admit_by_group[group] = admit
+        self._closed_groups.discard(group)
         self._expected_groups.discard(group)
         if not self._expected_groups:
             self._all_registered.set()
 
     def close(self, group: str) -> None:
         """Close the connections of `group`, and reject its peers from now on."""
-        self._open.pop(group, None)
-        self._closed.add(group)
+        self._admit_by_group.pop(group, None)
+        self._closed_groups.add(group)
         self._acceptor.close_group(group)
 
     def close_connection(self, group: str, peer: str) -> None:
@@ -84,11 +84,11 @@ class PeerAcceptor:
         await self._acceptor.run(inbox)
 
     def _admit(self, hello: Hello) -> Receiver | RequestServer | str:
-        admit = self._open.get(hello.group)
-        if admit is None and hello.group in self._closed:
+        admit = self._admit_by_group.get(hello.group)
+        if admit is None and hello.group in self._closed_groups:
             return RequestServer(_refuse)
         if admit is None:
-            open_groups = ", ".join(sorted(self._open)) or "none"
+            open_groups = ", ".join(sorted(self._admit_by_group)) or "none"
             return (
                 f"{hello.sender!r} requested group {hello.group!r}, which is not open in this "
                 f"process (open groups: {open_groups})"

@@ -178,11 +178,11 @@ def decode_hello(header: bytes, body: bytes) -> Hello:
             f"the peer uses protocol version {values[1]}, but this member uses version "
             f"{PROTOCOL_VERSION}"
         )
-    valid = [
+    field_is_valid = [
         type(value) is kind and (kind is not int or are_integers((value,)))
         for value, kind in zip(values[1:], _HELLO_TYPES, strict=False)
     ]
-    if len(values) != 1 + len(_HELLO_TYPES) or not all(valid):
+    if len(values) != 1 + len(_HELLO_TYPES) or not all(field_is_valid):
         raise PeerFrameError(f"invalid fields in the hello: {values!r:.80}")
     return Hello(**dict(zip(_HELLO_NAMES, values[1:], strict=True)))
 
@@ -303,11 +303,11 @@ class FrameReader:
     def __init__(self, limit_bytes: int = FRAME_LIMIT_BYTES, *, first: bool = True) -> None:
         self._limit_bytes = HELLO_LIMIT_BYTES if first else limit_bytes
         self._later_limit_bytes = limit_bytes
-        self._unfinished = bytearray()
+        self._partial_frame = bytearray()
 
     @property
     def held_bytes(self) -> int:
-        return len(self._unfinished)
+        return len(self._partial_frame)
 
     def feed(self, data: memoryview) -> list[tuple[bytes, bytes]]:
         """Consume `data` and return any completed frames. No reference to `data` is kept.
@@ -315,7 +315,7 @@ class FrameReader:
         **Raises** PeerFrameError if a length is invalid. The rest of the stream is then unusable.
         """
         frames: list[tuple[bytes, bytes]] = []
-        if self._unfinished:
+        if self._partial_frame:
             data = self._complete(data, frames)
         offset = 0
         while len(data) - offset >= 8:
@@ -327,28 +327,28 @@ class FrameReader:
             frames.append((bytes(data[offset + 8 : body_at]), bytes(data[body_at:end])))
             self._limit_bytes = self._later_limit_bytes
             offset = end
-        self._unfinished += data[offset:]
+        self._partial_frame += data[offset:]
         return frames
 
     def _complete(self, data: memoryview, frames: list[tuple[bytes, bytes]]) -> memoryview:
         """Add bytes from `data` to the incomplete frame, and return the remaining bytes."""
-        buffer = self._unfinished
+        buffer = self._partial_frame
         if len(buffer) < 8:
-            missing = 8 - len(buffer)
-            buffer += data[:missing]
-            data = data[missing:]
+            missing_bytes = 8 - len(buffer)
+            buffer += data[:missing_bytes]
+            data = data[missing_bytes:]
             if len(buffer) < 8:
                 return data
         total, header_length = self._lengths(buffer, 0)
-        missing = 4 + total - len(buffer)
-        buffer += data[:missing]
-        data = data[missing:]
+        missing_bytes = 4 + total - len(buffer)
+        buffer += data[:missing_bytes]
+        data = data[missing_bytes:]
         if len(buffer) == 4 + total:
             with memoryview(buffer) as view:
                 body_at = 8 + header_length
                 frames.append((bytes(view[8:body_at]), bytes(view[body_at:])))
             self._limit_bytes = self._later_limit_bytes
-            self._unfinished = bytearray()
+            self._partial_frame = bytearray()
         return data
 
     def _lengths(self, data: memoryview | bytearray, offset: int) -> tuple[int, int]:

@@ -182,7 +182,7 @@ class PeerLink(SupervisedTask):
         pause_s = self._redial_max_s / 50
         while True:
             self._dials += 1
-            started = trio.current_time()
+            started_at = trio.current_time()
             try:
                 sock = await self._dial()
             except OSError as error:
@@ -195,7 +195,7 @@ class PeerLink(SupervisedTask):
             else:
                 self._unreachable_since, self._unreachable_logged = None, False
                 await self._serve(sock)
-            if trio.current_time() - started > STABLE_CONNECTION_S + self._connect_timeout_s:
+            if trio.current_time() - started_at > STABLE_CONNECTION_S + self._connect_timeout_s:
                 pause_s = self._redial_max_s / 50
                 self._refusal = ""
             self._redial_now = trio.Event()

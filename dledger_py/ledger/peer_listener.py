@@ -297,8 +297,8 @@ class PeerListener:
         with connection.scope:
             try:
                 await self._read_frames(sock, reader, receiver, peer, frames, connection.scope)
-            except (OSError, PeerFrameError) as raised:
-                error = raised
+            except (OSError, PeerFrameError) as caught_error:
+                error = caught_error
         if self._connections.ended(key, connection):
             log.info("peer.lost", peer=peer, direction="from")
             receiver.lost(peer)

@@ -51,7 +51,7 @@ class PendingProposals:
         self._proposals: dict[int, _Proposal] = {}
         self._by_index: dict[int, int] = {}
         self._barriers: dict[int, CompleteFn] = {}
-        self._unapplied: list[tuple[int, int, CompleteFn]] = []
+        self._confirmed_barriers: list[tuple[int, int, CompleteFn]] = []
         self._deferred: deque[tuple[CompleteFn, Any]] = deque()
         self.deferring = False
         """Whether callbacks are deferred because `propose` or `read_barrier` is running."""
@@ -111,8 +111,8 @@ class PendingProposals:
             proposal = self._proposals.pop(ticket)
             self.waiting_bytes -= proposal.size
             self._deliver(proposal.complete, reply if proposal.term == term else NotLeader(None))
-        while self._unapplied and self._unapplied[0][0] <= index:
-            self._deliver(heappop(self._unapplied)[2], None)
+        while self._confirmed_barriers and self._confirmed_barriers[0][0] <= index:
+            self._deliver(heappop(self._confirmed_barriers)[2], None)
 
     def lost(self, ticket: int, error: LedgerError) -> None:
         """Deliver `error` to the proposal or read barrier identified by `ticket`."""
@@ -130,7 +130,7 @@ class PendingProposals:
         if index <= applied_index:
             self._deliver(complete, None)
         else:
-            heappush(self._unapplied, (index, ticket, complete))
+            heappush(self._confirmed_barriers, (index, ticket, complete))
 
     def end_iteration(self) -> None:
         """Run the `on_iteration_end` callbacks if this iteration has produced any results."""
@@ -147,11 +147,14 @@ class PendingProposals:
         """
         error = Indefinite("the ledger stopped before the entry was known to be committed")
         proposal_callbacks = [proposal.complete for proposal in self._proposals.values()]
-        barrier_callbacks = [*self._barriers.values(), *(barrier[2] for barrier in self._unapplied)]
+        barrier_callbacks = [
+            *self._barriers.values(),
+            *(barrier[2] for barrier in self._confirmed_barriers),
+        ]
         self._proposals.clear()
         self._by_index.clear()
         self._barriers.clear()
-        self._unapplied.clear()
+        self._confirmed_barriers.clear()
         self.waiting_bytes = 0
         for complete in proposal_callbacks:
             self._defer(complete, error)

@@ -38,17 +38,19 @@ def start_core(
         raise FailStop(message) from error
 
 
-def hard_state(recovered: RecoveryResult, restored: StatePlace | None) -> raft.HardState:
+def initial_hard_state(
+    recovered: RecoveryResult, snapshot_end: StatePlace | None
+) -> raft.HardState:
     """Return the saved term, vote and commit index.
 
-    If the state machine was restored from a snapshot, `restored` identifies the snapshot's last
+    If the state machine was restored from a snapshot, `snapshot_end` identifies the snapshot's last
     entry. A snapshot includes only committed entries, so the commit index is raised to that entry
     if necessary.
     """
-    stored = recovered.hard_state
-    vote = None if stored.vote is None else raft.NodeId(stored.vote)
-    commit = max(stored.commit, restored.index if restored is not None else 0)
-    return raft.HardState(term=stored.term, vote=vote, commit=commit)
+    saved_state = recovered.hard_state
+    vote = None if saved_state.vote is None else raft.NodeId(saved_state.vote)
+    commit = max(saved_state.commit, snapshot_end.index if snapshot_end is not None else 0)
+    return raft.HardState(term=saved_state.term, vote=vote, commit=commit)
 
 
 def raft_config(config: LedgerConfig) -> RaftConfig:

@@ -56,7 +56,7 @@ class Scrubber(SupervisedTask):
         **Raises** Reopen if the log is corrupt and another member could repair it.
         """
         while True:
-            started = trio.current_time()
+            started_at = trio.current_time()
             position, at_end = 0, False
             first, progress = self.log.first_position, LoggedProgress(every_s=LOG_INTERVAL_S)
             progress.begin("scrubbing", self.log.end_position - first)
@@ -71,9 +71,9 @@ class Scrubber(SupervisedTask):
                     raise Reopen(f"the log is damaged: {result}") from result
                 position, at_end = result.stop_position, result.at_end
                 progress.update(position - first, self.log.end_position - first)
-            elapsed_s = round(trio.current_time() - started)
+            elapsed_s = round(trio.current_time() - started_at)
             log.info("log.scrubbed", size_bytes=position - first, took_s=elapsed_s)
-            await trio.sleep_until(started + PASS_INTERVAL_S)
+            await trio.sleep_until(started_at + PASS_INTERVAL_S)
 
     async def _scrub_slice(self, position: int) -> ScrubResult | Corrupt | OSError:
         try:

@@ -97,26 +97,28 @@ async def restore_machine(
         return None
     identity = Identity(cluster=config.cluster, group=config.group, member=config.node)
     try:
-        snapshots, stored = await host.run_in_thread(
+        snapshots, stored_snapshot = await host.run_in_thread(
             load_latest_snapshot, files, config.data_dir, identity, raft_log
         )
     except (Corrupt, WrongIdentity, OSError) as error:
         raise FailStop(f"cannot load the snapshots of {config.node}: {error}") from error
     start = None
-    _check_for_gap(config, raft_log, stored)
-    if stored is not None and await _restore(machine, stored, raft_log, host):
-        place = stored.place
+    _check_for_gap(config, raft_log, stored_snapshot)
+    if stored_snapshot is not None and await _restore(machine, stored_snapshot, raft_log, host):
+        place = stored_snapshot.place
         start = StatePlace(index=place.index, term=place.term, position=place.position)
-        log.info("snapshot.restored", index=start.index, size_bytes=len(stored.body))
+        log.info("snapshot.restored", index=start.index, size_bytes=len(stored_snapshot.body))
     return MachineSnapshots(machine=machine, snapshots=snapshots, start=start)
 
 
-def _check_for_gap(config: LedgerConfig, raft_log: Log, stored: StoredSnapshot | None) -> None:
+def _check_for_gap(
+    config: LedgerConfig, raft_log: Log, stored_snapshot: StoredSnapshot | None
+) -> None:
     """Check that no entries are missing between the snapshot and the start of the log.
 
     **Raises** FailStop if entries are missing.
     """
-    snapshot_index = stored.place.index if stored is not None else 0
+    snapshot_index = stored_snapshot.place.index if stored_snapshot is not None else 0
     if snapshot_index < raft_log.first_index - 1:
         raise FailStop(
             f"the log of {config.node} starts at entry {raft_log.first_index}, but its latest "
@@ -126,20 +128,24 @@ def _check_for_gap(config: LedgerConfig, raft_log: Log, stored: StoredSnapshot |
 
 
 async def _restore(
-    machine: SnapshottingMachine, stored: StoredSnapshot, raft_log: Log, host: Host
+    machine: SnapshottingMachine, stored_snapshot: StoredSnapshot, raft_log: Log, host: Host
 ) -> bool:
     """Load the snapshot into the state machine.
 
     Return False if the entire log must be replayed instead. This happens only if the log has never
     been trimmed.
     """
-    if machine.restore(stored.body):
+    if machine.restore(stored_snapshot.body):
         return True
     if raft_log.first_index == 1:
         return False
-    log.warning("snapshot.rebuilding", index=stored.place.index, first_index=raft_log.first_index)
-    commands = partial(commands_between, raft_log, raft_log.first_index, stored.place.index)
-    await host.run_in_thread(machine.rebuild, stored.body, commands)
+    log.warning(
+        "snapshot.rebuilding", index=stored_snapshot.place.index, first_index=raft_log.first_index
+    )
+    commands = partial(
+        commands_between, raft_log, raft_log.first_index, stored_snapshot.place.index
+    )
+    await host.run_in_thread(machine.rebuild, stored_snapshot.body, commands)
     return True
 
 
@@ -157,8 +163,8 @@ def load_latest_snapshot(
     snapshots = open_snapshots(files, f"{data_dir}/{SNAPSHOTS_DIRECTORY}", identity)
     if not snapshots.newest_index:
         return snapshots, None
-    stored = snapshots.read(snapshots.newest_index)
-    place = stored.place
+    stored_snapshot = snapshots.read(snapshots.newest_index)
+    place = stored_snapshot.place
     if place.index > raft_log.last_index:
         raise Corrupt(
             data_dir,
@@ -167,9 +173,9 @@ def load_latest_snapshot(
             f"entry {place.index}, so committed entries are missing",
         )
     if place.index < raft_log.start.index:
-        return snapshots, stored  # `restore_machine` reports the missing entries.
+        return snapshots, stored_snapshot  # `restore_machine` reports the missing entries.
     if place.index == raft_log.start.index:
-        actual = (raft_log.start.term, raft_log.start.crc)
+        log_term_and_crc = (raft_log.start.term, raft_log.start.crc)
     else:
         try:
             (entry,) = raft_log.read(place.index, 1)
@@ -177,14 +183,14 @@ def load_latest_snapshot(
             raise Reopen(
                 f"the log entry at the end of the latest snapshot is corrupt: {error}"
             ) from error
-        actual = (entry.term, entry_crc(entry.raw))
-    if actual != (place.term, place.crc):
+        log_term_and_crc = (entry.term, entry_crc(entry.raw))
+    if log_term_and_crc != (place.term, place.crc):
         raise Corrupt(
             data_dir,
             place.position,
             f"log entry {place.index} does not match the snapshot's last entry",
         )
-    return snapshots, stored
+    return snapshots, stored_snapshot
 
 
 @frozen
@@ -221,8 +227,8 @@ class Snapshotter:
 
     def trim(self, index: int) -> None:
         """Trim the log up to `index` after the current entry has been included in a snapshot."""
-        before = self._trim.index if self._trim is not None else 0
-        self._trim = _Trim(max(index, before), self._applier.applied_index + 1)
+        previous_index = self._trim.index if self._trim is not None else 0
+        self._trim = _Trim(max(index, previous_index), self._applier.applied_index + 1)
 
     async def run(self, inbox: Inbox[Never]) -> None:
         """Take snapshots until the inbox is closed, and then take a final one if necessary.
@@ -239,7 +245,7 @@ class Snapshotter:
                 self._stopping = True
             nursery.cancel_scope.cancel()
         if self._applier.applied_position > self._last_position:
-            await self._take()
+            await self._take_snapshot()
 
     async def _take_periodically(self) -> None:
         while True:
@@ -249,7 +255,7 @@ class Snapshotter:
             trim_is_due = trim is not None and self._applier.applied_index >= trim.requested_at
             if trim_is_due or grown_bytes >= self._every_bytes:
                 with trio.CancelScope(shield=True):  # Shutdown waits for the snapshot.
-                    await self._take()
+                    await self._take_snapshot()
             if (
                 trim_is_due
                 and trim is not None
@@ -259,7 +265,7 @@ class Snapshotter:
                 if self._trim is trim:
                     self._trim = None
 
-    async def _take(self) -> None:
+    async def _take_snapshot(self) -> None:
         applier = self._applier
         place = StatePlace(
             index=applier.applied_index,

@@ -19,12 +19,12 @@ from typing import Final, cast
 
 from dledger_py.native.interface import HotPath
 
-PURE: Final = "DLEDGER_PURE"
+PURE_PYTHON_VARIABLE: Final = "DLEDGER_PURE"
 
 
 def _load() -> tuple[HotPath | None, str]:
-    if os.environ.get(PURE, "0") not in ("", "0"):
-        return None, f"Python ({PURE} is set)"
+    if os.environ.get(PURE_PYTHON_VARIABLE, "0") not in ("", "0"):
+        return None, f"Python ({PURE_PYTHON_VARIABLE} is set)"
     try:
         return cast(HotPath, import_module("dledger_py.native._hot_path")), "compiled"
     except ModuleNotFoundError:

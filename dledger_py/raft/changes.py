@@ -111,7 +111,7 @@ def is_caught_up(raft: "Raft", leader: Leader, learner: NodeId) -> bool:
     only when it has every entry.
     """
     lag = raft.log.last_index - leader.match[learner]
-    ticks_since_contact = raft.now - leader.heard[learner]
+    ticks_since_contact = raft.now - leader.last_contact_tick[learner]
     state = leader.followers[learner].state
     return (
         (state is ProgressState.STREAMING or (state is ProgressState.CATCHING_UP and not lag))
@@ -145,10 +145,10 @@ def update_followers(raft: "Raft", leader: Leader) -> None:
         if peer not in leader.followers:
             leader.followers[peer] = FollowerProgress(peer, start, window, window)
             leader.match[peer] = leader.answered[peer] = 0
-            leader.heard[peer] = raft.now
+            leader.last_contact_tick[peer] = raft.now
     for removed in [peer for peer in leader.followers if peer not in raft.peers]:
         del leader.followers[removed], leader.match[removed]
-        del leader.answered[removed], leader.heard[removed]
+        del leader.answered[removed], leader.last_contact_tick[removed]
 
 
 def continue_change(raft: "Raft", leader: Leader) -> None:

@@ -65,7 +65,7 @@ class Lease:
         if len(self.rounds) > self.ticks:
             self.rounds.popleft()
 
-    def answered(self, member: NodeId, round: Round) -> None:
+    def record_response(self, member: NodeId, round: Round) -> None:
         """Record that `member` has responded to `round`. An old round does not renew the lease."""
         for first, tick in reversed(self.rounds):
             if round >= first:

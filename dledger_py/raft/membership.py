@@ -86,11 +86,13 @@ class Configuration:
         for names in (self.voters + self.learners, self.voters_old + self.learners):
             if len(dict.fromkeys(names)) != len(names):
                 raise ValueError(f"duplicate name in the member list {names}")
-        described = [node for node, _ in self.details]
-        if len(dict.fromkeys(described)) != len(described):
-            raise ValueError(f"duplicate name in the member metadata: {described}")
-        if not set(described).issubset(self.members):
-            raise ValueError(f"the metadata for {described} includes a node that is not a member")
+        described_nodes = [node for node, _ in self.details]
+        if len(dict.fromkeys(described_nodes)) != len(described_nodes):
+            raise ValueError(f"duplicate name in the member metadata: {described_nodes}")
+        if not set(described_nodes).issubset(self.members):
+            raise ValueError(
+                f"the metadata for {described_nodes} includes a node that is not a member"
+            )
 
     @property
     def is_joint(self) -> bool:
@@ -112,11 +114,11 @@ class Configuration:
             not self.voters_old or quorum.is_majority(self.voters_old, granted)
         )
 
-    def agreed(self, reached: Mapping[NodeId, int]) -> int:
+    def agreed(self, values: Mapping[NodeId, int]) -> int:
         """Return the highest value that a quorum has reached (see `quorum.agreed`)."""
-        number = quorum.agreed(self.voters, reached)
+        number = quorum.agreed(self.voters, values)
         if self.voters_old:
-            return min(number, quorum.agreed(self.voters_old, reached))
+            return min(number, quorum.agreed(self.voters_old, values))
         return number
 
     def changed(self, change: Change) -> "Configuration":
@@ -174,10 +176,10 @@ class Configuration:
                     set(nodes).issubset(self.members),
                     f"the metadata for {nodes} includes a node that is not a member",
                 )
-                longest = max((len(encoded) for _, encoded in details), default=0)
+                longest_bytes = max((len(encoded) for _, encoded in details), default=0)
                 _require(
-                    longest <= DETAILS_BYTES_MAX,
-                    f"the metadata for {nodes} is too long: {longest} bytes (the limit is "
+                    longest_bytes <= DETAILS_BYTES_MAX,
+                    f"the metadata for {nodes} is too long: {longest_bytes} bytes (the limit is "
                     f"{DETAILS_BYTES_MAX})",
                 )
                 return evolve(self, details=(*_details_without(self.details, nodes), *details))
@@ -220,7 +222,7 @@ def decode(payload: bytes | memoryview) -> Configuration:
     reader = _ByteReader(bytes(payload))
     try:
         version, voters, learners, voters_old, details_count = _COUNTS.unpack(
-            reader.take(_COUNTS.size)
+            reader.read(_COUNTS.size)
         )
         if version != VERSION:
             raise ValueError(
@@ -232,8 +234,8 @@ def decode(payload: bytes | memoryview) -> Configuration:
         details = []
         for _ in range(details_count):
             name = reader.name()
-            (length,) = _LENGTH.unpack(reader.take(_LENGTH.size))
-            details.append((name, reader.take(length)))
+            (length,) = _LENGTH.unpack(reader.read(_LENGTH.size))
+            details.append((name, reader.read(length)))
     except (IndexError, struct_error):
         raise ValueError(f"the configuration is truncated after {len(reader.data)} bytes") from None
     if reader.offset != len(reader.data):
@@ -250,7 +252,7 @@ class _ByteReader:
     data: bytes
     offset: int = 0
 
-    def take(self, count: int) -> bytes:
+    def read(self, count: int) -> bytes:
         stop = self.offset + count
         if stop > len(self.data):
             raise IndexError
@@ -259,7 +261,7 @@ class _ByteReader:
         return chunk
 
     def name(self) -> NodeId:
-        return NodeId(self.take(self.take(1)[0]).decode())
+        return NodeId(self.read(self.read(1)[0]).decode())
 
 
 def _without(names: tuple[NodeId, ...], name: NodeId) -> tuple[NodeId, ...]:

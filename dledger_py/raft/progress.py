@@ -69,7 +69,7 @@ class FollowerProgress:
     A delayed or duplicated rejection must not restart probing.
     """
 
-    reading: Index = 0
+    pending_read_index: Index = 0
     """The first index of the pending `ReadEntries` request, or 0 if there is none."""
 
     in_flight: deque[tuple[Index, int]] = field(factory=deque)
@@ -100,7 +100,7 @@ class FollowerProgress:
         self.state = ProgressState.PROBING
         self.next = next_index
         self.probed_round = round
-        self.reading = 0
+        self.pending_read_index = 0
         self.window = 1
         self.in_flight.clear()
         self.in_flight_bytes = 0

@@ -14,12 +14,12 @@ def is_majority(members: Sequence[NodeId], granted: Container[NodeId]) -> bool:
     return sum(member in granted for member in members) > len(members) // 2
 
 
-def agreed(members: Sequence[NodeId], reached: Mapping[NodeId, int]) -> int:
+def agreed(members: Sequence[NodeId], values: Mapping[NodeId, int]) -> int:
     """Return the highest value that more than half of `members` have reached.
 
     For match indices, this is the last entry that a majority has stored (§5.3). For ticks, it is
     the time of the last contact with a majority. For rounds, it is the last round that a majority
     has responded to. For example, the result for 3, 7, 9 is 7, and the result for 3, 5, 7, 9 is 5.
     """
-    ordered = sorted(map(reached.__getitem__, members))
+    ordered = sorted(map(values.__getitem__, members))
     return ordered[(len(ordered) - 1) // 2]

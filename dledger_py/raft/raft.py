@@ -218,12 +218,12 @@ class Raft:
         message = event.message
         if sender not in self.peers and type(message) not in REQUESTS:
             return
-        self.timer.heard_at = self.now
+        self.timer.last_message_tick = self.now
         if message.term != self.term:
             if message.term < self.term:
                 STALE[type(message)](self, sender, message)
                 return
-            if type(message) in (PreVote, RequestVote) and self.hears_leader(sender):
+            if type(message) in (PreVote, RequestVote) and self.has_recent_leader_contact(sender):
                 # An election would only disrupt a working cluster (§6). If the sender really has a
                 # higher term, the leader will learn that term when the sender rejects an append.
                 return
@@ -392,7 +392,7 @@ class Raft:
 
     # ------------------------------------------------------------------------------------ elections
 
-    def hears_leader(self, candidate: NodeId) -> bool:
+    def has_recent_leader_contact(self, candidate: NodeId) -> bool:
         """Check whether this member is the leader or has recently heard from the leader.
 
         "Recently" means within the minimum election timeout (§6, thesis §4.2.3). `candidate` is the
@@ -434,29 +434,29 @@ class Raft:
         if self.configuration.is_majority(role.granted):
             self.campaign()
 
-    def may_campaign(self, *, called: bool = False) -> bool:
+    def may_campaign(self, *, leader_requested: bool = False) -> bool:
         """Check whether this member may stand for election.
 
         The member must be a voter according to its log, its disk must be healthy and responsive,
         and leader stickiness must have expired. The last condition does not apply if the leader
-        requested the election (`called`).
+        requested the election (`leader_requested`).
         """
-        if self.is_bound_to_other_leader(self.node) and not called:
+        if self.is_bound_to_other_leader(self.node) and not leader_requested:
             return False
         stalled = self._writes.waiting_ticks(self.now) > self.config.election_timeout_ticks
         return self._electable and not stalled and self.log.may_campaign(self.node, self.commit)
 
-    def campaign(self, *, called: bool = False) -> None:
+    def campaign(self, *, leader_requested: bool = False) -> None:
         """Start an election (§5.2).
 
         The member increments its term and votes for itself. Once the term and vote are durable, it
-        requests votes from the other members. `called` means that the leader requested the election
-        (thesis §3.10). In that case, members respond even if they have recently heard from that
-        leader.
+        requests votes from the other members. `leader_requested` means that the leader sent
+        `TimeoutNow` (thesis §3.10). In that case, members respond even if they have recently heard
+        from that leader.
         """
         self._enter_term(self.term + 1)
         self.vote = self.node
-        role = Candidate(vote_write=self._persist(None, ()), called=called)
+        role = Candidate(vote_write=self._persist(None, ()), leader_requested=leader_requested)
         self._become(role, None)
         self.timer.restart()
         self._request_votes(role)
@@ -472,7 +472,7 @@ class Raft:
         if type(role) is PreCandidate:
             message = PreVote(term=self.term, last_index=last_index, last_term=last_term)
         elif type(role) is Candidate:
-            kind = RequestVoteNow if role.called else RequestVote
+            kind = RequestVoteNow if role.leader_requested else RequestVote
             message = kind(term=self.term, last_index=last_index, last_term=last_term)
         else:
             return
@@ -499,7 +499,7 @@ class Raft:
             start_index=start,
             followers={peer: FollowerProgress(peer, start, window, window) for peer in self.peers},
             match=dict.fromkeys(self.configuration.members, 0),
-            heard=dict.fromkeys(self.configuration.members, self.now),
+            last_contact_tick=dict.fromkeys(self.configuration.members, self.now),
             answered=dict.fromkeys(self.configuration.members, 0),
             lease=lease.new_lease(self.config),
         )
@@ -507,7 +507,7 @@ class Raft:
         leader.answered[self.node] = ROUND_MAX
         self._become(leader, self.node)
         if self.transfer is not None:
-            transfer.leader_known(self, self.transfer, self.node)
+            transfer.on_leader_elected(self, self.transfer, self.node)
         self.append_and_replicate(
             leader, Entry(index=start, term=self.term, kind=Kind.NOOP, payload=b"")
         )
@@ -525,11 +525,11 @@ class Raft:
 
     def _tick_leader(self, leader: Leader) -> None:
         """Send heartbeats, or step down if the quorum is lost or the disk has stalled."""
-        leader.heard[self.node] = self.now
+        leader.last_contact_tick[self.node] = self.now
         if leader.lease is not None:
             leader.lease.begin_tick(self.now, leader.round)
         timeout = self.config.election_timeout_ticks
-        lost_quorum = self.now - self.configuration.agreed(leader.heard) > timeout
+        lost_quorum = self.now - self.configuration.agreed(leader.last_contact_tick) > timeout
         stalled = self._writes.waiting_ticks(self.now) > timeout
         if lost_quorum or stalled:
             self.step_down()
@@ -554,7 +554,7 @@ class Raft:
             self._become(Follower(), leader)
             self.timer.follow(self._rank(without=leader))
             if self.transfer is not None:
-                transfer.leader_known(self, self.transfer, leader)
+                transfer.on_leader_elected(self, self.transfer, leader)
         self.timer.elapsed = 0
         if self.stickiness is not None:
             self.stickiness.renew(leader, self.now)

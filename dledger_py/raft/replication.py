@@ -62,10 +62,14 @@ def send_more(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
 def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
     """Send the entries that were read from disk, if they are still needed and still in the log."""
     progress = leader.followers.get(event.peer)
-    if progress is None or not progress.reading or event.first != progress.reading:
+    if (
+        progress is None
+        or not progress.pending_read_index
+        or event.first != progress.pending_read_index
+    ):
         # The read started before the follower was probed, so its result is obsolete.
         return
-    progress.reading = 0
+    progress.pending_read_index = 0
     entries = event.entries
     if not entries:
         return  # The entries could not be read. The next heartbeat retries the read.
@@ -114,7 +118,7 @@ def has_room(raft: "Raft", progress: FollowerProgress) -> bool:
     """Check whether the follower's window has room for another append with entries."""
     return (
         progress.state in REPLICATING_STATES
-        and not progress.reading
+        and not progress.pending_read_index
         and len(progress.in_flight) < progress.window
         and progress.in_flight_bytes < raft.config.window_bytes
     )
@@ -125,7 +129,7 @@ def read_from_disk(raft: "Raft", progress: FollowerProgress) -> None:
     if far_behind.needs_trimmed_entries(raft, progress):
         return
     progress.state = ProgressState.CATCHING_UP
-    progress.reading = progress.next
+    progress.pending_read_index = progress.next
     raft.emit(
         ReadEntries(peer=progress.peer, first=progress.next, max_bytes=raft.config.append_bytes_max)
     )

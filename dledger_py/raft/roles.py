@@ -42,7 +42,7 @@ class Candidate:
 
     name = RoleName.CANDIDATE
     vote_write: WriteId
-    called: bool = False
+    leader_requested: bool = False
     """Whether the leader requested this election (thesis §3.10)."""
 
     granted: dict[NodeId, None] = field(factory=dict)
@@ -52,8 +52,8 @@ class Candidate:
 class Leader:
     """The leader of the current term.
 
-    `match`, `heard` and `answered` have one key per member. They always include this node, even
-    while it is being removed.
+    `match`, `last_contact_tick` and `answered` have one key per member.
+    They always include this node, even while it is being removed.
     """
 
     name = RoleName.LEADER
@@ -72,7 +72,7 @@ class Leader:
     reports a mismatch.
     """
 
-    heard: dict[NodeId, int]
+    last_contact_tick: dict[NodeId, int]
     """For each member, the tick of its last response in this term."""
 
     answered: dict[NodeId, Round]
@@ -103,7 +103,7 @@ class Leader:
                 next=progress.next,
                 in_flight_messages=len(progress.in_flight),
                 in_flight_bytes=progress.in_flight_bytes,
-                ticks_since_contact=now - self.heard[peer],
+                ticks_since_contact=now - self.last_contact_tick[peer],
             )
             for peer, progress in self.followers.items()
         )

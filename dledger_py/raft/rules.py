@@ -58,7 +58,7 @@ def handle_pre_vote(raft: "Raft", sender: NodeId, message: PreVote) -> None:
     The pre-vote is denied if this member has recently heard from a leader or has a more up-to-date
     log (§5.4.1).
     """
-    if not raft.hears_leader(sender) and raft.log.is_up_to_date(
+    if not raft.has_recent_leader_contact(sender) and raft.log.is_up_to_date(
         message.last_index, message.last_term
     ):
         raft.send_once_durable(sender, PreVoteGranted(term=raft.term))
@@ -120,8 +120,8 @@ def retry_election_soon(raft: "Raft", sender: NodeId, message: VoteRefused) -> N
 
 def campaign_immediately(raft: "Raft", sender: NodeId, message: TimeoutNow) -> None:
     """Start an election at the leader's request, skipping the pre-vote (thesis §3.10)."""
-    if raft.may_campaign(called=True):
-        raft.campaign(called=True)
+    if raft.may_campaign(leader_requested=True):
+        raft.campaign(leader_requested=True)
 
 
 # ------------------------------------------------------------------------------------ replication
@@ -194,9 +194,9 @@ def record_contact(raft: "Raft", leader: Leader, sender: NodeId, round: Round) -
 
     See thesis §6.2 and §6.4.
     """
-    leader.heard[sender] = raft.now
+    leader.last_contact_tick[sender] = raft.now
     if leader.lease is not None:
-        leader.lease.answered(sender, round)
+        leader.lease.record_response(sender, round)
     if round > leader.answered[sender]:
         leader.answered[sender] = round
 

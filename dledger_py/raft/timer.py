@@ -28,7 +28,14 @@ The gap allows for several round trips and a write to a busy disk.
 class ElectionTimer:
     """The election timer of one member."""
 
-    __slots__ = ("_heartbeat_ticks", "_random", "_timeout_ticks", "elapsed", "heard_at", "timeout")
+    __slots__ = (
+        "_heartbeat_ticks",
+        "_random",
+        "_timeout_ticks",
+        "elapsed",
+        "last_message_tick",
+        "timeout",
+    )
 
     def __init__(self, config: RaftConfig, random: Callable[[int], int]) -> None:
         self._timeout_ticks = config.election_timeout_ticks
@@ -38,7 +45,7 @@ class ElectionTimer:
         """The number of ticks since this member last heard from the leader or granted a vote."""
         self.timeout = 0
         """The value of `elapsed` at which this member requests votes."""
-        self.heard_at = 0
+        self.last_message_tick = 0
         """The tick at which this member last received a message from any other member."""
 
     def restart(self) -> None:
@@ -70,7 +77,7 @@ class ElectionTimer:
 
         In that case, a leader is unlikely to be elected soon.
         """
-        return now - self.heard_at > self._timeout_ticks
+        return now - self.last_message_tick > self._timeout_ticks
 
     def retry_election_soon(self) -> None:
         """Shorten the timeout after a split vote, so that the next election starts soon."""

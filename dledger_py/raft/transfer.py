@@ -114,7 +114,7 @@ def leadership_ended(raft: "Raft", transfer: Transfer) -> None:
     transfer.deadline_tick = raft.now + raft.config.election_timeout_ticks
 
 
-def leader_known(raft: "Raft", transfer: Transfer, leader: NodeId) -> None:
+def on_leader_elected(raft: "Raft", transfer: Transfer, leader: NodeId) -> None:
     """Complete the transfer. It has succeeded if the new `leader` is the target."""
     if leader == transfer.to:
         _complete(raft, transfer, Transferred(leader=leader))

@@ -102,7 +102,11 @@ class HeldMessages:
             if last == message:
                 return
             if type(last) is AppendAccepted and type(message) is AppendAccepted:
-                waiting[-1] = (write, to, merged(last, message.match, message.round))
+                waiting[-1] = (
+                    write,
+                    to,
+                    merge_acknowledgements(last, message.match, message.round),
+                )
                 return
         if len(waiting) < HELD_MESSAGES_MAX:
             waiting.append((write, to, message))
@@ -116,7 +120,10 @@ class HeldMessages:
             if messages and type(message) is AppendAccepted:
                 previous_to, previous = messages[-1]
                 if previous_to == to and type(previous) is AppendAccepted:
-                    messages[-1] = (to, merged(previous, message.match, message.round))
+                    messages[-1] = (
+                        to,
+                        merge_acknowledgements(previous, message.match, message.round),
+                    )
                     continue
             messages.append((to, message))
         return messages
@@ -126,7 +133,7 @@ class HeldMessages:
         self._waiting.clear()
 
 
-def merged(earlier: AppendAccepted, match: Index, round: Round) -> AppendAccepted:
+def merge_acknowledgements(earlier: AppendAccepted, match: Index, round: Round) -> AppendAccepted:
     """Merge two acknowledgements from the same term into one."""
     term: Term = earlier.term
     return AppendAccepted(

@@ -144,8 +144,8 @@ def batch_from_verified(before: End, entries: Sequence[EntryLike], data: bytes) 
 
     **Raises** BadBatch if they do not continue `before`.
     """
-    index, term, position, chained, crc = ENTRY_HEADER.unpack_from(data)[4:]
-    if (index - 1, position, chained) != (
+    index, term, position, stored_prev_crc, crc = ENTRY_HEADER.unpack_from(data)[4:]
+    if (index - 1, position, stored_prev_crc) != (
         before.index,
         before.position,
         before.crc,

@@ -36,7 +36,7 @@ class PowerCut(BaseException):
 
 @define(eq=False)
 class _Inode:
-    seen: bytearray = field(factory=bytearray)  # The page cache, which readers see.
+    cache: bytearray = field(factory=bytearray)  # The page cache, which readers see.
     disk: bytearray = field(factory=bytearray)  # The content that survives any crash.
     # The unsynced changes in order: (offset, bytes) for a write, (size, None) for a truncation.
     unsynced: list[tuple[int, bytes | None]] = field(factory=list)
@@ -120,17 +120,17 @@ class FaultyFiles:
 
     @property
     def used_bytes(self) -> int:
-        return sum(len(inode.seen) for inode in self._names.values())
+        return sum(len(inode.cache) for inode in self._names.values())
 
     def flip_bit(self, path: str, offset: int, bit: int = 0) -> None:
         """Corrupt one bit, on the disk as well as in the page cache."""
         inode = self._names[path]
-        for content in (inode.seen, inode.disk):
+        for content in (inode.cache, inode.disk):
             if offset < len(content):
                 content[offset] ^= 1 << bit
 
     def content(self, path: str) -> bytes:
-        return bytes(self._names[path].seen)
+        return bytes(self._names[path].cache)
 
     def survives(self, directory: str, piece: bytes) -> bool:
         """Check whether these bytes are stored durably in some file in the directory."""
@@ -158,7 +158,7 @@ class FaultyFiles:
         other = FaultyFiles(seed=seed)
         other._directories = set(self._directories)
         for path, inode in self._names.items():
-            other.put(path, bytes(inode.seen))
+            other.put(path, bytes(inode.cache))
         return other
 
     # -- FileSystem
@@ -273,7 +273,7 @@ class FaultyFiles:
                 # The file grows, but the data may be lost.
                 _resize(inode.disk, offset + len(content))
         inode.unsynced.clear()
-        inode.seen = bytearray(inode.disk)
+        inode.cache = bytearray(inode.disk)
 
 
 @define(eq=False)
@@ -299,13 +299,13 @@ class FaultyFile:
 
     def pread(self, size: int, offset: int) -> bytes:
         self._check("pread")
-        return bytes(self._inode.seen[offset : offset + size])
+        return bytes(self._inode.cache[offset : offset + size])
 
     def pread_into(self, buffer: memoryview, offset: int, *, nowait: bool = False) -> int:
         self._check("pread")
         if nowait and self._files.cold:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-        content = self._inode.seen[offset : offset + len(buffer)]
+        content = self._inode.cache[offset : offset + len(buffer)]
         buffer[: len(content)] = content
         return len(content)
 
@@ -314,16 +314,16 @@ class FaultyFile:
         files, content = self._files, bytes(content)
         capacity = files.capacity_bytes
         if capacity is not None:
-            growth = max(0, offset + len(content) - len(self._inode.seen))
-            missing = files.used_bytes + growth - capacity
-            if missing > 0:
-                self._write(content[: max(0, len(content) - missing)], offset)
+            growth = max(0, offset + len(content) - len(self._inode.cache))
+            missing_bytes = files.used_bytes + growth - capacity
+            if missing_bytes > 0:
+                self._write(content[: max(0, len(content) - missing_bytes)], offset)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path)
         self._write(content, offset)
 
     def truncate(self, size: int) -> None:
         self._check("truncate", change=True)
-        _resize(self._inode.seen, size)
+        _resize(self._inode.cache, size)
         self._inode.unsynced.append((size, None))
 
     def fdatasync(self) -> None:
@@ -334,13 +334,13 @@ class FaultyFile:
 
     def size(self) -> int:
         self._check("size")
-        return len(self._inode.seen)
+        return len(self._inode.cache)
 
     def close(self) -> None:
         self._closed = True
 
     def _write(self, content: bytes, offset: int) -> None:
-        _store(self._inode.seen, offset, content)
+        _store(self._inode.cache, offset, content)
         self._inode.unsynced.append((offset, content))
 
     def _sync(self, operation: str) -> None:

@@ -187,13 +187,13 @@ class RealFile:
         if len(content) == size or not content:
             return content
         parts = [content]
-        missing = size - len(content)
-        while missing:
-            content = os.pread(self._fd, missing, offset + size - missing)
+        missing_bytes = size - len(content)
+        while missing_bytes:
+            content = os.pread(self._fd, missing_bytes, offset + size - missing_bytes)
             if not content:
                 break
             parts.append(content)
-            missing -= len(content)
+            missing_bytes -= len(content)
         return b"".join(parts)
 
     def pread_into(self, buffer: memoryview, offset: int, *, nowait: bool = False) -> int:

@@ -217,7 +217,7 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
                 at=at, reason="the data ends inside an entry header", needed=ENTRY_HEADER_BYTES
             )
             break
-        (magic, kind, version, length, own_index, own_term, own_position, chained, crc) = (
+        (magic, kind, version, length, own_index, own_term, own_position, stored_prev_crc, crc) = (
             ENTRY_HEADER.unpack_from(view, at)
         )
         if magic != ENTRY_MAGIC:
@@ -228,10 +228,11 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
                 at=at, reason=f"payload length {length} exceeds the limit of {PAYLOAD_MAX_BYTES}"
             )
             break
-        if own_index != index + 1 or own_position != position or chained != prev_crc:
+        if own_index != index + 1 or own_position != position or stored_prev_crc != prev_crc:
             reason = (
                 f"expected entry {index + 1} at position {position} after crc {prev_crc:#010x}, "
-                f"found entry {own_index} at position {own_position} after crc {chained:#010x}"
+                f"found entry {own_index} at position {own_position} after crc "
+                f"{stored_prev_crc:#010x}"
             )
             bad = WalkError(at=at, reason=reason)
             break

@@ -54,7 +54,7 @@ from dledger_py.storage.start_configuration import (
 )
 
 BODY_NAME: Final = "body"  # The file with the part of the snapshot body received so far.
-SYNC_BYTES: Final = 8 << 20  # The sync interval in bytes. A crash can lose this much.
+SYNC_INTERVAL_BYTES: Final = 8 << 20  # The sync interval in bytes. A crash can lose this much.
 READ_BYTES: Final = 1 << 20
 
 
@@ -91,7 +91,7 @@ class IncomingLog:
     def append_bytes(self, raw: bytes) -> None:
         """Append log bytes that start at `next_position`.
 
-        **Durability**: the copy is synced after every `SYNC_BYTES` and by `finish`.
+        **Durability**: the copy is synced after every `SYNC_INTERVAL_BYTES` and by `finish`.
         **Raises** BadBatch if the bytes do not continue the copy, in which case `next_position`
         moves back to the end of the last complete entry. **Raises** OSError if I/O fails.
         """
@@ -106,7 +106,7 @@ class IncomingLog:
         if not walk_result.at:
             return
         self._unsynced += walk_result.at
-        sync = self._unsynced >= SYNC_BYTES
+        sync = self._unsynced >= SYNC_INTERVAL_BYTES
         log.write([log.accept_encoded(content[: walk_result.at])], sync=sync)
         if sync:
             self._unsynced = 0

@@ -171,14 +171,14 @@ def dump(
         segments = find_segments(files, directory, names)
         before: End | None = None
         for at, segment in enumerate(segments):
-            following = segments[at + 1] if at + 1 < len(segments) else None
+            next_segment = segments[at + 1] if at + 1 < len(segments) else None
             if isinstance(segment, Corrupt):
-                if following is None and _may_be_unfinished(files, segment):
+                if next_segment is None and _may_be_unfinished(files, segment):
                     return
                 raise segment
             if (
-                isinstance(following, ScannedSegment)
-                and following.header.before.index < first_index
+                isinstance(next_segment, ScannedSegment)
+                and next_segment.header.before.index < first_index
             ):
                 continue
             if before is not None:

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 
 from attrs import frozen
 
-from dledger_py.storage import batch as batches_of
+from dledger_py.storage import batch as batch_codec
 from dledger_py.storage.appender import Appender
 from dledger_py.storage.batch import Batch, Run, StoredEntry, stored_entries
 from dledger_py.storage.files import FileSystem, Lock
@@ -231,7 +231,7 @@ class Log:
 
         The log's end advances immediately, but the entries are on disk only after `write`.
         """
-        return self._extend(batches_of.encode(self._end, entries))
+        return self._extend(batch_codec.encode(self._end, entries))
 
     def accept_encoded(self, raw: bytes | bytearray | memoryview) -> Batch:
         """Accept raw entries from another member's log, without doing any I/O.
@@ -241,16 +241,18 @@ class Log:
         **Raises** BadBatch (a ValueError) if the entries are corrupt or do not continue this log.
         The log is then unchanged.
         """
-        return self._extend(batches_of.accept_encoded(self._end, raw))
+        return self._extend(batch_codec.accept_encoded(self._end, raw))
 
     def accept_verified(self, entries: Sequence[EntryLike], raw: bytes) -> Batch:
         """Accept entries that `formats.walk` has verified in `raw`, without checking CRCs again."""
-        return self._extend(batches_of.batch_from_verified(self._end, entries, raw))
+        return self._extend(batch_codec.batch_from_verified(self._end, entries, raw))
 
     def _extend(self, batch: Batch) -> Batch:
         with self._lock:
             if batch.end.position > self._sparse_index.due_position:
-                self._sparse_index.note(batch.first_index, batch.start_position, batch.starts)
+                self._sparse_index.add_entries(
+                    batch.first_index, batch.start_position, batch.starts
+                )
         for run in batch.terms:
             if not self._terms or self._terms[-1][1] != run[1]:
                 self._terms.append(run)

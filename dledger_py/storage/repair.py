@@ -86,26 +86,26 @@ class ConflictingEntries(Exception):
 class RepairTarget:
     """The point that a rebuilt file must reach.
 
-    `exact` is where the next file starts, or None if this is the last file.
+    `exact_end` is where the next file starts, or None if this is the last file.
     """
 
-    exact: End | None = None
+    exact_end: End | None = None
     watermark: Watermark = Watermark(0, 0, 0, 0)
     commit: int = 0
     unfinished_segment: int = 0
 
-    def reached(self, end: End) -> bool:
+    def is_reached_by(self, end: End) -> bool:
         """Check whether `end` reaches the target.
 
         **Raises** ConflictingEntries if the target has become unreachable.
         """
-        exact = self.exact
-        if exact is not None:
-            if end == exact:
+        exact_end = self.exact_end
+        if exact_end is not None:
+            if end == exact_end:
                 return True
-            if end.index >= exact.index or end.position >= exact.position:
+            if end.index >= exact_end.index or end.position >= exact_end.position:
                 raise ConflictingEntries(
-                    f"the rebuilt file ends at {end}, but the original ended at {exact}"
+                    f"the rebuilt file ends at {end}, but the original ended at {exact_end}"
                 )
             return False
         if end.index < self.commit or end.position < self.unfinished_segment:
@@ -125,7 +125,7 @@ class SegmentRepair:
     _files: FileSystem
     _directory: str
     segment: ScannedSegment
-    goal: RepairTarget
+    target: RepairTarget
     _sources: list[tuple[str, int]]
     place: tuple[str, int]
     """The file and offset of the first damaged entry."""
@@ -135,7 +135,7 @@ class SegmentRepair:
     """The number of entries that were fetched from other members."""
     complete: bool = field(init=False, default=False)
     _partial: bytes = field(init=False, default=b"")
-    _new: File | None = field(init=False, default=None)
+    _new_file: File | None = field(init=False, default=None)
 
     def __attrs_post_init__(self) -> None:
         self.end = self.segment.header.before
@@ -148,7 +148,7 @@ class SegmentRepair:
             self._files.remove(path)
         self.end, self.fetched, self._partial = self.segment.header.before, 0, b""
         self.complete = False
-        self._new = self._files.create(path)
+        self._new_file = self._files.create(path)
         self._copy_intact_entries()
 
     @property
@@ -164,11 +164,11 @@ class SegmentRepair:
         another member and may be wrong. **Raises** ConflictingEntries if the fetched
         entries conflict with the local entries that follow them, and OSError if I/O fails.
         """
-        assert self._new is not None
+        assert self._new_file is not None
         assert not self.complete
-        exact = self.goal.exact
-        if exact is not None:
-            raw = raw[: exact.position - self.next_position]  # The next file contains the rest.
+        exact_end = self.target.exact_end
+        if exact_end is not None:
+            raw = raw[: exact_end.position - self.next_position]  # The next file contains the rest.
         content = self._partial + raw
         walk_result = walk(content, self.end)
         if walk_result.bad is not None and not walk_result.bad.needed:
@@ -176,9 +176,9 @@ class SegmentRepair:
             raise BadBatch(evolve(walk_result.bad, at=self.end.position + walk_result.bad.at))
         complete_entries = content[: walk_result.at]
         self._partial = content[walk_result.at :]
-        if exact is not None and self._partial and self.next_position >= exact.position:
+        if exact_end is not None and self._partial and self.next_position >= exact_end.position:
             raise ConflictingEntries(
-                f"an entry crosses the file boundary at position {exact.position}"
+                f"an entry crosses the file boundary at position {exact_end.position}"
             )
         if not complete_entries:
             return
@@ -191,13 +191,13 @@ class SegmentRepair:
     def finish(self) -> None:
         """Replace the old file with the new one. **Durability**: the file is on disk on return."""
         assert self.complete
-        new_file = self._new
+        new_file = self._new_file
         assert new_file is not None
         new_file.pwrite(self._header_block(), 0)
         new_file.fsync()
         self._raise_term()
         new_file.close()
-        self._new = None
+        self._new_file = None
         self._files.rename(f"{self._directory}/{REPAIR_NAME}", self.segment.path)
         self._files.fsync_directory(self._directory)
         for path, _start in self._sources[1:]:
@@ -220,9 +220,9 @@ class SegmentRepair:
 
     def abandon(self) -> None:
         """Close the new file without finishing it."""
-        if self._new is not None:
-            self._new.close()
-            self._new = None
+        if self._new_file is not None:
+            self._new_file.close()
+            self._new_file = None
 
     def _copy_intact_entries(self) -> None:
         """Append the intact local entries that directly follow the end of the new file.
@@ -231,7 +231,7 @@ class SegmentRepair:
         entries, but this member may have synced and acknowledged them.
         """
         before = None
-        while before != self.end and not (self.complete and self.goal.exact is not None):
+        while before != self.end and not (self.complete and self.target.exact_end is not None):
             before = self.end
             path, start = next(
                 source for source in reversed(self._sources) if source[1] <= before.position
@@ -247,12 +247,12 @@ class SegmentRepair:
                 file.close()
 
     def _append(self, raw: bytes, end: End) -> None:
-        assert self._new is not None
+        assert self._new_file is not None
         at = HEADER_BLOCK_BYTES + self.end.position - self.segment.start
         if raw:
-            self._new.pwrite(raw, at)
+            self._new_file.pwrite(raw, at)
         self.end = end
-        self.complete = self.goal.reached(end)
+        self.complete = self.target.is_reached_by(end)
 
     def _header_block(self) -> bytes:
         """Return the old header block, with updated watermarks if this is the last file."""
@@ -261,9 +261,9 @@ class SegmentRepair:
             block = bytearray(read_at(file, HEADER_BLOCK_BYTES, 0))
         finally:
             file.close()
-        if self.goal.exact is None:
+        if self.target.exact_end is None:
             end = self.end
-            for seq in (self.goal.watermark.seq + 1, self.goal.watermark.seq + 2):
+            for seq in (self.target.watermark.seq + 1, self.target.watermark.seq + 2):
                 watermark = encode_watermark(Watermark(seq, end.position, end.index, end.term))
                 block[watermark_offset(seq) : watermark_offset(seq) + len(watermark)] = watermark
         return bytes(block)
@@ -329,8 +329,8 @@ class _DamageScan:
 
     def run(self) -> list[SegmentRepair]:
         segments = self._segments()
-        hard = read_hard_state(self._files, self._directory)
-        self._check_identity(hard.identity)
+        hard_record = read_hard_state(self._files, self._directory)
+        self._check_identity(hard_record.identity)
         for segment in segments:
             self._check_identity(segment.header.identity)
         with suppress(FileNotFoundError):  # The directory may predate directory ids.
@@ -338,16 +338,17 @@ class _DamageScan:
         watermark = newest_watermark(segments)
         last_goal = RepairTarget(
             watermark=watermark,
-            commit=hard.state.commit,
+            commit=hard_record.state.commit,
             unfinished_segment=self._unfinished_segment,
         )
         goals = [
-            RepairTarget(exact=next_segment.header.before) for _, next_segment in pairwise(segments)
+            RepairTarget(exact_end=next_segment.header.before)
+            for _, next_segment in pairwise(segments)
         ]
         return [
             segment_repair
-            for segment, goal in zip(segments, [*goals, last_goal], strict=True)
-            if (segment_repair := self._examine(segment, goal)) is not None
+            for segment, target in zip(segments, [*goals, last_goal], strict=True)
+            if (segment_repair := self._examine(segment, target)) is not None
         ]
 
     def _segments(self) -> list[ScannedSegment]:
@@ -400,16 +401,16 @@ class _DamageScan:
         if identity != self._identity:
             raise WrongIdentity(f"{self._directory} belongs to {identity}, not to {self._identity}")
 
-    def _examine(self, segment: ScannedSegment, goal: RepairTarget) -> SegmentRepair | None:
+    def _examine(self, segment: ScannedSegment, target: RepairTarget) -> SegmentRepair | None:
         end, bad = self._intact_end(segment)
-        stop = goal.exact.position if goal.exact is not None else None
+        stop = target.exact_end.position if target.exact_end is not None else None
         headerless_files = [
             (f"{self._directory}/{segment_name(start)}", start)
             for start in sorted(self._header_errors)
             if segment.start < start and (stop is None or start < stop)
         ]
         try:
-            if goal.reached(end) and not headerless_files:
+            if target.is_reached_by(end) and not headerless_files:
                 return None
         except ConflictingEntries as error:
             raise Corrupt(segment.path, 0, str(error)) from error
@@ -419,7 +420,7 @@ class _DamageScan:
             files=self._files,
             directory=self._directory,
             segment=segment,
-            goal=goal,
+            target=target,
             sources=[(segment.path, segment.start), *headerless_files],
             place=(segment.path, HEADER_BLOCK_BYTES + end.position - segment.start),
         )

@@ -145,7 +145,7 @@ class LogScan:
             if kind == KIND_CONFIG:
                 payload = bytes(view[start + ENTRY_HEADER_BYTES : stop])
                 self.configurations.append((index, payload))
-        self.sparse_index.note(before.index + 1, before.position, starts)
+        self.sparse_index.add_entries(before.index + 1, before.position, starts)
         if not self.terms or self.terms[-1][1] != walk_result.end.term:
             for index, term, _kind, _start, _stop in entries:
                 if not self.terms or self.terms[-1][1] != term:

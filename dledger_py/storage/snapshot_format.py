@@ -88,8 +88,8 @@ def encode_header(header: SnapshotHeader) -> bytes:
         identity.member.encode(),
         0,
     )
-    checked = packed[:_CHECKED_BYTES]
-    return checked + crc32c(checked).to_bytes(4, "big")
+    covered_bytes = packed[:_CHECKED_BYTES]
+    return covered_bytes + crc32c(covered_bytes).to_bytes(4, "big")
 
 
 def decode_header(block: bytes, file: str) -> SnapshotHeader | None:

@@ -234,7 +234,7 @@ def open_snapshots(files: FileSystem, directory: str, identity: Identity) -> Sna
     OSError if I/O fails.
     """
     files.make_directory(directory)
-    finished = []
+    finished_indices = []
     for name in files.list(directory):
         index = snapshot_index(name)
         if index is None:
@@ -254,9 +254,9 @@ def open_snapshots(files: FileSystem, directory: str, identity: Identity) -> Sna
             raise Corrupt(
                 path, 12, f"the header has index {header.index}, but the file name has {index}"
             )
-        finished.append(index)
-    snapshots = Snapshots(files, directory, identity, finished)
-    if len(finished) > RETAINED_SNAPSHOTS:
+        finished_indices.append(index)
+    snapshots = Snapshots(files, directory, identity, finished_indices)
+    if len(finished_indices) > RETAINED_SNAPSHOTS:
         files.fsync_directory(directory)  # The newest snapshot's name may not be durable yet.
         snapshots.drop_old()
     return snapshots

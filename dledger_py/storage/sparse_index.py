@@ -29,7 +29,7 @@ class SparseIndex:
     # The next entry at or after this position is indexed.
     due_position: int = field(init=False, default=0)
 
-    def note(self, first_index: int, position: int, starts: Sequence[int]) -> None:
+    def add_entries(self, first_index: int, position: int, starts: Sequence[int]) -> None:
         """Index new entries where needed. `starts` contains their offsets from `position`."""
         entry = 0
         while (entry := bisect_left(starts, self.due_position - position, entry)) < len(starts):
@@ -57,10 +57,10 @@ class SparseIndex:
 
     def truncate(self, position: int) -> None:
         """Remove the pairs at or after `position`."""
-        keep = bisect_left(self._positions, position)
-        del self._indexes[keep:]
-        del self._positions[keep:]
-        self.due_position = self._positions[-1] + INDEX_INTERVAL_BYTES if keep else 0
+        split_index = bisect_left(self._positions, position)
+        del self._indexes[split_index:]
+        del self._positions[split_index:]
+        self.due_position = self._positions[-1] + INDEX_INTERVAL_BYTES if split_index else 0
 
     def trim(self, index: int, position: int) -> None:
         """Remove the pairs for the entries before `index`.
@@ -68,9 +68,9 @@ class SparseIndex:
         The pair (`index`, `position`) is added if it is missing, because the log's first entry must
         be indexed.
         """
-        keep = bisect_left(self._positions, position)
-        del self._indexes[:keep]
-        del self._positions[:keep]
+        split_index = bisect_left(self._positions, position)
+        del self._indexes[:split_index]
+        del self._positions[:split_index]
         if not self._positions or self._positions[0] != position:
             self._indexes.insert(0, index)
             self._positions.insert(0, position)
