@@ -125,7 +125,7 @@ With the watermark, recovery can distinguish corruption from a torn write.
 class Write(Struct, frozen=True):
     """The disk operations for one `Persist` effect.
 
-    `hard` is (term, vote, commit hint) if the term or the vote has changed, and None otherwise.
+    `hard` is (term, vote, commit hint) if the term or vote has changed, or else None.
     """
 
     number: int

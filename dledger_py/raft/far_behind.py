@@ -85,8 +85,8 @@ def may_replace(log: LogView, first_index: Index, previous_term: Term, last_inde
 def hard_state_with(hard: HardState, commit: Index, last_term: Term) -> HardState:
     """Return the hard state to use after the member's log has been replaced with a copy.
 
-    `hard` is the previous hard state. The copy is committed up to `commit`, and its last entry has
-    the term `last_term`.
+    `hard` is the previous state. The copy is committed up to `commit`, and its last entry
+    has the term `last_term`.
     """
     if last_term > hard.term:
         return HardState(term=last_term, vote=None, commit=commit)

@@ -130,7 +130,8 @@ class Raft:
         """
         if hard.commit > log.last_index:
             raise ValueError(
-                f"the commit index is {hard.commit}, but the log ends at index {log.last_index}"
+                f"the commit index is {hard.commit}, "
+                f"but the log ends at index {log.last_index}"
             )
         if hard.term < log.last_term:
             raise ValueError(

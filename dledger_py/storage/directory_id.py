@@ -43,7 +43,7 @@ assert _RECORD.size == 24
 
 @frozen
 class DirectoryId:
-    """A directory's id. `older` is true if the directory existed before the id was assigned."""
+    """A directory's id. `older` is true if the id was added to an existing directory."""
 
     number: int
     older: bool

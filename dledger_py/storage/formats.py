@@ -173,8 +173,8 @@ class WalkError:
     """The reason why `walk` stopped before the end of its buffer.
 
     If `needed` is positive, the buffer ends in the middle of an entry that is valid so far.
-    `needed` is then the number of bytes required, counted from the start of that entry. `foreign`
-    means that the entry is intact but has an unsupported version or kind.
+    The value is then the number of bytes required, counted from the start of that entry.
+    `foreign` means that the entry is intact but has an unsupported version or kind.
     """
 
     at: int
