@@ -74,7 +74,7 @@ UNIT_FLAG = 1
 """The `topicSysFlag` bit for a topic that belongs to a unit (RocketMQ's term for a site)."""
 
 UNIT_SUBSCRIBED_FLAG = 2
-"""The `topicSysFlag` bit for a topic that the consumers in a unit subscribe to."""
+"""The `topicSysFlag` bit for a topic that has subscribers in a unit."""
 
 SERVICE_WAIT_MS = 45_000
 """How long route requests are rejected after startup if `need_wait_for_service` is set.
@@ -159,12 +159,14 @@ class RegistrationHandler:
     def query_data_version(
         self, request: QueryDataVersion, context: RequestContext
     ) -> Response[QueryDataVersionReply]:
-        reported = decode_body(DataVersion, context.frame.body)
+        reported_version = decode_body(DataVersion, context.frame.body)
         member = {"cluster": request.cluster_name, "address": request.broker_addr}
         stored_version = self.table.data_version(**member)
         self.table.refresh(**member, now_ms=self.clock())
         body = b"" if stored_version is None else encode_body(stored_version)
-        return Response(QueryDataVersionReply(changed=stored_version != reported), body=body)
+        return Response(
+            QueryDataVersionReply(changed=stored_version != reported_version), body=body
+        )
 
     @handles(BrokerHeartbeat)
     def heartbeat(self, request: BrokerHeartbeat, context: RequestContext) -> Response[None]:
@@ -191,7 +193,7 @@ class RegistrationHandler:
         return b"" if orders is None else encode_body(KeyValueTable(table=orders))
 
     def _remove_when_closed(self, connection: Connection) -> None:
-        """Remove this connection's registered members when the connection closes."""
+        """Arrange to remove the members registered on `connection` when it closes."""
         if connection.attributes.setdefault("brokers", False):
             return
         connection.attributes["brokers"] = True
@@ -288,8 +290,8 @@ class RouteQueryHandler:
     def foreign_unit_subscribed_topics(
         self, request: GetForeignUnitSubscribedTopics, context: RequestContext
     ) -> Response[None]:
-        both = UNIT_FLAG | UNIT_SUBSCRIBED_FLAG
-        return self._topics_with_flags(lambda flags: flags & both == UNIT_SUBSCRIBED_FLAG)
+        both_flags = UNIT_FLAG | UNIT_SUBSCRIBED_FLAG
+        return self._topics_with_flags(lambda flags: flags & both_flags == UNIT_SUBSCRIBED_FLAG)
 
     def _topics_with_flags(self, matches: Callable[[int], bool]) -> Response[None]:
         self._check_topic_list()
@@ -368,7 +370,7 @@ class ConfigEntryHandler:
             self.file.save(changed.to_text())
         except OSError as error:
             log.warning("entries.save_failed", error=str(error))
-            raise Refused(f"the entries could not be saved: {error}") from error
+            raise Refused(f"cannot save the configuration entries: {error}") from error
         self.table = changed
 
 

@@ -28,7 +28,7 @@ from dledger_py.storage.files import replace_file
 log = structlog.get_logger()
 
 FILE_NAME: Final = "namesrv-settings.json"
-"""The file's name. Brokers use a different name, so they can share the directory."""
+"""The file's name. Brokers use a different name, so both servers can share a directory."""
 
 VERSION_KEY: Final = "dledgerVersion"
 """The key under which a name server reports its version, alongside its settings."""
@@ -39,7 +39,9 @@ def _camel(name: str) -> str:
     return first + "".join(word.capitalize() for word in others)
 
 
-CHANGEABLE: Final[Mapping[str, str]] = {_camel(name): name for name in asdict(RoutePolicy())}
+CHANGEABLE_SETTINGS: Final[Mapping[str, str]] = {
+    _camel(name): name for name in asdict(RoutePolicy())
+}
 """The fields of `RoutePolicy`, keyed by their RocketMQ names."""
 
 FLAGS: Final[Mapping[str, bool]] = {"true": True, "false": False}
@@ -47,7 +49,7 @@ FLAGS: Final[Mapping[str, bool]] = {"true": True, "false": False}
 
 @frozen
 class PolicyFile:
-    """The file of changed settings, which maps RocketMQ's names to `true` or `false`."""
+    """The file that stores runtime changes, as a map from RocketMQ setting names to booleans."""
 
     directory: Path
 
@@ -61,9 +63,9 @@ class PolicyFile:
         except (OSError, ValueError) as error:
             log.warning("settings.unreadable", file=FILE_NAME, reason=str(error))
             return {}
-        for name in saved.keys() - CHANGEABLE.keys():
+        for name in saved.keys() - CHANGEABLE_SETTINGS.keys():
             log.warning("settings.passed_over", setting=name, reason="unknown")
-        return {name: value for name, value in saved.items() if name in CHANGEABLE}
+        return {name: value for name, value in saved.items() if name in CHANGEABLE_SETTINGS}
 
     def save(self, changed: Mapping[str, bool]) -> None:
         """Replace the file. **Blocks** for a few milliseconds.
@@ -88,7 +90,7 @@ class PolicySettings:
     fixed: Mapping[str, object] = field(factory=dict)
     """The settings that are shown but cannot be changed."""
     _initial_policy: RoutePolicy = field(init=False)
-    """The policy from the file, the environment and the command line."""
+    """The policy from the configuration file, the environment and the command line."""
 
     def __attrs_post_init__(self) -> None:
         self.changed = self.file.load()
@@ -108,10 +110,10 @@ class PolicySettings:
         changed = dict(self.changed)
         updates = decode_settings(context.frame.body)
         for name, text in updates.items():
-            if name not in CHANGEABLE:
+            if name not in CHANGEABLE_SETTINGS:
                 raise Refused(
-                    f"{name!r:.80} cannot be changed while the name server is running; the "
-                    f"settings that can be changed are: {', '.join(CHANGEABLE)}",
+                    f"{name!r:.80} cannot be changed while the name server is running "
+                    f"(changeable settings: {', '.join(CHANGEABLE_SETTINGS)})",
                     code=ResponseCode.NO_PERMISSION,
                 )
             if not text:
@@ -127,7 +129,7 @@ class PolicySettings:
             self.file.save(changed)
         except OSError as error:
             log.warning("settings.save_failed", error=str(error))
-            raise Refused(f"the change cannot be saved: {error}") from error
+            raise Refused(f"cannot save the change: {error}") from error
         self.changed = changed
         self.table.policy = self._policy_with(changed)
         log.info("settings.changed", **updates)
@@ -135,5 +137,6 @@ class PolicySettings:
 
     def _policy_with(self, changed: Mapping[str, bool]) -> RoutePolicy:
         return evolve(
-            self._initial_policy, **{CHANGEABLE[name]: value for name, value in changed.items()}
+            self._initial_policy,
+            **{CHANGEABLE_SETTINGS[name]: value for name, value in changed.items()},
         )

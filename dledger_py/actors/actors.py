@@ -11,9 +11,9 @@ Invariants:
 - The mailbox belongs to the *child* rather than to one incarnation (one run of the actor), so a
   `Ref` exists before its actor starts and survives restarts. Queued messages are dropped when the
   incarnation exits, and their senders get `ActorDown`.
-- A call never waits for a dead actor. When an incarnation exits, a call that is still queued fails
-  with `ActorDown(definite=True)`, because it was never started. A call that the actor has received
-  fails with `ActorDown(definite=False)`, because it may have taken effect.
+- A call never waits for a dead actor. When an incarnation exits, queued calls fail with
+  `ActorDown(definite=True)`, because they were never started. Calls already received by the actor
+  fail with `ActorDown(definite=False)`, because they may have taken effect.
 - There are no built-in timeouts, so callers use `with trio.fail_after(seconds)`. A cancelled `ask`
   leaves its call in the mailbox.
 
@@ -38,9 +38,11 @@ M_contra = TypeVar("M_contra", contravariant=True)
 T = TypeVar("T")
 
 MAILBOX_LENGTH_MAX = 256
-"""The default capacity of a mailbox. It is large enough to absorb one slow event loop iteration,
-and small enough that a single burst of messages reveals a stuck actor. Actors that receive batches
-need a smaller mailbox, and actors with many senders need a larger one.
+"""The default capacity of a mailbox.
+
+It is large enough to absorb one slow event loop iteration, and small enough that a single burst of
+messages reveals a stuck actor. Actors that receive batches need a smaller mailbox, and actors with
+many senders need a larger one.
 """
 
 
@@ -158,7 +160,7 @@ class Ref(Generic[M_contra]):
 
 @define(eq=False)
 class Inbox(Generic[M]):
-    """The receiving end of the mailbox for one incarnation. Only its actor iterates over it.
+    """The receiving end of the mailbox for one incarnation. Only the actor may iterate over it.
 
     `async for message in inbox` and `async for batch in inbox.batches(limit)` finish once a stop
     has been requested and all earlier messages have been received. The first iteration notifies the
@@ -191,12 +193,12 @@ class Inbox(Generic[M]):
 
     async def __anext__(self) -> M:
         self._on_ready()
-        return (await self._mailbox.take(self, 1))[0]
+        return (await self._mailbox.receive(self, 1))[0]
 
     def batches(self, limit: int) -> Batches[M]:
         """Iterate over the messages in order, in batches of between one and `limit` messages."""
         if limit < 1:
-            raise ValueError(f"the batch limit must be at least 1, not {limit}")
+            raise ValueError(f"the batch limit must be at least 1, got {limit}")
         return Batches(self, limit)
 
 
@@ -212,7 +214,7 @@ class Batches(Generic[M]):
 
     async def __anext__(self) -> list[M]:
         self._inbox.ready()
-        return await self._inbox._mailbox.take(self._inbox, self._limit)
+        return await self._inbox._mailbox.receive(self._inbox, self._limit)
 
 
 @define(eq=False)
@@ -225,7 +227,7 @@ class Mailbox(Generic[M]):
     name: str
     length_max: int = MAILBOX_LENGTH_MAX
     closed: bool = field(default=False, init=False)
-    taken_total: int = field(default=0, init=False)
+    received_total: int = field(default=0, init=False)
     _queue: deque[M] = field(factory=deque, init=False)
     _in_progress: set[Call[Any]] = field(factory=set, init=False)
     _reader: Inbox[M] | None = field(default=None, init=False)
@@ -237,7 +239,7 @@ class Mailbox(Generic[M]):
     def __attrs_post_init__(self) -> None:
         if self.length_max < 1:
             raise ValueError(
-                f"the mailbox of {self.name!r} must hold at least 1 message, not {self.length_max}"
+                f"the capacity of mailbox {self.name!r} must be at least 1, got {self.length_max}"
             )
 
     def __len__(self) -> int:
@@ -292,7 +294,7 @@ class Mailbox(Generic[M]):
                 await self._space.park()
             self.put_nowait(message)
 
-    async def take(self, reader: Inbox[M], limit: int) -> list[M]:
+    async def receive(self, reader: Inbox[M], limit: int) -> list[M]:
         """Wait for messages and return up to `limit` of them. This is always a checkpoint.
 
         **Raises** `StopAsyncIteration` if the mailbox is closed and empty.
@@ -308,7 +310,7 @@ class Mailbox(Generic[M]):
             if isinstance(message, Call) and not message.answered:
                 self._in_progress.add(message)
                 message._tracked_in = self._in_progress
-        self.taken_total += len(messages)
+        self.received_total += len(messages)
         self._space.unpark()
         return messages
 

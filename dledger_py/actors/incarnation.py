@@ -27,22 +27,25 @@ M = TypeVar("M")
 log = structlog.get_logger()
 
 GRACE_PERIOD_S = 5.0
-"""The default grace period. It is long enough for a final batch and its fdatasync on a busy disk,
-and short enough that an operator does not resort to SIGKILL (init systems wait tens of seconds).
+"""The default grace period.
+
+It is long enough for a final batch and its fdatasync on a busy disk, and short enough that an
+operator does not resort to SIGKILL (init systems wait tens of seconds).
 """
 
 EXIT_FAIL_STOP = 70
-"""The exit code of a process that stopped itself. The value is EX_SOFTWARE from sysexits.h, and is
-not used by Python or by shells.
+"""The exit code after a `FailStop`.
+
+The value is EX_SOFTWARE from sysexits.h, and is not used by Python or by shells.
 """
 
 
 class FailStop(Exception):
     """A fatal error, raised when this process cannot continue without breaking a guarantee.
 
-    Supervisors never restart a child that raises this error, and always propagate it to the top of
-    the process. The message is shown to an operator on one line, so it should name the file or
-    command and describe the problem.
+    Supervisors never restart a child that raises this error. They propagate the error to the top of
+    the supervision tree. The message is shown to an operator on one line, so it should name the
+    file or command and describe the problem.
     """
 
     exit_code = EXIT_FAIL_STOP
@@ -54,8 +57,8 @@ def fail_stop_in(error: BaseException) -> FailStop | None:
         return error
     if isinstance(error, BaseExceptionGroup):
         for part in error.exceptions:
-            if (found := fail_stop_in(part)) is not None:
-                return found
+            if (fail_stop := fail_stop_in(part)) is not None:
+                return fail_stop
     return None
 
 
@@ -105,7 +108,7 @@ class State(enum.Enum):
     STOPPED = "stopped"
 
 
-ALIVE = frozenset({State.STARTING, State.RUNNING, State.STOPPING})
+ALIVE_STATES = frozenset({State.STARTING, State.RUNNING, State.STOPPING})
 
 
 @frozen(kw_only=True)
@@ -130,8 +133,8 @@ class TreeNode:
 class Parent(Protocol):
     """An actor that has children.
 
-    A parent has no grace period of its own, and waits until all its children have stopped. When
-    it propagates a child's failure, the failure is not logged a second time.
+    A parent has no grace period of its own, and waits until all its children have stopped. A
+    child's failure is not logged again when the parent propagates it.
     """
 
     def tree(self) -> TreeNode: ...
@@ -155,7 +158,7 @@ class Slot:
 
     def spawn(self, nursery: trio.Nursery) -> None:
         """Start an incarnation without waiting for it."""
-        assert self.state not in ALIVE, f"{self.child.name!r} is {self.state.value}"
+        assert self.state not in ALIVE_STATES, f"{self.child.name!r} is {self.state.value}"
         self.state = State.STARTING
         self.incarnations += 1
         self.error = None
@@ -182,7 +185,7 @@ class Slot:
 
         If this call is cancelled, the incarnation continues to stop.
         """
-        if self.state not in ALIVE:
+        if self.state not in ALIVE_STATES:
             return
         self.state = State.STOPPING
         self.child._mailbox.close()
@@ -200,8 +203,8 @@ class Slot:
             await self._exited.wait()
 
     def cancel(self) -> None:
-        """Cancel the incarnation. The incarnation may keep running until its nursery has closed."""
-        if self.state in ALIVE:
+        """Cancel the incarnation. It may keep running until its nursery has closed."""
+        if self.state in ALIVE_STATES:
             self.state = State.STOPPING
             self.child._mailbox.close()
             self._scope.cancel()
@@ -215,7 +218,7 @@ class Slot:
             incarnations=self.incarnations,
             mailbox_length=len(mailbox),
             mailbox_length_max=mailbox.length_max,
-            messages_taken=mailbox.taken_total,
+            messages_taken=mailbox.received_total,
             last_error=repr(self.error) if self.error is not None else None,
             statistics=statistics() if statistics is not None else None,
             children=actor.tree().children if isinstance(actor, Parent) else (),
@@ -230,8 +233,9 @@ class Slot:
             with self._scope:
                 self.actor = self.child.make()
                 await self.actor.run(inbox)
-        except BaseException as raised:  # `on_end` propagates errors that are not an Exception.
-            error = raised
+        except BaseException as caught_error:
+            # `on_end` propagates errors that are not an Exception.
+            error = caught_error
         self._end(error)
 
     def _set_running(self) -> None:

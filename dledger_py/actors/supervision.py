@@ -12,7 +12,7 @@ Invariants:
   would hide faults.
 - A child that raises `FailStop` is never restarted, even if the error is inside an exception group.
   Its siblings are cancelled immediately, because draining them would hit the same failure. Each
-  supervisor then unwraps and re-raises the error, until it reaches the top of the process.
+  supervisor then unwraps and re-raises the error, up to the top of the tree.
 
 A supervisor is itself an actor, so trees can be nested. `serve` runs the outermost supervisor, and
 cancelling it stops the tree gracefully.
@@ -32,13 +32,22 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py.actors.actors import ActorDown, Call, Inbox, Mailbox
-from dledger_py.actors.incarnation import ALIVE, Child, Restart, Slot, State, TreeNode, fail_stop_in
+from dledger_py.actors.incarnation import (
+    ALIVE_STATES,
+    Child,
+    Restart,
+    Slot,
+    State,
+    TreeNode,
+    fail_stop_in,
+)
 
 log = structlog.get_logger()
 
 RESTARTS_MAX = 3
-"""The number of restarts allowed per period. This limit tolerates a transient fault, but not a
-fault that recurs immediately.
+"""The number of restarts allowed per period.
+
+This limit tolerates a transient fault, but not a fault that recurs immediately.
 """
 
 PERIOD_S = 60.0
@@ -274,7 +283,7 @@ class Supervisor:
 
     async def _handle_exit(self, exited_slot: Slot) -> None:
         if (
-            exited_slot.state in ALIVE
+            exited_slot.state in ALIVE_STATES
             or exited_slot in self._pending_starts
             or not _should_restart(exited_slot)
         ):

@@ -43,7 +43,7 @@ from dledger_py.ledger.membership_updater import MembershipUpdater
 from dledger_py.ledger.peer_acceptor import GroupAcceptor, PeerAcceptor
 from dledger_py.ledger.peer_listener import PeerListener, RequestServer
 from dledger_py.ledger.pending_proposals import PendingProposals
-from dledger_py.ledger.raft_core import hard_state, start_core
+from dledger_py.ledger.raft_core import initial_hard_state, start_core
 from dledger_py.ledger.scrubber import Scrubber
 from dledger_py.ledger.snapshotter import MachineSnapshots, Snapshotter
 from dledger_py.ledger.ticker import RaftTicker
@@ -56,7 +56,7 @@ TAIL_SIZE_FACTOR = 5 / 4
 """The size of the ledger's log tail relative to the size of the core's tail.
 
 The ledger's tail must contain every entry that the core may send from memory. A margin is needed
-because the core counts bytes slightly differently and lets its tail exceed the limit by an eighth.
+because the core counts bytes slightly differently, and its tail may exceed the limit by one eighth.
 """
 
 LATE_TICK_DIVISOR = 10
@@ -110,7 +110,7 @@ def assemble(
     """
     log = recovered.log
     start = restored.start if restored is not None else None
-    hard = hard_state(recovered, start)
+    hard = initial_hard_state(recovered, start)
     core = start_core(config, recovered, hard, host)
     tail = LogTail(int(config.tail_max_bytes * TAIL_SIZE_FACTOR), log)
     members = _members(config, recovered, listener, core)
@@ -252,10 +252,10 @@ def _connections(
     return PeerListener(listener, admission.admit, host, credentials), links
 
 
-def _ticker(config: LedgerConfig, driver: Driver, watch: CatchUpMonitor) -> RaftTicker:
+def _ticker(config: LedgerConfig, driver: Driver, monitor: CatchUpMonitor) -> RaftTicker:
     def tick() -> None:
         driver.tick()
-        watch.tick()
+        monitor.tick()
 
     return RaftTicker(
         config.tick_ms / 1000,

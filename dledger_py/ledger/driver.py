@@ -187,7 +187,7 @@ class Driver:
     def current(self) -> bool:
         """Whether this member has caught up after startup.
 
-        The member must have applied every entry that was committed when it first heard from a
+        The member must have applied every entry that was committed at its first contact with a
         leader. A new leader knows the true commit index only after it has committed an entry from
         its own term. This member must therefore also have applied an entry from the leader's term.
         """
@@ -352,12 +352,12 @@ class Driver:
         self._update_electability()
         self._on_members()
 
-    def found_unknown_directory(self, hello: Hello) -> None:
+    def on_unknown_directory(self, hello: Hello) -> None:
         """Handle a peer whose data directory id differs from the id in the local log.
 
-        The local configuration may be out of date. If no leader is known, close the connections
-        from the other members, so that those members reconnect and send the latest configuration in
-        their hellos. This happens only once for each unknown id.
+        The local configuration may be out of date. If no leader is known, close the incoming
+        connections. The other members then reconnect and send the latest configuration in their
+        hellos. This happens only once for each unknown id.
         """
         unknown_peer = (hello.sender, hello.directory_id)
         if self._core.leader is None and unknown_peer != self._unknown_directory:
@@ -420,8 +420,10 @@ class Driver:
                 # time applying older ones.
                 if not events and self._committed > self._applier.target:
                     self._applier.advance(self._committed)
-                    needed = min(self._core.log.tail_first, self._applier.applied_index + 1)
-                    self._tail.trim_before(needed)
+                    first_needed_index = min(
+                        self._core.log.tail_first, self._applier.applied_index + 1
+                    )
+                    self._tail.trim_before(first_needed_index)
                 if self._pending_proposals.changed:
                     self._pending_proposals.end_iteration()
                 if not events:
@@ -552,8 +554,8 @@ class Driver:
                 self._pending_proposals.lost(effect.ticket, refusal)
             case raft.Lost(index=index, term=term):
                 message = (
-                    f"this member lost its leadership after it appended entry {index} in term "
-                    f"{term}; the entry may or may not be committed"
+                    f"leadership was lost after entry {index} was appended in term {term}; the "
+                    "entry may or may not be committed"
                 )
                 self._pending_proposals.lost(effect.ticket, errors.Indefinite(message))
 

@@ -36,7 +36,7 @@ after a long-lived connection has closed.
 """
 
 QUICK_RECONNECT_TIMEOUT_S: Final = 0.05
-"""How long to wait for a process to reconnect if the listener did not close its connection.
+"""How long to wait for a process to reconnect if its connection was not closed by the listener.
 
 A live process reconnects within a few milliseconds.
 """
@@ -104,7 +104,7 @@ class PeerConnections:
     _previous: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
     """For each member, the last connection that ended without being replaced."""
     _checks: dict[PeerKey, _LivenessCheck] = field(factory=dict, init=False)
-    _refused: dict[PeerKey, tuple[Process, Process]] = field(factory=dict, init=False)
+    _rejected_duplicates: dict[PeerKey, tuple[Process, Process]] = field(factory=dict, init=False)
     """For each member, the process that was kept and the last duplicate that was rejected."""
 
     def get(self, key: PeerKey) -> PeerConnection | None:
@@ -137,18 +137,15 @@ class PeerConnections:
             if check.is_older_process(newer.process):
                 check.reconnected.set()
                 return None
-            return (
-                f"several processes claim to be {key[1]!r}, and a check for duplicates is in "
-                "progress"
-            )
+            return f"several processes claim to be {key[1]!r}; a duplicate check is in progress"
         older = self._current.get(key) or self._recently_ended_connection(key)
         if older is None or older.process == newer.process:
             return None
-        if self._refused.get(key) != (older.process, newer.process):
+        if self._rejected_duplicates.get(key) != (older.process, newer.process):
             survivor = await self._check_liveness(key, older, newer.process)
             if survivor is None:
                 return None
-            self._refused[key] = (survivor, newer.process)
+            self._rejected_duplicates[key] = (survivor, newer.process)
         address = older.hello.address or older.process.machine
         return f"{_DUPLICATE_PREFIX}already running as {key[1]!r} at {address}"
 

@@ -172,7 +172,7 @@ class Ledger:
         self._channels: dict[str, RequestServer] = {}
         self._pending_proposals = PendingProposals(config.uncommitted_max_bytes)
         self._parts: Parts | None = None
-        self._ran = False
+        self._has_run = False
         self._opened = trio.Event()
 
     # ---- writing and reading
@@ -285,13 +285,13 @@ class Ledger:
         statistics = self.statistics()
         if statistics is None:
             return None
-        responsive = [
+        responsive_members = [
             name for name in self._recently_active_members() if among is None or name in among
         ]
         candidates = [
             peer
             for peer in statistics.raft.peers
-            if peer.peer in responsive and peer.peer in self.members.voters
+            if peer.peer in responsive_members and peer.peer in self.members.voters
         ]
         return max(candidates, key=lambda peer: peer.match).peer if candidates else None
 
@@ -369,17 +369,19 @@ class Ledger:
         statistics = self.statistics()
         if statistics is None or not statistics.raft.peers:
             return None
-        remaining = [voter for voter in self.members.voters if voter != name]
-        alive = [
+        remaining_voters = [voter for voter in self.members.voters if voter != name]
+        live_voters = [
             voter
-            for voter in remaining
+            for voter in remaining_voters
             if voter == self.config.node or voter in self._recently_active_members()
         ]
-        if 2 * len(alive) > len(remaining) or name not in self.members.voters:
+        if 2 * len(live_voters) > len(remaining_voters) or name not in self.members.voters:
             return None
-        unreachable = ", ".join(voter for voter in remaining if voter not in alive)
+        unreachable_voters = ", ".join(
+            voter for voter in remaining_voters if voter not in live_voters
+        )
         return (
-            f"removing {name} would leave the group with no majority, because {unreachable} "
+            f"removing {name} would leave the group with no majority, because {unreachable_voters} "
             "cannot be reached"
         )
 
@@ -390,15 +392,15 @@ class Ledger:
             return None
         role = "the leader" if is_leader else "an active follower"
         return (
-            f"{name} is {role}, so it still has its data directory (use replaceMember --force to "
-            "replace it anyway)"
+            f"{name} is {role} and still has its data directory; to replace the member anyway, "
+            "use replaceMember --force"
         )
 
     def _recently_active_members(self) -> tuple[str, ...]:
         """Return the members that have recently acknowledged an append from this leader.
 
-        The last contact time alone is not reliable, because a new leader resets that time for every
-        member to avoid stepping down during the first election timeout.
+        The last contact time alone is not reliable. A new leader resets it for every member, to
+        avoid stepping down during the first election timeout.
         """
         statistics = self.statistics()
         if statistics is None:
@@ -512,7 +514,7 @@ class Ledger:
             self._parts.driver.set_electable(electable)
 
     async def wait_current(self) -> None:
-        """Wait until `current` is true. The wait lasts at least until the group has a quorum."""
+        """Wait until `current` is true. This requires the group to have a quorum."""
         await self._opened.wait()
         await self.parts.driver.joined.wait()
 
@@ -561,7 +563,7 @@ class Ledger:
 
     @property
     def peer_address(self) -> tuple[str, int]:
-        """The host and port at which this member listens for its peers. The ledger must be open."""
+        """The host and port on which this member listens for its peers. The ledger must be open."""
         host, port = self.parts.listener.getsockname()[:2]
         return host, port
 
@@ -611,10 +613,10 @@ class Ledger:
         a failed disk write.
         """
         config = self.config
-        assert not self._ran, (
+        assert not self._has_run, (
             "a ledger can be run only once; create a new ledger with a new state machine"
         )
-        self._ran = True
+        self._has_run = True
         recovered = await self._open(inbox)
         if recovered is None:
             return
@@ -705,8 +707,8 @@ def _callback_error(method: str, on_complete: object) -> TypeError:
     if on_complete is None:
         return TypeError(f"{method}() requires a callback; pass it as on_complete")
     return TypeError(
-        f"{method}() received two callbacks; pass only on_complete (settle and the positional"
-        " argument are other ways to pass the same callback)"
+        f"{method}() received two callbacks; pass only on_complete (settle and the positional "
+        "argument are aliases for it)"
     )
 
 

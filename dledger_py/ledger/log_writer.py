@@ -89,8 +89,8 @@ A larger backlog means that the disk cannot keep up, and the kernel may soon blo
 UNSYNCED_BYTES = 4 << 20
 """With `flush = "async"`, the amount of unsynced data that triggers a background sync.
 
-When a segment becomes full, all writes must wait for that segment to be synced. Syncing in the
-background leaves little data to flush, so the wait takes only milliseconds.
+When a segment becomes full, all writes must wait for it to be synced. Background syncs keep the
+amount of unsynced data small, so the wait takes only milliseconds.
 """
 
 FAST_DISK_S = 0.002
@@ -125,7 +125,7 @@ With the watermark, recovery can distinguish corruption from a torn write.
 class Write(Struct, frozen=True):
     """The disk operations for one `Persist` effect.
 
-    `hard` is (term, vote, commit hint) if the term or the vote has changed, and None otherwise.
+    `hard` is (term, vote, commit hint) if the term or vote has changed, or else None.
     """
 
     number: int
@@ -382,12 +382,14 @@ class LogWriter:
                 return
 
     def _sync_log(self) -> None:
-        started = self._monotonic()
+        started_at = self._monotonic()
         self._log.sync()
-        self._syncs_s.add(self._monotonic() - started)
+        self._syncs_s.add(self._monotonic() - started_at)
 
     def _persist_watermark(self, inline_groups: int) -> bool:
-        """Write the watermark and return True, unless another inline write has occurred."""
+        """Write the watermark and return True. Do nothing and return False after a new inline
+        write.
+        """
         with self._lock:
             if self._inline_groups != inline_groups:
                 return False
@@ -400,7 +402,7 @@ class LogWriter:
 
         Return False if the thread must exit.
         """
-        started = self._monotonic()
+        started_at = self._monotonic()
         keep_running = True
         writes, trims = _split_jobs(jobs)
         size = _size(writes)
@@ -424,15 +426,15 @@ class LogWriter:
                 self._thread.call_soon(trim.done, first_index)
         except trio.RunFinishedError:
             return False
-        return self._write_all(writes, started) and keep_running
+        return self._write_all(writes, started_at) and keep_running
 
-    def _write_all(self, writes: list[Write], started: float) -> bool:
+    def _write_all(self, writes: list[Write], started_at: float) -> bool:
         """Write one group and report it. Return False if the event loop has exited."""
         if not writes:
             return True
         with self._lock:
             self._perform(writes)
-        self._longest_group_s = max(self._longest_group_s, self._monotonic() - started)
+        self._longest_group_s = max(self._longest_group_s, self._monotonic() - started_at)
         try:
             self._thread.call_soon(self._report, writes[-1].number)
         except trio.RunFinishedError:
@@ -441,7 +443,7 @@ class LogWriter:
 
     def _perform(self, writes: list[Write]) -> float:
         """Perform the writes, and return their duration in seconds."""
-        started = self._monotonic()
+        started_at = self._monotonic()
         hard_state = None
         for write in writes:
             hard_state = write.hard or hard_state
@@ -466,7 +468,7 @@ class LogWriter:
             self._log.write(batches, truncation, sync=self._sync)
         self._writes += len(writes)
         self._groups += 1
-        elapsed_s = self._monotonic() - started
+        elapsed_s = self._monotonic() - started_at
         self._mean_s += (elapsed_s - self._mean_s) / min(self._groups, MEASURED_GROUPS)
         if self._sync:
             self._syncs_s.add(elapsed_s)
@@ -522,5 +524,5 @@ def _failure_message(error: BaseException) -> str:
     """Return a one-line description of a write failure, including the file name if known."""
     if isinstance(error, OSError):
         file = error.filename or "the log"
-        return f"writing {file} failed: {error.strerror} (errno {error.errno})"
-    return f"writing the log failed: {error!r}"
+        return f"cannot write {file}: {error.strerror} (errno {error.errno})"
+    return f"cannot write the log: {error!r}"

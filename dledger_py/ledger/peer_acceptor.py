@@ -9,7 +9,7 @@ Each hello specifies a group, and that group's ledger decides whether to accept 
 ledger runs a `GroupAcceptor`, which keeps its group registered while the ledger is running.
 
 Invariants:
-- No connection is accepted until every group has registered once. Earlier connections wait in the
+- Connections are accepted only after every group has registered. Earlier connections wait in the
   kernel's listen queue. Otherwise a group that is slow to open its data directory would reject its
   peers, and they would reconnect repeatedly.
 - After a `GroupAcceptor` has stopped, its ledger receives no further frames or events. A ledger
@@ -45,8 +45,8 @@ class PeerAcceptor:
         self.listener = listener
         self._expected_groups: set[str] = set()
         self._all_registered = trio.Event()
-        self._open: dict[str, Admit] = {}
-        self._closed: set[str] = set()
+        self._admit_by_group: dict[str, Admit] = {}
+        self._closed_groups: set[str] = set()
         self._acceptor = PeerListener(listener, self._admit, host, credentials)
 
     def expect(self, group: str) -> None:
@@ -59,16 +59,16 @@ class PeerAcceptor:
         self._expected_groups.add(group)
 
     def open(self, group: str, admit: Admit) -> None:
-        self._open[group] = admit
-        self._closed.discard(group)
+        self._admit_by_group[group] = admit
+        self._closed_groups.discard(group)
         self._expected_groups.discard(group)
         if not self._expected_groups:
             self._all_registered.set()
 
     def close(self, group: str) -> None:
         """Close the connections of `group`, and reject its peers from now on."""
-        self._open.pop(group, None)
-        self._closed.add(group)
+        self._admit_by_group.pop(group, None)
+        self._closed_groups.add(group)
         self._acceptor.close_group(group)
 
     def close_connection(self, group: str, peer: str) -> None:
@@ -84,14 +84,14 @@ class PeerAcceptor:
         await self._acceptor.run(inbox)
 
     def _admit(self, hello: Hello) -> Receiver | RequestServer | str:
-        admit = self._open.get(hello.group)
-        if admit is None and hello.group in self._closed:
+        admit = self._admit_by_group.get(hello.group)
+        if admit is None and hello.group in self._closed_groups:
             return RequestServer(_refuse)
         if admit is None:
-            open_groups = ", ".join(sorted(self._open)) or "none"
+            open_groups = ", ".join(sorted(self._admit_by_group)) or "none"
             return (
-                f"{hello.sender!r} requested group {hello.group!r}, but the groups open in this "
-                f"process are: {open_groups}"
+                f"{hello.sender!r} requested group {hello.group!r}, which is not open in this "
+                f"process (open groups: {open_groups})"
             )
         return admit(hello)
 

@@ -16,7 +16,7 @@ entries in the old log. The reasons are as follows:
 - A leader trims only committed entries. The copy, together with the entries before it, is therefore
   a prefix of the log of every later leader (Leader Completeness, §5.4.3).
 - The local log does not match the copy at `first_index - 1`. If the local log ends before that
-  index, every committed entry that this member has acknowledged is in the copy or precedes it. If
+  index, every committed entry that this member has acknowledged is in or before the copy. If
   the local log has a different entry at that index, then by Log Matching (§5.3) no later leader has
   that entry or the local entries after it. Those entries will therefore never be committed.
 - The copy ends at a committed entry, so no uncommitted entry is mistaken for a committed one.
@@ -85,8 +85,8 @@ def may_replace(log: LogView, first_index: Index, previous_term: Term, last_inde
 def hard_state_with(hard: HardState, commit: Index, last_term: Term) -> HardState:
     """Return the hard state to use after the member's log has been replaced with a copy.
 
-    `hard` is the previous hard state. The copy is committed up to `commit`, and its last entry has
-    the term `last_term`.
+    `hard` is the previous state. The copy is committed up to `commit`, and its last entry
+    has the term `last_term`.
     """
     if last_term > hard.term:
         return HardState(term=last_term, vote=None, commit=commit)

@@ -85,13 +85,13 @@ class Configuration:
             raise ValueError("a configuration needs at least one voter")
         for names in (self.voters + self.learners, self.voters_old + self.learners):
             if len(dict.fromkeys(names)) != len(names):
-                raise ValueError(f"the member list {names} contains a duplicate name")
-        described = [node for node, _ in self.details]
-        if len(dict.fromkeys(described)) != len(described):
-            raise ValueError(f"a member appears twice in the details for {described}")
-        if not set(described).issubset(self.members):
+                raise ValueError(f"duplicate name in the member list {names}")
+        described_nodes = [node for node, _ in self.details]
+        if len(dict.fromkeys(described_nodes)) != len(described_nodes):
+            raise ValueError(f"duplicate name in the member metadata: {described_nodes}")
+        if not set(described_nodes).issubset(self.members):
             raise ValueError(
-                f"details were given for {described}, but not all of these nodes are members"
+                f"the metadata for {described_nodes} includes a node that is not a member"
             )
 
     @property
@@ -114,11 +114,11 @@ class Configuration:
             not self.voters_old or quorum.is_majority(self.voters_old, granted)
         )
 
-    def agreed(self, reached: Mapping[NodeId, int]) -> int:
+    def agreed(self, values: Mapping[NodeId, int]) -> int:
         """Return the highest value that a quorum has reached (see `quorum.agreed`)."""
-        number = quorum.agreed(self.voters, reached)
+        number = quorum.agreed(self.voters, values)
         if self.voters_old:
-            return min(number, quorum.agreed(self.voters_old, reached))
+            return min(number, quorum.agreed(self.voters_old, values))
         return number
 
     def changed(self, change: Change) -> "Configuration":
@@ -140,13 +140,12 @@ class Configuration:
                 )
                 _require(
                     0 < len(node.encode()) <= NAME_BYTES_MAX,
-                    f"{node!r} is not a valid member name: it must be 1 to {NAME_BYTES_MAX} "
-                    "bytes long",
+                    f"invalid member name {node!r} (expected 1 to {NAME_BYTES_MAX} bytes)",
                 )
                 _require(
                     len(details) <= DETAILS_BYTES_MAX,
-                    f"the details of {node} are too long: {len(details)} bytes, but the limit is "
-                    f"{DETAILS_BYTES_MAX}",
+                    f"the metadata for {node} is too long: {len(details)} bytes (the limit is "
+                    f"{DETAILS_BYTES_MAX})",
                 )
                 new_details = ((node, details),) if details else ()
                 return evolve(self, learners=(*learners, node), details=self.details + new_details)
@@ -175,13 +174,13 @@ class Configuration:
                 nodes = tuple(node for node, _ in details)
                 _require(
                     set(nodes).issubset(self.members),
-                    f"details were given for {nodes}, but not all of these nodes are members",
+                    f"the metadata for {nodes} includes a node that is not a member",
                 )
-                longest = max((len(encoded) for _, encoded in details), default=0)
+                longest_bytes = max((len(encoded) for _, encoded in details), default=0)
                 _require(
-                    longest <= DETAILS_BYTES_MAX,
-                    f"the details of {nodes} are too long: {longest} bytes, but the limit is "
-                    f"{DETAILS_BYTES_MAX}",
+                    longest_bytes <= DETAILS_BYTES_MAX,
+                    f"the metadata for {nodes} is too long: {longest_bytes} bytes (the limit is "
+                    f"{DETAILS_BYTES_MAX})",
                 )
                 return evolve(self, details=(*_details_without(self.details, nodes), *details))
 
@@ -223,12 +222,11 @@ def decode(payload: bytes | memoryview) -> Configuration:
     reader = _ByteReader(bytes(payload))
     try:
         version, voters, learners, voters_old, details_count = _COUNTS.unpack(
-            reader.take(_COUNTS.size)
+            reader.read(_COUNTS.size)
         )
         if version != VERSION:
             raise ValueError(
-                f"the configuration has format version {version}, but only version {VERSION} is "
-                "supported"
+                f"unsupported configuration format version {version} (expected {VERSION})"
             )
         groups = [
             tuple(reader.name() for _ in range(count)) for count in (voters, learners, voters_old)
@@ -236,14 +234,12 @@ def decode(payload: bytes | memoryview) -> Configuration:
         details = []
         for _ in range(details_count):
             name = reader.name()
-            (length,) = _LENGTH.unpack(reader.take(_LENGTH.size))
-            details.append((name, reader.take(length)))
+            (length,) = _LENGTH.unpack(reader.read(_LENGTH.size))
+            details.append((name, reader.read(length)))
     except (IndexError, struct_error):
         raise ValueError(f"the configuration is truncated after {len(reader.data)} bytes") from None
     if reader.offset != len(reader.data):
-        raise ValueError(
-            f"the configuration is followed by {len(reader.data) - reader.offset} unexpected bytes"
-        )
+        raise ValueError(f"the configuration has {len(reader.data) - reader.offset} trailing bytes")
     return Configuration(
         voters=groups[0], learners=groups[1], voters_old=groups[2], details=tuple(details)
     )
@@ -256,7 +252,7 @@ class _ByteReader:
     data: bytes
     offset: int = 0
 
-    def take(self, count: int) -> bytes:
+    def read(self, count: int) -> bytes:
         stop = self.offset + count
         if stop > len(self.data):
             raise IndexError
@@ -265,7 +261,7 @@ class _ByteReader:
         return chunk
 
     def name(self) -> NodeId:
-        return NodeId(self.take(self.take(1)[0]).decode())
+        return NodeId(self.read(self.read(1)[0]).decode())
 
 
 def _without(names: tuple[NodeId, ...], name: NodeId) -> tuple[NodeId, ...]:

@@ -3,8 +3,8 @@
 Invariants:
 - Writes complete in the order in which they were issued, and their numbers are never reused.
 - The *number* of a completed write determines which entries are durable, and a truncation lowers
-  the last index of every write in flight. Otherwise, if a write completed after its entry was
-  overwritten, the replacement entry would wrongly appear durable. For example, suppose that write 1
+  the last index of every write in flight. Otherwise a late completion could make a replacement
+  entry appear durable too early. For example, suppose that write 1
   contains entry 5 of term 1, and that write 2 replaces it with entry 5 of term 2 while write 1 is
   still in flight. When write 1 completes, the log is durable only up to entry 4.
 - A held message is sent once all writes that were issued before it are durable. It is dropped if
@@ -102,7 +102,11 @@ class HeldMessages:
             if last == message:
                 return
             if type(last) is AppendAccepted and type(message) is AppendAccepted:
-                waiting[-1] = (write, to, merged(last, message.match, message.round))
+                waiting[-1] = (
+                    write,
+                    to,
+                    merge_acknowledgements(last, message.match, message.round),
+                )
                 return
         if len(waiting) < HELD_MESSAGES_MAX:
             waiting.append((write, to, message))
@@ -116,7 +120,10 @@ class HeldMessages:
             if messages and type(message) is AppendAccepted:
                 previous_to, previous = messages[-1]
                 if previous_to == to and type(previous) is AppendAccepted:
-                    messages[-1] = (to, merged(previous, message.match, message.round))
+                    messages[-1] = (
+                        to,
+                        merge_acknowledgements(previous, message.match, message.round),
+                    )
                     continue
             messages.append((to, message))
         return messages
@@ -126,7 +133,7 @@ class HeldMessages:
         self._waiting.clear()
 
 
-def merged(earlier: AppendAccepted, match: Index, round: Round) -> AppendAccepted:
+def merge_acknowledgements(earlier: AppendAccepted, match: Index, round: Round) -> AppendAccepted:
     """Merge two acknowledgements from the same term into one."""
     term: Term = earlier.term
     return AppendAccepted(

@@ -144,14 +144,17 @@ def batch_from_verified(before: End, entries: Sequence[EntryLike], data: bytes) 
 
     **Raises** BadBatch if they do not continue `before`.
     """
-    index, term, position, chained, crc = ENTRY_HEADER.unpack_from(data)[4:]
-    if (index - 1, position, chained) != (
+    index, term, position, stored_prev_crc, crc = ENTRY_HEADER.unpack_from(data)[4:]
+    if (index - 1, position, stored_prev_crc) != (
         before.index,
         before.position,
         before.crc,
     ) or term < before.term:
         raise BadBatch(
-            WalkError(at=0, reason=f"entry {index} at {position} does not continue {before}")
+            WalkError(
+                at=0,
+                reason=f"entry {index} at position {position} does not continue {before}",
+            )
         )
     starts, terms, configurations, size = [], [(index, term)], [], 0
     for entry in entries:

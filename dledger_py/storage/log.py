@@ -22,7 +22,7 @@ from collections.abc import Sequence
 
 from attrs import frozen
 
-from dledger_py.storage import batch as batches_of
+from dledger_py.storage import batch as batch_codec
 from dledger_py.storage.appender import Appender
 from dledger_py.storage.batch import Batch, Run, StoredEntry, stored_entries
 from dledger_py.storage.files import FileSystem, Lock
@@ -231,7 +231,7 @@ class Log:
 
         The log's end advances immediately, but the entries are on disk only after `write`.
         """
-        return self._extend(batches_of.encode(self._end, entries))
+        return self._extend(batch_codec.encode(self._end, entries))
 
     def accept_encoded(self, raw: bytes | bytearray | memoryview) -> Batch:
         """Accept raw entries from another member's log, without doing any I/O.
@@ -241,16 +241,18 @@ class Log:
         **Raises** BadBatch (a ValueError) if the entries are corrupt or do not continue this log.
         The log is then unchanged.
         """
-        return self._extend(batches_of.accept_encoded(self._end, raw))
+        return self._extend(batch_codec.accept_encoded(self._end, raw))
 
     def accept_verified(self, entries: Sequence[EntryLike], raw: bytes) -> Batch:
         """Accept entries that `formats.walk` has verified in `raw`, without checking CRCs again."""
-        return self._extend(batches_of.batch_from_verified(self._end, entries, raw))
+        return self._extend(batch_codec.batch_from_verified(self._end, entries, raw))
 
     def _extend(self, batch: Batch) -> Batch:
         with self._lock:
             if batch.end.position > self._sparse_index.due_position:
-                self._sparse_index.note(batch.first_index, batch.start_position, batch.starts)
+                self._sparse_index.add_entries(
+                    batch.first_index, batch.start_position, batch.starts
+                )
         for run in batch.terms:
             if not self._terms or self._terms[-1][1] != run[1]:
                 self._terms.append(run)
@@ -315,7 +317,7 @@ class Log:
 
     def _missing_entry_error(self, index: int) -> LookupError:
         return LookupError(
-            f"entry {index} is not in the log (it has entries {self.first_index} to "
+            f"entry {index} is not in the log (available entries: {self.first_index} to "
             f"{self._end.index})"
         )
 
@@ -501,8 +503,8 @@ class Log:
 
     def _out_of_range(self, position: int, length: int, limit: int) -> LookupError:
         return LookupError(
-            f"bytes {position} to {position + length} are not in the log, which covers bytes "
-            f"{self.first_position} to {limit} and starts at entry {self.first_index}"
+            f"bytes {position} to {position + length} are not in the log (available bytes: "
+            f"{self.first_position} to {limit}, starting at entry {self.first_index})"
         )
 
     def scrub(self, from_position: int, max_bytes: int) -> ScrubResult:

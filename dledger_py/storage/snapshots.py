@@ -102,7 +102,7 @@ class Snapshots:
         """
         assert place.index > self.newest_index, "a new snapshot must have a higher index"
         if self._broken:
-            raise LogFailed(f"{self._directory}: an earlier snapshot could not be written")
+            raise LogFailed(f"cannot write to {self._directory}: an earlier snapshot write failed")
         self._broken = True
         path = self._path(place.index)
         file = self._files.create(path)
@@ -121,9 +121,7 @@ class Snapshots:
         **Raises** Corrupt if it is damaged, and LookupError if it does not exist.
         """
         if index not in self._indices:
-            raise LookupError(
-                f"no snapshot at index {index} (the stored indices are {self._indices})"
-            )
+            raise LookupError(f"no snapshot at index {index} (available indices: {self._indices})")
         path = self._path(index)
         file = self._files.open(path)
         try:
@@ -162,7 +160,7 @@ class Snapshots:
         header, chunk = self._read_header_and_chunk(index, offset, max_bytes)
         if not chunk:
             raise LookupError(
-                f"offset {offset} is outside snapshot {index}, which has {header.body_bytes} bytes"
+                f"offset {offset} is outside snapshot {index} ({header.body_bytes} bytes)"
             )
         return chunk
 
@@ -236,7 +234,7 @@ def open_snapshots(files: FileSystem, directory: str, identity: Identity) -> Sna
     OSError if I/O fails.
     """
     files.make_directory(directory)
-    finished = []
+    finished_indices = []
     for name in files.list(directory):
         index = snapshot_index(name)
         if index is None:
@@ -256,9 +254,9 @@ def open_snapshots(files: FileSystem, directory: str, identity: Identity) -> Sna
             raise Corrupt(
                 path, 12, f"the header has index {header.index}, but the file name has {index}"
             )
-        finished.append(index)
-    snapshots = Snapshots(files, directory, identity, finished)
-    if len(finished) > RETAINED_SNAPSHOTS:
+        finished_indices.append(index)
+    snapshots = Snapshots(files, directory, identity, finished_indices)
+    if len(finished_indices) > RETAINED_SNAPSHOTS:
         files.fsync_directory(directory)  # The newest snapshot's name may not be durable yet.
         snapshots.drop_old()
     return snapshots
