@@ -254,7 +254,7 @@ async def test_a_copy_of_a_broker_does_not_take_over_the_clients_of_the_original
 
     assert {"0": first.broker.context.config.advertised} == taken
     (reason,) = refused.values()
-    assert "one of the two groups is a copy" in reason
+    assert "so one is a copy" in reason
 
 
 async def test_all_members_of_a_group_register_the_same_data_directories(tmp_path) -> None:

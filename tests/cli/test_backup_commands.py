@@ -89,7 +89,7 @@ def test_a_damaged_backup_exits_with_1_and_is_not_restored(
     looked = dledger("log", "verify", str(to))
 
     assert 1 == looked.code
-    line = f"{damaged}: its content does not match the checksum in the manifest"
+    line = f"{damaged}: checksum does not match the manifest"
     assert f"DAMAGED: {line}" == looked.out.splitlines()[-1]
     report = json.loads(dledger("log", "verify", "--json", str(to)).out)
     assert (False, [line]) == (report["sound"], report["damage"])
@@ -108,35 +108,35 @@ def test_a_rejected_restore_reports_the_reason(dledger: Any, member: Path, tmp_p
     restored = ("--member", "n0", "--members", "n0,n1")
     running = opened(member)
     cases = [
-        (("backup", str(member), str(used)), 1, f"{used} is not empty (it contains something)"),
+        (("backup", str(member), str(used)), 1, f"{used} is not empty (contains something)"),
         (
             ("backup", str(used), str(tmp_path / "x")),
             3,
-            f"{used}: the directory contains no log (hard-state is missing)",
+            f"directory {used} contains no log (hard-state is missing)",
         ),
         (("backup", str(member), str(tmp_path / "x"), "--whole-log"), 1, "stop the member to copy"),
         (
             ("restore", str(to), str(used), *restored),
             1,
-            f"{used} is not empty (it contains something)",
+            f"{used} is not empty (contains something)",
         ),
         (
             ("restore", str(used), str(tmp_path / "x"), *restored),
             1,
-            f"{used}: the directory contains no backup",
+            f"directory {used} contains no backup",
         ),
-        (("restore", str(tmp_path / "y"), str(tmp_path / "x"), *restored), 3, "no such directory"),
+        (("restore", str(tmp_path / "y"), str(tmp_path / "x"), *restored), 3, "does not exist"),
         (
             ("restore", str(to), str(tmp_path / "x"), "--member", "n3", "--members", "n0,n1"),
             2,
-            "'n3' is not among the members n0, n1",
+            "'n3' is not in the member list (n0, n1)",
         ),
         (
             ("rescue", str(member)),
             1,
             f"{member} is in use by a running member; stop the member first",
         ),
-        (("rescue", str(used)), 3, f"{used}: the directory contains no log"),
+        (("rescue", str(used)), 3, f"directory {used} contains no log"),
         (("rescue", "a", "b", "--accept-data-loss"), 2, "requires exactly one DIR"),
     ]
     for arguments, code, reason in cases:

@@ -119,11 +119,11 @@ def test_verify_as_json(dledger: Any, data: Path) -> None:
 def test_a_missing_directory_or_log_exits_with_3(
     dledger: Any, tmp_path: Path, command: str
 ) -> None:
-    for name, reason in [("none", "no such directory"), ("", "the directory contains no log")]:
+    for name, reason in [("none", "does not exist"), ("", "contains no log")]:
         ended = dledger("log", command, f"{tmp_path / name}")
 
         assert ended.code == 3
-        assert ended.err.startswith(f"dledger: {tmp_path / name}: {reason}")
+        assert ended.err.startswith(f"dledger: directory {tmp_path / name} {reason}")
         assert ended.err.count("\n") == 1
     assert [] == list(tmp_path.iterdir())
 

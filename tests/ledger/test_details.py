@@ -39,5 +39,5 @@ def test_member_details_encoding_is_stable():
 
 
 def test_overlong_address_is_rejected():
-    with pytest.raises(ValueError, match="301 bytes, but the limit is 300"):
+    with pytest.raises(ValueError, match=r"301 bytes \(the limit is 300\)"):
         encode(Details(address="a" * 301))

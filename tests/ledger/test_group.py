@@ -429,7 +429,7 @@ async def test_oversized_payload_is_rejected_after_the_call_returns(open_group):
         leader.ledger.propose(bytes(9 << 20), errors.append)
 
         assert [] == errors
-        with pytest.raises(ValueError, match="9437184 bytes, but the limit is 8388608"):
+        with pytest.raises(ValueError, match=r"9437184 bytes \(the limit is 8388608\)"):
             await leader.ledger.commit(bytes(9 << 20))
         assert [TooLarge] == [type(error) for error in errors]
         await leader.ledger.commit(b"and it goes on")

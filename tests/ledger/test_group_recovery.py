@@ -307,9 +307,9 @@ def test_old_group_rejects_a_restored_member(tmp_path):
 @pytest.mark.parametrize(
     "member,members,cluster,reason",
     [
-        ("n3", ["n1", "n2"], None, "'n3' is not among the members n1, n2"),
-        ("n1", ["n1", "n2", "n1"], None, "contains a duplicate name"),
-        ("n1", ["n1", ""], None, "contains an empty name"),
+        ("n3", ["n1", "n2"], None, r"'n3' is not in the member list \(n1, n2\)"),
+        ("n1", ["n1", "n2", "n1"], None, "duplicate name in the member list"),
+        ("n1", ["n1", ""], None, "empty name in the member list"),
         ("n" * 65, ["n" * 65], None, "1 to 64 bytes"),
         ("n1", ["n1"], "x" * 65, "1 to 64 bytes"),
     ],

@@ -280,7 +280,7 @@ async def test_install_resumes_after_a_power_failure_at_any_point(open_group, mo
                 await wait_next_poll()
             if member.ledger.statistics() is not None:
                 break  # The data directory was opened before the power failure.
-            assert "cannot be opened" in str(fail_stop_in(member.error))
+            assert "cannot open the data directory" in str(fail_stop_in(member.error))
             disks(name).crash()
             await group.start(name)
             await group.wait_applied(60, name)

@@ -50,7 +50,7 @@ async def test_without_leases_every_read_needs_a_heartbeat_round(open_group):
 
 
 def test_lease_too_short_for_heartbeats_to_renew_is_rejected():
-    with pytest.raises(ValueError, match=r"lease_reads requires .* at least 480, not 400"):
+    with pytest.raises(ValueError, match=r"lease_reads requires .* at least 480, got 400"):
         LedgerConfig(
             node="n0",
             peers={"n0": "127.0.0.1:1"},

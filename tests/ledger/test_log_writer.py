@@ -123,7 +123,7 @@ class WriterHarness:
         index = self.log.last_index + 1
         batch = self.log.encode([Entry(index, 1, KIND_COMMAND, bytes(size))])
         self.numbers += 1
-        return Write(self.numbers, more.get("hard"), more.get("truncation"), batch)
+        return Write(self.numbers, more.get("hard_state"), more.get("truncation"), batch)
 
     def submit(self, size: int = 100, **more: Any) -> bool:
         """Submit a write, and return whether it became durable immediately."""
@@ -320,7 +320,7 @@ async def test_failure_of_an_inline_write_is_permanent(operation) -> None:
     assert not harness.submit()
     assert written == harness.log.statistics().written_position
     assert harness.durable[-1] == harness.numbers - 2
-    with pytest.raises(FailStop, match=r"writing data/.*log failed: Input/output error"):
+    with pytest.raises(FailStop, match=r"cannot write data/.*log: Input/output error"):
         await run_to_the_end(harness)
 
 

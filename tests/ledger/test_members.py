@@ -150,7 +150,7 @@ def test_newer_configurations_are_accepted_only_from_known_members(fields):
 
 def test_hello_that_cannot_be_decoded_is_rejected():
     table = members(n0=100, n1=101)
-    with pytest.raises(PeerFrameError, match="'n1' sent a configuration that cannot be decoded"):
+    with pytest.raises(PeerFrameError, match="cannot decode the configuration from 'n1'"):
         table.record_hello(evolve(hello_from_n1(6, configuration()), configuration=b"rubbish"))
 
 

@@ -251,7 +251,7 @@ async def test_member_that_still_has_its_data_directory_is_not_replaced(open_gro
         gone, running = (name for name in INITIAL_MEMBERS if name != leader.name)
 
         with pytest.raises(
-            ChangeRefused, match=f"{running} is an active follower, so it still has its data"
+            ChangeRefused, match=f"{running} is an active follower and still has its data"
         ):
             await leader.ledger.remove_member(running, only_silent=True)
         with pytest.raises(ChangeRefused, match=f"{leader.name} is the leader"):

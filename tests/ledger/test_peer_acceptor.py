@@ -114,7 +114,7 @@ async def test_connection_for_an_unknown_group_is_rejected(peer_acceptor, inboxe
         await stream.aclose()
 
     assert (
-        "'n1' requested group 'c', but the groups open in this process are: a, b"
+        "'n1' requested group 'c', which is not open in this process (open groups: a, b)"
         == decode_refusal(last_word)
     )
     assert [] == inboxes["a"].events + inboxes["b"].events

@@ -229,7 +229,7 @@ def test_append_whose_entries_start_at_the_wrong_place_is_rejected():
 def test_tls_handshake_is_distinguished_from_an_oversized_frame():
     with pytest.raises(PeerFrameError, match="uses TLS, but tls_certificate is not set"):
         FrameReader().feed(memoryview(bytes.fromhex("1603010200010001")))
-    with pytest.raises(PeerFrameError, match="a frame must be"):
+    with pytest.raises(PeerFrameError, match="invalid frame length"):
         FrameReader().feed(memoryview(bytes.fromhex("1604010200010001")))
 
 

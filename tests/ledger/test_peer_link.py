@@ -203,7 +203,7 @@ async def test_a_connection_without_a_hello_is_closed(listener, monkeypatch):
 async def test_connections_without_a_hello_beyond_the_limit_are_closed_immediately(
     listener, monkeypatch
 ):
-    monkeypatch.setattr("dledger_py.ledger.peer_listener.UNIDENTIFIED_MAX", 2)
+    monkeypatch.setattr("dledger_py.ledger.peer_listener.UNIDENTIFIED_CONNECTIONS_MAX", 2)
     inbox = Inbox()
     async with running(acceptor=PeerListener(listener, lambda hello: inbox, RealHost())):
         streams = [await trio.open_tcp_stream(*listener.getsockname()) for _ in range(3)]

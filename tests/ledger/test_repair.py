@@ -367,7 +367,7 @@ async def test_repair_restarts_after_a_power_failure_at_any_point(
                 await wait_next_poll()
             if member.ledger.statistics() is not None:
                 break  # The data directory was opened before the power failure.
-            assert "cannot be opened" in str(fail_stop_in(member.error))
+            assert "cannot open the data directory" in str(fail_stop_in(member.error))
             disks(name).crash()
             with capture_logs() as logs:
                 await group.start(name)

@@ -271,7 +271,7 @@ async def test_corrupt_last_entry_of_the_snapshot_is_repaired_on_reopening(open_
         stop = await failed_start(group)
 
     assert isinstance(stop, Reopen)
-    assert "last entry of the latest snapshot" in str(stop)
+    assert "entry at the end of the latest snapshot" in str(stop)
 
 
 @pytest.mark.parametrize(("at", "harmless"), [(100, True), (-1, False)])

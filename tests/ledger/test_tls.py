@@ -178,7 +178,7 @@ async def test_member_at_another_members_address_is_not_mistaken_for_it(open_gro
                 await wait_next_poll()
         (refused,) = logged_events(logs, "peer.dial_refused", peer="n1")
 
-        assert "its certificate is for 'n2', not for 'n1'" == refused["reason"]
+        assert "the peer's certificate is for 'n2', not for 'n1'" == refused["reason"]
         assert group.peers["n2"] == refused["address"]
 
 

@@ -114,7 +114,7 @@ async def test_grpc_and_the_console_share_one_budget(monkeypatch):
 async def test_idle_connections_do_not_lock_a_member_out_of_the_peer_port(
     monkeypatch, idle_from, silent_s
 ):
-    monkeypatch.setattr(peer_listener, "UNIDENTIFIED_MAX", 2)
+    monkeypatch.setattr(peer_listener, "UNIDENTIFIED_CONNECTIONS_MAX", 2)
     monkeypatch.setattr(peer_listener, "FIRST_REQUEST_TIMEOUT_S", silent_s)
     inbox = Inbox()
     with closing(peer_listener.open_listener("127.0.0.1", 0)) as port, ExitStack() as sockets:

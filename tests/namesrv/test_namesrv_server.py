@@ -131,7 +131,7 @@ def test_the_process_announces_readiness_and_stops_on_a_signal(tmp_path: Path) -
         (["liten=x:1"], 78, "did you mean listen"),
         (["log_level=loud"], 78, "log_level = 'loud'"),
         (["listen=127.0.0.1:0", "data_dir={used}"], 70, "another process is using this directory"),
-        (["listen=127.0.0.1:0", "data_dir={file}/below"], 70, "cannot be used"),
+        (["listen=127.0.0.1:0", "data_dir={file}/below"], 70, "cannot use data directory"),
     ],
 )
 async def test_a_failed_startup_reports_the_reason_in_one_line(

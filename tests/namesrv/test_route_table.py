@@ -176,10 +176,10 @@ UNSURE = founded()
 @pytest.mark.parametrize(
     "stray, remark",
     [
-        (founded("b0"), "which was created separately from this broker's group"),
-        (founded("a0", cluster="other"), "with cluster_id 'dledger' instead of 'other'"),
-        (founded(cluster="other"), "with cluster_id 'dledger' instead of 'other'"),
-        (UNSURE, "cannot tell yet"),
+        (founded("b0"), "The two groups were created separately"),
+        (founded("a0", cluster="other"), "has cluster_id 'dledger' instead of 'other'"),
+        (founded(cluster="other"), "has cluster_id 'dledger' instead of 'other'"),
+        (UNSURE, "cannot yet determine"),
     ],
 )
 def test_a_broker_from_another_group_cannot_take_the_broker_name(
@@ -212,7 +212,7 @@ def test_a_broker_that_may_belong_to_the_group_can_use_the_broker_name(
 def test_a_copy_of_a_group_cannot_take_its_name(registry: Registry) -> None:
     registry.register(N0, 0, term=1, origin=copied(THIS_MACHINE, BETWEEN))
 
-    with pytest.raises(RegistrationRefused, match="one of the two groups is a copy"):
+    with pytest.raises(RegistrationRefused, match="so one is a copy"):
         registry.register(N1, 0, term=9, origin=copied(THERE))
     registry.register(N2, 1, term=9, origin=copied(BETWEEN, THERE))  # One member has moved.
 

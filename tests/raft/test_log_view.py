@@ -152,7 +152,7 @@ def test_entries_beyond_the_end_of_the_log_cannot_be_trimmed() -> None:
 def test_trimmed_log_needs_the_configuration_in_effect_before_its_start() -> None:
     """One of the trimmed entries may have been a configuration."""
     log = LogView(first_index=4, last_index=4, terms=[(4, 2)], previous_term=1)
-    with pytest.raises(ValueError, match="must be given"):
+    with pytest.raises(ValueError, match="preceding configuration is required"):
         log.set_initial_configuration(Configuration(voters=(NodeId("n1"),)))
 
 

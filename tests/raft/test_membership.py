@@ -82,7 +82,7 @@ def test_configuration_round_trips(configuration: Configuration) -> None:
     for length in range(len(data)):
         with pytest.raises(ValueError):
             decode(data[:length])
-    with pytest.raises(ValueError, match="followed by 1 unexpected bytes"):
+    with pytest.raises(ValueError, match="has 1 trailing bytes"):
         decode(data + b"\0")
 
 
@@ -146,14 +146,14 @@ def test_majorities_overlap_at_every_step_of_a_change(change: Change) -> None:
     [
         (AddLearner(node=N1), "n1 is already a member"),
         (AddLearner(node=N4), "n4 is already a member"),
-        (AddLearner(node=NodeId("")), "'' is not a valid member name"),
+        (AddLearner(node=NodeId("")), "invalid member name ''"),
         (Promote(node=N1), "n1 is not a learner"),
         (Remove(node=N6), "n6 is not a member"),
         (Replace(old=N4, new=N4), "n4 is not a voter"),
         (Replace(old=N1, new=N5), "n5 is not a learner"),
-        (Describe(details=((N5, b"far"),)), "n5.* not all of these nodes are members"),
-        (AddLearner(node=N5, details=bytes(1025)), "details of n5 are too long"),
-        (Describe(details=((N1, bytes(1025)),)), "details of .*n1.* are too long"),
+        (Describe(details=((N5, b"far"),)), "n5.* includes a node that is not a member"),
+        (AddLearner(node=N5, details=bytes(1025)), "metadata for n5 is too long"),
+        (Describe(details=((N1, bytes(1025)),)), "metadata for .*n1.* is too long"),
     ],
     ids=str,
 )
@@ -174,9 +174,9 @@ def test_details_of_a_member_are_removed_with_it() -> None:
     assert {N1: b"1", N2: b"b", N4: b"4"} == dict(joint.details)
     assert {N2: b"b", N4: b"4"} == dict(joint.left().details)
     assert {N1: b"1", N2: b"b"} == dict(more.changed(Remove(node=N4)).details)
-    with pytest.raises(ValueError, match="appears twice in the details"):
+    with pytest.raises(ValueError, match="duplicate name in the member metadata"):
         Configuration(voters=(N1,), details=((N1, b""), (N1, b"")))
-    with pytest.raises(ValueError, match="not all of these nodes are members"):
+    with pytest.raises(ValueError, match="includes a node that is not a member"):
         Configuration(voters=(N1,), details=((N2, b""),))
 
 
@@ -238,9 +238,7 @@ def test_restarted_member_uses_the_configuration_in_the_log() -> None:
 
 
 def test_configurations_must_be_consistent_with_the_log() -> None:
-    with pytest.raises(
-        ValueError, match=r"must increase and must not exceed 2, but they are \[3\]"
-    ):
+    with pytest.raises(ValueError, match=r"must increase and must not exceed 2, got \[3\]"):
         LogView(last_index=2, terms=[(1, 1)], configurations=[(3, THREE)])
     with pytest.raises(ValueError, match="must increase"):
         LogView(last_index=2, terms=[(1, 1)], configurations=[(2, THREE), (1, THREE)])

@@ -537,9 +537,9 @@ def test_invalid_settings_are_rejected() -> None:
         RaftConfig(node=N1, members=(N2, N3))
     with pytest.raises(ValueError, match="duplicate name"):
         RaftConfig(node=N1, members=(N1, N1))
-    with pytest.raises(ValueError, match=r"heartbeat_ticks must be .*, not 50"):
+    with pytest.raises(ValueError, match=r"heartbeat_ticks must be .*, got 50"):
         RaftConfig(node=N1, members=(N1,), heartbeat_ticks=50)
-    with pytest.raises(ValueError, match="window_messages must be at least 1, not 0"):
+    with pytest.raises(ValueError, match="window_messages must be at least 1, got 0"):
         RaftConfig(node=N1, members=(N1,), window_messages=0)
 
 

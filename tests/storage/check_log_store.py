@@ -98,7 +98,7 @@ def _check_truncation(files: FileSystem, directory: str) -> None:
     log.write([log.encode(entries_after(log, 1, [300] * 10))])
     assert log.statistics().segments > 3
     assert log.truncate(11) is None
-    with pytest.raises(LookupError, match="it has entries 1 to 10"):
+    with pytest.raises(LookupError, match="available entries: 1 to 10"):
         log.truncate(12)
     unwritten = log.encode(entries_after(log, 2, [50] * 4))
     first, second = log.truncate(13), log.truncate(4)
@@ -167,13 +167,13 @@ def _check_drop(files: FileSystem, directory: str) -> None:
         start = positions[9]
         assert everything[start:] == log.read_bytes(start, log.end_position - start)
         for index in (1, 9, 14):
-            with pytest.raises(LookupError, match=rf"entry {index} is not .* entries 10 to 13\)"):
+            with pytest.raises(LookupError, match=rf"entry {index} is not .* entries: 10 to 13\)"):
                 log.read(index, 100)
-            with pytest.raises(LookupError, match="it has entries 10 to 13"):
+            with pytest.raises(LookupError, match="available entries: 10 to 13"):
                 log.truncate(index) if index < 14 else log.term_at(index)
-        with pytest.raises(LookupError, match="it has entries 10 to 13"):
+        with pytest.raises(LookupError, match="available entries: 10 to 13"):
             log.term_at(8)
-        with pytest.raises(LookupError, match=rf"bytes {start} to \d+ and starts at entry 10"):
+        with pytest.raises(LookupError, match=rf"bytes: {start} to \d+, starting at entry 10"):
             log.read_bytes(start - 1, 1)
 
     check(log)

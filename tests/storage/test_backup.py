@@ -117,7 +117,7 @@ def test_member_cannot_start_on_a_backup_directory() -> None:
     model = create_model(commit=9)
     take_backup(model)
 
-    with pytest.raises(Corrupt, match="the file with the term and vote is missing"):
+    with pytest.raises(Corrupt, match=r"the hard state file .* is missing"):
         recover(model.files, TO, ME, 700)
 
 
@@ -164,7 +164,7 @@ def test_the_whole_log_of_a_stopped_member_can_be_copied() -> None:
 def test_copying_the_whole_log_of_a_running_member_is_rejected() -> None:
     model = create_model(commit=3)
 
-    with pytest.raises(BackupError, match="a running member has the directory open"):
+    with pytest.raises(BackupError, match="is in use by a running member"):
         take_backup(model, whole=True)
     assert TO not in model.files._directories
 
@@ -229,7 +229,7 @@ def test_a_backup_of_a_trimmed_log_needs_a_snapshot() -> None:
     model = create_model(commit=9)
     model.drop(6)
 
-    with pytest.raises(BackupError, match="no snapshot that covers the earlier entries"):
+    with pytest.raises(BackupError, match="no snapshot covers the earlier entries"):
         take_backup(model)
 
 
@@ -270,10 +270,7 @@ def test_any_flipped_bit_of_a_backup_is_found() -> None:
             files = model.files.copy(offset)
             files.flip_bit(f"{TO}/{listed.name}", offset)
             (line,) = check_backup(files, TO).damage
-            assert (
-                f"{TO}/{listed.name}: its content does not match the checksum in the manifest"
-                == line
-            )
+            assert f"{TO}/{listed.name}: checksum does not match the manifest" == line
 
 
 def test_missing_and_short_files_of_a_backup_are_reported() -> None:
@@ -284,8 +281,8 @@ def test_missing_and_short_files_of_a_backup_are_reported() -> None:
     model.files.put(f"{TO}/{second}", content[:-1])
 
     assert (
-        f"{TO}/{first}: it is missing",
-        f"{TO}/{second}: it has {len(content) - 1} bytes, but {len(content)} were written",
+        f"{TO}/{first}: file is missing",
+        f"{TO}/{second}: wrong size: {len(content) - 1} bytes (expected {len(content)})",
     ) == check_backup(model.files, TO).damage
 
 
@@ -355,7 +352,7 @@ def test_a_backup_needs_a_new_or_empty_directory() -> None:
     model.files.rename(f"{TO}/{MANIFEST_NAME}", f"{TO}/{UNFINISHED_NAME}")
     with pytest.raises(NotEmpty, match="an unfinished backup; remove it"):
         take_backup(model)
-    with pytest.raises(BadBackup, match="the backup was not finished"):
+    with pytest.raises(BadBackup, match="is unfinished; take another one"):
         read_manifest(model.files, TO)
     assert is_backup(model.files, TO)
     assert not is_backup(model.files, DIRECTORY)
@@ -366,10 +363,10 @@ def test_a_log_without_committed_entries_is_not_backed_up() -> None:
 
     with pytest.raises(BackupError, match="no entry is known to be committed"):
         take_backup(model)
-    with pytest.raises(NoLog, match="no such directory"):
+    with pytest.raises(NoLog, match="directory nowhere does not exist"):
         back_up(model.files, "nowhere", TO, taken=TAKEN, members_of=lambda payload: ())
     model.files.make_directory("empty")
-    with pytest.raises(NoLog, match="the directory contains no log"):
+    with pytest.raises(NoLog, match="directory empty contains no log"):
         back_up(model.files, "empty", TO, taken=TAKEN, members_of=lambda payload: ())
 
 

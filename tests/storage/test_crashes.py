@@ -229,6 +229,6 @@ def test_read_error_while_opening_prevents_startup() -> None:
     # The reads are for the hard state, the header, the end check, the entries and the rewrite.
     for count in range(5):
         model.files.fail("pread", errno.EIO, after=count)
-        with pytest.raises(Corrupt, match="reading from the disk failed"):
+        with pytest.raises(Corrupt, match="read error"):
             open_log(model.files)
         model.files.kill()

@@ -238,7 +238,7 @@ def test_a_directory_in_use_or_without_a_log_is_not_inspected(tmp_path: Path) ->
     opened.close()
     assert inspect(RealFiles(), str(tmp_path / "a")).sound
     (tmp_path / "empty").mkdir()
-    for name, reason in [("none", "no such directory"), ("empty", "the directory contains no log")]:
+    for name, reason in [("none", "does not exist"), ("empty", "contains no log")]:
         for look in (inspect, lambda files, path: list(dump(files, path))):
             with pytest.raises(NoLog, match=reason):
                 look(RealFiles(), str(tmp_path / name))

@@ -209,8 +209,8 @@ def test_missing_file_is_reported_by_name() -> None:
     for missing, reason in [
         (names[0], "starts at position 9"),
         (names[1], "a file is missing or too short"),
-        (names[2], "marked as having a successor"),
-        (HARD_STATE, "the file with the term and vote is missing"),
+        (names[2], "has a successor mark"),
+        (HARD_STATE, "the hard state file .* is missing"),
     ]:
         model = small_model(persisted=True)
         model.files.forget(missing)
@@ -255,7 +255,7 @@ def test_file_must_continue_exactly_the_preceding_log() -> None:
     other = encode_segment_header(evolve(header, before=replace(header.before, term=2)))
     model.files.put(last, other + block[len(other) :])
 
-    with pytest.raises(Corrupt, match=r"follows End\(.*term=2.*but the preceding log ends at End"):
+    with pytest.raises(Corrupt, match=r"log to end at End\(.*term=2.*but it ends at End"):
         open_log(model.files)
 
 
@@ -297,7 +297,7 @@ def test_older_file_version_of_the_same_length_is_rejected() -> None:
     assert len(now) == HEADER_BLOCK_BYTES + len(before)
     model.files.put(path_of(0), now[:HEADER_BLOCK_BYTES] + before)
 
-    with pytest.raises(Corrupt, match="an old version of these bytes has reappeared"):
+    with pytest.raises(Corrupt, match="stale data has reappeared"):
         open_log(model.files)
 
 

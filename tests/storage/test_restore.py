@@ -106,7 +106,7 @@ def test_corrupt_backup_is_rejected_before_anything_is_created() -> None:
         damaged.flip_bit(f"{TO}/{listed.name}", listed.size_bytes // 2)
         with pytest.raises(
             BadBackup,
-            match=f"{listed.name}: its content does not match the checksum in the manifest",
+            match=f"{listed.name}: checksum does not match the manifest",
         ):
             restore(damaged, TO, FOLDER, NEW, PAYLOAD, 77)
         assert FOLDER not in damaged._directories

@@ -73,7 +73,7 @@ def test_first_file_without_a_start_mark_means_that_an_earlier_file_was_lost() -
     model.files.kill()
     for copy in START_OFFSETS:
         model.files.flip_bit(path_of(1480), copy + 15)
-    with pytest.raises(Corrupt, match="starts at position 1480, but the log before it ends at 0"):
+    with pytest.raises(Corrupt, match="starts at position 1480, but the preceding log ends at 0"):
         open_log(model.files)
 
 
@@ -146,7 +146,7 @@ def test_reading_trimmed_entries_reports_where_the_log_starts(
     if how == "scrub":
         assert (1480, 2220) == (log.scrub(0, 10).start_position, log.scrub(0, 10).stop_position)
         return
-    with pytest.raises(LookupError, match=r"it has entries 3 to 4|entry 3"):
+    with pytest.raises(LookupError, match=r"available entries: 3 to 4|entry 3"):
         log.read(1, 10) if how == "read" else log.read_bytes(10, 10)
 
 

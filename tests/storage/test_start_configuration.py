@@ -37,7 +37,7 @@ def test_newest_intact_start_configuration_is_used() -> None:
     assert [configuration_name(7)] == files.list(FOLDER)
     for at in (30, 8, 0, 25):
         files.flip_bit(f"{FOLDER}/{configuration_name(7)}", at)
-        with pytest.raises(Corrupt, match="no file records the members"):
+        with pytest.raises(Corrupt, match="no intact configuration file"):
             read_start_configuration(files, FOLDER)
         files.flip_bit(f"{FOLDER}/{configuration_name(7)}", at)
 
@@ -76,7 +76,7 @@ def test_a_trimmed_log_knows_its_members() -> None:
     assert ((2, b"who they were"),) == recover(files.copy(1), DIRECTORY, ME, 200).configurations
 
     files.remove(f"{DIRECTORY}/{configuration_name(2)}")
-    with pytest.raises(Corrupt, match="no file records"):
+    with pytest.raises(Corrupt, match="no intact configuration file"):
         recover(files, DIRECTORY, ME, 200)
 
 

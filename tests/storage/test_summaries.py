@@ -178,7 +178,7 @@ def test_a_watermark_at_the_end_of_a_full_segment_is_checked() -> None:
     files.put(last, bytes(content))
 
     assert 0 == sound.checked_bytes
-    with pytest.raises(Corrupt, match="an old version of these bytes has reappeared"):
+    with pytest.raises(Corrupt, match="stale data has reappeared"):
         opened(files)
 
 

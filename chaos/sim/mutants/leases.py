@@ -86,7 +86,7 @@ LEASES: tuple[Mutant, ...] = (
         profile="lease",
         seeds=40,
         first_seed=50,
-        patches=((Lease, "answered", start_lease_at_response),),
+        patches=((Lease, "record_response", start_lease_at_response),),
     ),
     Mutant(
         name="lease kept after TimeoutNow",
