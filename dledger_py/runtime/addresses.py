@@ -74,7 +74,7 @@ def look_up(host: str) -> list[Address]:
     try:
         results = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except UnicodeError as error:
-        raise OSError(errno.EINVAL, "the name is not a valid host name") from error
+        raise OSError(errno.EINVAL, "invalid host name") from error
     addresses = [Address(family, address) for family, _, _, _, address in results]
     if len(addresses) > 1:
         addresses.sort(

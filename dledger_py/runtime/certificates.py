@@ -36,7 +36,7 @@ DAY_S: Final = 24 * 60 * 60
 
 @frozen(kw_only=True)
 class Expiry:
-    """The expiry time, file and subject of the certificate that expires first in a chain."""
+    """Identifies the certificate that expires first in a chain, and its expiry time."""
 
     at: datetime
     file: str
@@ -44,7 +44,7 @@ class Expiry:
 
 
 class CertificateSource(Protocol):
-    """An object that is loaded from certificate files and knows when they expire."""
+    """An object that is loaded from certificate files and reports their expiry time."""
 
     @property
     def expires(self) -> Expiry | None: ...
@@ -96,7 +96,7 @@ class WatchedFiles(Generic[LoadedT]):
         try:
             self.loaded = self._load()
         except OSError as error:  # A file was removed between two reads.
-            raise ValueError(f"{', '.join(self._files)}: {error.strerror}") from error
+            raise ValueError(f"cannot read {', '.join(self._files)}: {error.strerror}") from error
         self._versions, self._failure = versions, ""
         expiry = self.loaded.expires
         log.info("tls.loaded", used_for=self._used_for, expires=expiry and expiry.at.isoformat())
@@ -156,7 +156,7 @@ def check_dates(certificate: str) -> None:
 
 
 def is_host_mismatch(certificate: str, host: str) -> bool:
-    """Return True if the file's first certificate definitely does not cover this host.
+    """Return True if the file's first certificate is known not to be valid for this host.
 
     The host name or IP address is compared with the certificate's subjectAltName.
 

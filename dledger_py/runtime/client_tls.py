@@ -42,7 +42,7 @@ class TlsSettings:
         "", doc="PEM file with this server's certificate, followed by any intermediate certificates"
     )
     key: str = setting(
-        "", doc="PEM file with the unencrypted private key; other users must not have access to it"
+        "", doc="PEM file with the unencrypted private key; must not be accessible to other users"
     )
     ca: str = setting(
         "", doc="PEM file with the CAs that verify other servers and client certificates"
@@ -156,6 +156,6 @@ def _check_mode(key: str) -> None:
     mode = stat.S_IMODE(status.st_mode)
     if mode & (0o037 if status.st_uid == 0 else 0o077):
         raise ValueError(
-            f"key = {key!r}: other users have access (mode {mode:o}); run chmod 600 on the file, "
-            "or mount the Kubernetes secret with defaultMode 0440"
+            f"key = {key!r} is accessible to other users (mode {mode:o}); run chmod 600 on the "
+            "file, or mount the Kubernetes secret with defaultMode 0440"
         )

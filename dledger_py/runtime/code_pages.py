@@ -70,18 +70,18 @@ def _cyrillic(text: str, position: int) -> float:
     is_next_to_ascii = any(character.isascii() and character.isalpha() for character in neighbours)
     if is_next_to_ascii or not "\u0410" <= text[position] <= "\u0451":
         return 0.1
-    before = text[position - 1] if position else " "
-    if not "\u0410" <= before <= "\u0451":
-        after = text[position + 1 : position + 2]
-        return 0.8 if "\u0410" <= after <= "\u0451" else 0.2
-    return 0.8 if text[position].islower() or before.isupper() else 0.0
+    previous = text[position - 1] if position else " "
+    if not "\u0410" <= previous <= "\u0451":
+        following = text[position + 1 : position + 2]
+        return 0.8 if "\u0410" <= following <= "\u0451" else 0.2
+    return 0.8 if text[position].islower() or previous.isupper() else 0.0
 
 
 def _chinese(text: str, position: int) -> float:
     """Score a Chinese character. Level 1 of GB 2312 contains the 3,755 most common ones."""
     raw = text[position].encode("gbk")
-    common = len(raw) == 2 and 0xB0 <= raw[0] <= 0xD7 and raw[1] >= 0xA1
-    return 0.85 if common else 0.3 if "\u4e00" <= text[position] <= "\u9fff" else 0.2
+    is_common = len(raw) == 2 and 0xB0 <= raw[0] <= 0xD7 and raw[1] >= 0xA1
+    return 0.85 if is_common else 0.3 if "\u4e00" <= text[position] <= "\u9fff" else 0.2
 
 
 def _japanese(text: str, position: int) -> float:
@@ -101,8 +101,8 @@ def _korean(text: str, position: int) -> float:
     The syllables of KS X 1001 are common. Other syllables and Chinese characters are rare.
     """
     raw = text[position].encode("cp949")
-    common = 0xB0 <= raw[0] <= 0xC8 and raw[1] >= 0xA1
-    return 0.95 if common else 0.2 if "\uac00" <= text[position] <= "\ud7a3" else 0.1
+    is_common = 0xB0 <= raw[0] <= 0xC8 and raw[1] >= 0xA1
+    return 0.95 if is_common else 0.2 if "\uac00" <= text[position] <= "\ud7a3" else 0.1
 
 
 _SCORERS: Final = {

@@ -49,9 +49,7 @@ class ConnectionSlot:
     close: Callable[[], None]
     """A callback that closes the socket synchronously."""
     used: bool = False
-    """Whether the connection has sent a request. If the server requires signatures, only a signed
-    request counts.
-    """
+    """Whether the connection has sent a request (a signed one, if signatures are required)."""
 
 
 @define(eq=False)
@@ -130,8 +128,8 @@ def connection_budget() -> ConnectionBudget:
 
 def file_limit() -> int:
     """Return the maximum number of descriptors that this process may have open."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return sys.maxsize if soft == resource.RLIM_INFINITY else soft
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if soft_limit == resource.RLIM_INFINITY else soft_limit
 
 
 def reserve(descriptors: int = 0) -> None:

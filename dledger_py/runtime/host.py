@@ -33,13 +33,13 @@ Ts = TypeVarTuple("Ts")
 Work = Generator[float | None, T | None, None]
 """A generator that runs in a worker thread.
 
-The generator yields a timeout for the next item, or None to wait indefinitely. The worker sends the
-next item into the generator, or None if the wait timed out.
+The generator yields how long to wait for the next item, or None to wait indefinitely. The worker
+then sends it the item, or None if the wait timed out.
 """
 
 
 class Worker(Protocol[T]):
-    """A thread with a queue of items to work on."""
+    """A thread that processes items from a queue."""
 
     def put(self, item: T) -> None:
         """Queue an item. Any thread may call this, and it never blocks."""
@@ -136,9 +136,9 @@ class Host(Protocol):
         ...
 
     def disk_is_fast(self) -> bool:
-        """Check whether the event loop may block on a disk write.
+        """Check whether the event loop is allowed to block on a disk write.
 
-        Even if this returns True, the caller blocks only while its measured write latency is low.
+        Even if it is, the caller blocks only while the measured write latency is low.
         """
         ...
 
@@ -163,13 +163,13 @@ class Host(Protocol):
 
     def poller(self) -> Poller: ...
 
-    async def wait_readable(self, what: Socket | int) -> None:
+    async def wait_readable(self, waitable: Socket | int) -> None:
         """Wait until a socket or a poller is readable, like `trio.lowlevel.wait_readable`."""
         ...
 
-    async def wait_writable(self, what: Socket | int) -> None: ...
+    async def wait_writable(self, waitable: Socket | int) -> None: ...
 
-    def notify_closing(self, what: Socket | int) -> None:
+    def notify_closing(self, waitable: Socket | int) -> None:
         """Raise ClosedResourceError in any task waiting on a socket that is about to be closed."""
         ...
 
@@ -180,7 +180,7 @@ class RealHost:
     def __init__(self, seeded: random.Random | None = None) -> None:
         self.random = seeded or random.Random()
 
-    # These are not wrapped, so that hot paths pay only for an attribute lookup.
+    # These functions are not wrapped, so a call on a hot path costs only an attribute lookup.
     now_ns = staticmethod(time.time_ns)
     monotonic_s = staticmethod(time.monotonic)
     monotonic_ns = staticmethod(time.monotonic_ns)

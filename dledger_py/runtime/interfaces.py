@@ -17,7 +17,7 @@ IPV6_ADDRESSES: Final = Path("/proc/net/if_inet6")
 
 
 def own_address() -> str:
-    """Return the IPv4 address of the first network interface that connects to other machines.
+    """Return the IPv4 address of the first external network interface.
 
     If there is none, fall back to a global IPv6 address, and then to 127.0.0.1. Bridges for local
     containers and virtual machines are ignored. This function sends no packets and resolves no
@@ -38,12 +38,12 @@ def own_address() -> str:
     return _global_ipv6_address() or LOOPBACK
 
 
-def any_address(own: str) -> str:
-    """Return the wildcard address to listen on, given this machine's address `own`.
+def any_address(local_address: str) -> str:
+    """Return the wildcard address to listen on, in the same family as `local_address`.
 
     The IPv6 wildcard is used only if necessary, because a firewall may have rules only for IPv4.
     """
-    return "[::]" if ":" in own else "0.0.0.0"
+    return "[::]" if ":" in local_address else "0.0.0.0"
 
 
 def _global_ipv6_address() -> str | None:

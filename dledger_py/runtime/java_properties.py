@@ -20,7 +20,7 @@ _XML_COMMENT: Final = re.compile(r"\s*<!--.*?-->", re.DOTALL)
 
 @frozen
 class Property:
-    """One entry of a property file, with the number of the line on which it starts."""
+    """One entry of a property file, with its starting line number."""
 
     key: str
     value: str
@@ -41,15 +41,15 @@ def parse_properties(text: str) -> tuple[Property, ...]:
 
 
 def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
-    """Yield the lines that have content, joining those that are continued with a backslash."""
+    """Yield the logical lines, skipping blanks and comments and joining continuation lines."""
     lines = enumerate(text.split("\n"), 1)
     for number, line in lines:
         line = line.lstrip(BLANKS)
         if not line or line[0] in "#!":
             continue
         while _continues(line):
-            _, following = next(lines, (0, ""))
-            line = line[:-1] + following.lstrip(BLANKS)
+            _, next_line = next(lines, (0, ""))
+            line = line[:-1] + next_line.lstrip(BLANKS)
         yield number, line
 
 
@@ -70,14 +70,15 @@ def _unescape(text: str, number: int) -> str:
         return text
 
     def unescape_match(match: re.Match[str]) -> str:
-        escaped = match[1]
-        if escaped[0] != "u":
-            return _ESCAPED.get(escaped, escaped)
-        if len(escaped) != 5:
+        escape = match[1]
+        if escape[0] != "u":
+            return _ESCAPED.get(escape, escape)
+        if len(escape) != 5:
             raise ValueError(
-                f"line {number}: \\u needs four hexadecimal digits; in a path, write \\\\ for \\"
+                f"line {number}: \\u must be followed by four hexadecimal digits; in a path, "
+                "write \\\\ for \\"
             )
-        return chr(int(escaped[1:], 16))
+        return chr(int(escape[1:], 16))
 
     text = re.sub(r"\\(u[0-9a-fA-F]{4}|.|$)", unescape_match, text, flags=re.DOTALL)
     # Java uses UTF-16, so two escapes may form one character.

@@ -49,23 +49,23 @@ def parse_json(text: str) -> Any:
     **Raises** InvalidJson if the text is invalid.
     """
     if not text.strip():
-        raise InvalidJson("it is empty")
-    standard, key_lines = _standardise(text)
+        raise InvalidJson("the file is empty")
+    standard_json, key_lines = _standardise(text)
 
     def make_object(pairs: Sequence[tuple[str, Any]]) -> JsonObject:
-        parsed = JsonObject(pairs)
-        parsed.lines = {}
+        json_object = JsonObject(pairs)
+        json_object.lines = {}
         for (key, _value), line in zip(pairs, key_lines.popleft(), strict=True):
-            if key in parsed.lines:
+            if key in json_object.lines:
                 raise InvalidJson(
-                    f"line {line}: the key {key[:SHOWN_MAX]!r} appears twice, first on line"
-                    f" {parsed.lines[key]}; remove or rename one of them"
+                    f"line {line}: duplicate key {key[:SHOWN_MAX]!r} (first defined on line "
+                    f"{json_object.lines[key]}); remove or rename one of them"
                 )
-            parsed.lines[key] = line
-        return parsed
+            json_object.lines[key] = line
+        return json_object
 
     try:
-        return json.loads(standard, object_pairs_hook=make_object)
+        return json.loads(standard_json, object_pairs_hook=make_object)
     except InvalidJson:
         raise
     except json.JSONDecodeError as error:
@@ -79,8 +79,7 @@ def parse_json(text: str) -> Any:
 def _standardise(text: str) -> tuple[str, deque[list[int]]]:
     """Convert the text to standard JSON without changing its line numbers.
 
-    Also return the line numbers of each object's keys, in the order in which the objects are
-    closed.
+    Also return the line numbers of each object's keys. Objects are ordered by their closing brace.
     """
     parts: list[str] = []
     closed_objects: deque[list[int]] = deque()
@@ -114,11 +113,11 @@ def _standardise(text: str) -> tuple[str, deque[list[int]]]:
 def _explain(error: json.JSONDecodeError) -> str:
     rest = error.doc[error.pos :]
     line = error.doc.split("\n")[error.lineno - 1]
-    where = f"line {error.lineno}, column {error.colno}"
+    location = f"line {error.lineno}, column {error.colno}"
     if line.lstrip().startswith(FENCES):
-        return f"{where}: this line is a Markdown code fence; delete the line"
+        return f"{location}: this line is a Markdown code fence; delete the line"
     if rest[:1] in LOOKALIKES:
-        return f"{where}: {rest[0]!r} (U+{ord(rest[0]):04X}) is {LOOKALIKES[rest[0]]}"
+        return f"{location}: {rest[0]!r} (U+{ord(rest[0]):04X}) is {LOOKALIKES[rest[0]]}"
     if not rest.strip():
         advice = "the file is truncated, or a closing bracket is missing"
     elif error.msg == "Extra data":
@@ -128,8 +127,8 @@ def _explain(error: json.JSONDecodeError) -> str:
     elif error.msg.startswith("Invalid control character"):
         advice = "a closing quote is missing, or a string contains a line break"
     else:
-        found = (advice for start, advice in _ADVICE if re.match(start, rest))
-        advice = next(found, "this is not valid JSON")
+        matching_advice = (advice for start, advice in _ADVICE if re.match(start, rest))
+        advice = next(matching_advice, "this is not valid JSON")
     excerpt = rest.partition("\n")[0].strip()[:SHOWN_MAX]
     found_text = f", found {excerpt!r}" if excerpt else ""
-    return f"{where}: {error.msg.removesuffix(' at')}{found_text}; {advice}"
+    return f"{location}: {error.msg.removesuffix(' at')}{found_text}; {advice}"

@@ -15,8 +15,8 @@ from typing import Final
 
 _SYS_PIDFD_SEND_SIGNAL: Final = 424
 _SYS_PIDFD_OPEN: Final = 434
-"""These system call numbers are the same on all architectures except Alpha and MIPS. The GNU C
-library has had wrappers for the two calls only since version 2.36.
+"""These system call numbers are the same on all architectures except Alpha and MIPS. They are
+needed because glibc before 2.36 has no wrappers for the two calls.
 """
 
 _MFD_CLOEXEC: Final = 1

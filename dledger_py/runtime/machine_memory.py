@@ -1,4 +1,4 @@
-"""Determines how much memory this process may use, given the machine, cgroup and process limits."""
+"""Determines how much memory this process may use, based on RAM, cgroups and rlimits."""
 
 import os
 import resource
@@ -13,7 +13,7 @@ ROOT: Final = Path("/")
 
 @cache  # Every server in the process calls this.
 def memory_bytes(root: Path = ROOT) -> int:
-    """Return the machine's memory size or this process's limit, whichever is smaller."""
+    """Return the machine's physical memory or this process's limit, whichever is smaller."""
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     address_space, _ = resource.getrlimit(resource.RLIMIT_AS)
     if address_space != resource.RLIM_INFINITY:

@@ -16,8 +16,9 @@ _MASKS: Final = {events: mask for mask, events in _SELECTOR_EVENTS.items()}
 
 
 class Poller(Protocol):
-    """A level-triggered poller. Its descriptor is readable while any registered descriptor is
-    ready.
+    """A level-triggered poller.
+
+    The poller's own descriptor is readable while any registered descriptor is ready.
     """
 
     def fileno(self) -> int: ...
@@ -47,11 +48,11 @@ class SelectorPoller:
         self._last_turn[fd] = next(self._turns)
 
     def modify(self, fd: int, eventmask: int) -> None:
-        watched = fd in self._selector.get_map()
+        is_registered = fd in self._selector.get_map()
         if eventmask:
-            change = self._selector.modify if watched else self._selector.register
+            change = self._selector.modify if is_registered else self._selector.register
             change(fd, _SELECTOR_EVENTS[eventmask])
-        elif watched:  # A selector does not accept an empty mask.
+        elif is_registered:  # A selector does not accept an empty mask.
             self._selector.unregister(fd)
 
     def unregister(self, fd: int) -> None:
@@ -60,13 +61,13 @@ class SelectorPoller:
 
     def poll(self, timeout: float, maxevents: int) -> list[tuple[int, int]]:
         """Return each ready descriptor once, up to `maxevents`, longest-waiting first."""
-        ready: dict[int, int] = {}
+        ready_masks: dict[int, int] = {}
         # kqueue reports each direction separately.
         for key, events in self._selector.select(timeout):
-            ready[key.fd] = ready.get(key.fd, 0) | _MASKS.get(events, 0)
-        selected_fds = sorted(ready, key=self._last_turn.__getitem__)[:maxevents]
+            ready_masks[key.fd] = ready_masks.get(key.fd, 0) | _MASKS.get(events, 0)
+        selected_fds = sorted(ready_masks, key=self._last_turn.__getitem__)[:maxevents]
         self._last_turn.update(zip(selected_fds, self._turns, strict=False))
-        return [(fd, ready[fd]) for fd in selected_fds]
+        return [(fd, ready_masks[fd]) for fd in selected_fds]
 
     def close(self) -> None:
         self._selector.close()

@@ -33,7 +33,7 @@ log = structlog.get_logger()
 RESOLVE_PAUSE_S: Final = 0.5
 REMINDER_INTERVAL_S: Final = 30.0  # How often to log that the server is still waiting.
 STALE_DNS_TIMEOUT_S: Final = 60.0
-"""How long a name may resolve to another machine before a configuration error is reported.
+"""How long to tolerate a name that resolves to another machine before reporting an error.
 
 After a pod is replaced, DNS caches return its old address for a while, usually 30 s.
 """
@@ -41,7 +41,7 @@ After a pod is replaced, DNS caches return its old address for a while, usually 
 
 @frozen(kw_only=True)
 class ListenAddress:
-    """An address to listen on, and the name of the setting that specifies it."""
+    """An address to listen on, and the name of the corresponding setting."""
 
     setting: str
     host: str
@@ -67,7 +67,7 @@ class NameWaiter:
     """Waits for a server's host names to resolve, which may happen some time after startup."""
 
     reason: str = ""
-    """Describes what the server is waiting for. It is empty until a name fails to resolve."""
+    """The reason why the server is waiting. Empty until a name fails to resolve."""
 
     async def wait_resolved(self, listen_address: ListenAddress) -> None:
         """Wait, without a timeout, until the name resolves."""
@@ -178,7 +178,7 @@ def bind_and_listen(listener: Socket, family: int, address: object, backlog: int
 def _listen_error(listen_address: ListenAddress, error: OSError) -> CannotListen:
     match error.errno:
         case errno.EADDRINUSE:
-            holder = port_owner(listen_address.port) or "another process that cannot be identified"
+            holder = port_owner(listen_address.port) or "an unidentified process"
             advice = "stop that process, or choose another port"
             return CannotListen(listen_address, f"the port is in use by {holder}; {advice}")
         case errno.EADDRNOTAVAIL:

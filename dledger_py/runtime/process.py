@@ -43,7 +43,7 @@ before the next older generation is collected.
 MALLOPT: Final = {-1: 4 << 20, -3: 768 << 10, -8: 1}
 """Values for glibc's `M_TRIM_THRESHOLD`, `M_MMAP_THRESHOLD` and `M_ARENA_MAX` (see malloc.h).
 
-The two thresholds are in bytes, and are larger than a log entry, so glibc reuses entry buffers. A
+The two thresholds are in bytes. They are larger than a log entry, so glibc reuses entry buffers. A
 fresh block from the kernel would cost one page fault per 4 KiB.
 """
 
@@ -75,16 +75,16 @@ def run(main: Callable[[Unpack[Ts]], Awaitable[object]], *args: *Ts) -> int:
     return 0
 
 
-def announce_ready(**facts: object) -> None:
-    """Notify the parent process that this process is ready, if a notification was requested.
+def announce_ready(**details: object) -> None:
+    """Notify the parent process that this process is ready, if the parent set `READY_FD`.
 
-    The notification is one JSON line with `pid` and `facts`. The environment variable is removed,
+    The notification is one JSON line with `pid` and `details`. The environment variable is removed,
     because the descriptor number would mean something else in a child process.
     """
     text = os.environ.pop(READY_FD, None)
     if text is None:
         return
-    line = msgspec.json.encode({"event": "ready", "pid": os.getpid(), **facts}) + b"\n"
+    line = msgspec.json.encode({"event": "ready", "pid": os.getpid(), **details}) + b"\n"
     try:
         fd = int(text)
         os.write(fd, line)  # The line is short enough for an atomic pipe write.
@@ -99,8 +99,8 @@ def raise_file_limit() -> int:
     Every client needs a descriptor. The soft limit is often 1024 for compatibility with select(2),
     which the servers do not use.
     """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return hard if soft == hard else system.set_file_limit(hard)
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return hard_limit if soft_limit == hard_limit else system.set_file_limit(hard_limit)
 
 
 async def return_freed_memory() -> None:
@@ -124,10 +124,10 @@ async def return_freed_memory() -> None:
 def freeze_heap() -> None:
     """Exempt the objects created at startup from garbage collection, since they are never freed.
 
-    No collection is run first, because it would block the event loop for a tenth of a second and
-    free little. This function also makes collections less frequent, because reference counting
-    frees nearly everything that an event loop iteration creates. Collecting less often saves a
-    tenth of a busy broker's CPU time and costs about 6 MB.
+    No collection is run first, because it would block the event loop for 0.1 s and free little.
+    This function also makes collections less frequent, because reference counting already frees
+    nearly all short-lived objects. Collecting less often saves 10% of a busy broker's CPU time and
+    costs about 6 MB.
     """
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)

@@ -44,25 +44,25 @@ def run_server(
     """
     write_utf8()
     parser = argparse.ArgumentParser(prog=name, description=description)
-    files = "TOML file with settings"
+    config_help = "TOML file with settings"
     if other_format is not None:
-        files += f", or {other_format.name}"
-    parser.add_argument("-c", "--config", type=Path, metavar="FILE", help=files)
+        config_help += f", or {other_format.name}"
+    parser.add_argument("-c", "--config", type=Path, metavar="FILE", help=config_help)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     parser.add_argument(
         "--print-config", action="store_true", help="show each setting and its source"
     )
     options = parser.parse_args(arguments)
     try:
-        loaded = settings.load_with_origins(
+        loaded_settings = settings.load_with_origins(
             config, options.config, os.environ, options.set, other_format
         )
         if options.print_config:
-            for note in loaded.notes:
+            for note in loaded_settings.notes:
                 print(f"{name}: {note}", file=sys.stderr)
-            print(settings.print_config(loaded), end="")
+            print(settings.print_config(loaded_settings), end="")
             return 0
-        logs.configure(level=loaded.config.log_level)
+        logs.configure(level=loaded_settings.config.log_level)
     except ValueError as error:
         print(f"{name}: {error}", file=sys.stderr)
         return settings.EXIT_SETTINGS
@@ -74,7 +74,7 @@ def run_server(
         python=describe_interpreter(),
         hot_path=native.description,
     )
-    for note in loaded.notes:
+    for note in loaded_settings.notes:
         log.warning("settings.noted", reason=note)
     process.raise_file_limit()
-    return process.run(serve, loaded.config)
+    return process.run(serve, loaded_settings.config)

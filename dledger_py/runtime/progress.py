@@ -16,7 +16,7 @@ BYTES: Final = "bytes"
 
 
 class ProgressReporter:
-    """Receives the progress of an operation with sequential steps.
+    """Receives progress updates from an operation that runs in sequential steps.
 
     This base class shows nothing.
     """
@@ -49,7 +49,7 @@ class StepState:
     done: int
     total: int
     left_s: int | None
-    """The estimated time left, based on the speed so far, or None if no progress has been made."""
+    """The estimated time left at the average speed so far, or None before any progress."""
 
     @property
     def percent(self) -> int:

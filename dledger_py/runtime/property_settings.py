@@ -97,12 +97,12 @@ class PropertyFormat:
     """The `settings.FileFormat` that reads a RocketMQ property file instead of TOML."""
 
     name: str
-    """The name of the format in help and messages."""
+    """The format's name, as shown in help text and error messages."""
     key_mappings: Mapping[str, KeyMapping]
     combined: Mapping[str, str]
-    """The keys that `combine` reads, each mapped to the TOML setting that replaces it."""
+    """Maps each key that `combine` reads to the equivalent TOML setting."""
     combine: Callable[[Properties], None]
-    """Derives the settings that depend on several keys. It raises ValueError for invalid values."""
+    """Derives the settings that depend on several keys. Raises ValueError for invalid values."""
     ignored_keys: Sequence[IgnoredKeys]
 
     def translate(self, data: bytes, path: Path) -> TranslatedFile | None:
@@ -110,7 +110,7 @@ class PropertyFormat:
 
         **Raises** ValueError if it is a property file but is invalid.
         """
-        text, not_text = _decode(data)
+        text, decode_error = _decode(data)
         if _ONLY_TOML.search(text):
             return None
         try:
@@ -121,8 +121,10 @@ class PropertyFormat:
             return None
         if not any(self._is_known(entry.key) for entry in entries):
             return None
-        if not_text and not all(entry.key.isascii() and entry.value.isascii() for entry in entries):
-            raise not_text
+        if decode_error and not all(
+            entry.key.isascii() and entry.value.isascii() for entry in entries
+        ):
+            raise decode_error
         properties = Properties(entries={entry.key: entry for entry in entries})
         properties.notes += _duplicate_key_notes(entries)
         self._translate(properties)
@@ -139,14 +141,14 @@ class PropertyFormat:
         return (
             key in self.key_mappings
             or key in self.combined
-            or any(unsupported.keys.fullmatch(key) for unsupported in self.ignored_keys)
+            or any(ignored_keys.keys.fullmatch(key) for ignored_keys in self.ignored_keys)
         )
 
     def _translate(self, properties: Properties) -> None:
         for key, entry in properties.entries.items():
             if key in self.key_mappings or key in self.combined:
                 _check_value(entry)
-        unknown, reasons = [], dict[str, list[str]]()
+        unknown_keys, reasons = [], dict[str, list[str]]()
         for key in properties.entries:
             if key in self.key_mappings:
                 mapping = self.key_mappings[key]
@@ -161,30 +163,30 @@ class PropertyFormat:
                     None,
                 )
                 if ignored_keys is None:
-                    unknown.append(key)
+                    unknown_keys.append(key)
                 else:
                     reasons.setdefault(ignored_keys.reason, []).append(key)
-        for key in unknown:
+        for key in unknown_keys:
             self._reject_typo(properties.entries[key])
         self.combine(properties)
-        properties.notes += [f"{', '.join(keys)}: {why}" for why, keys in reasons.items()]
-        if unknown:
-            key_list = ", ".join(unknown[:UNKNOWN_SHOWN_MAX])
+        properties.notes += [f"{', '.join(keys)}: {reason}" for reason, keys in reasons.items()]
+        if unknown_keys:
+            key_list = ", ".join(unknown_keys[:UNKNOWN_SHOWN_MAX])
             properties.notes.append(
-                f"ignored keys that are not RocketMQ server settings: {key_list}"
+                f"ignoring keys that are not RocketMQ server settings: {key_list}"
             )
 
     def _reject_typo(self, entry: Property) -> None:
-        known = [*self.key_mappings, *self.combined]
-        similar_keys = difflib.get_close_matches(entry.key, known, n=1, cutoff=TYPO_RATIO)
+        known_keys = [*self.key_mappings, *self.combined]
+        similar_keys = difflib.get_close_matches(entry.key, known_keys, n=1, cutoff=TYPO_RATIO)
         if similar_keys:
             raise ValueError(
-                f"line {entry.line}: there is no key {entry.key}; did you mean {similar_keys[0]}?"
+                f"line {entry.line}: unknown key {entry.key}; did you mean {similar_keys[0]}?"
             )
 
 
 def flag(text: str) -> bool:
-    """Parse a boolean. This is stricter than Java, which treats anything but `true` as false."""
+    """Parse a boolean. This is stricter than Java, which treats anything except `true` as false."""
     if text.strip().lower() not in ("true", "false"):
         raise ValueError("expected true or false")
     return text.strip().lower() == "true"
@@ -193,7 +195,7 @@ def flag(text: str) -> bool:
 def number(text: str) -> int:
     """Parse an integer. This is stricter than Java, which ignores a value with trailing text."""
     if not re.fullmatch(r"[+-]?[0-9]{1,18}", text.strip()):
-        raise ValueError("expected a whole number")
+        raise ValueError("expected an integer")
     return int(text)
 
 
@@ -218,12 +220,12 @@ def ignore_keys(reason: str, *patterns: str) -> IgnoredKeys:
 
 
 def _check_value(entry: Property) -> None:
-    """Raise ValueError for a likely mistake that Java would interpret literally."""
-    where = f"line {entry.line}: {entry.key}"
+    """Raise ValueError if the value is empty or appears to have a trailing comment."""
+    location = f"line {entry.line}: {entry.key}"
     if not entry.value.strip():
-        raise ValueError(f"{where} has no value; remove the line to use the default")
+        raise ValueError(f"{location} has no value; remove the line to use the default")
     if _COMMENT.search(entry.value):
-        raise ValueError(f"{where} = {entry.value!r}: a comment must be on its own line")
+        raise ValueError(f"{location} = {entry.value!r}: a comment must be on its own line")
 
 
 def _decode(data: bytes) -> tuple[str, NotText | None]:

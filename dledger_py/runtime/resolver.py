@@ -26,9 +26,7 @@ _Query = tuple[bytes | None, bytes | str | int | None, int, int, int, int]
 class _Lookup:
     done: trio.Event = field(factory=trio.Event)
     found: list[Any] | None = None
-    """The resolved addresses. Until this lookup completes, this field holds the result of the
-    previous lookup.
-    """
+    """The resolved addresses, or the previous result while this lookup is in progress."""
     error: OSError | None = None
     delivered: bool = False
 

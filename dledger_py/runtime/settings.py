@@ -62,8 +62,9 @@ KUBERNETES_VARIABLES: Final = re.compile(
     r"DLEDGER_(\w*_)?"
     r"(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
 )
-"""Matches the variables that Kubernetes sets in every container for a service whose name starts
-with `dledger`. They are always ignored, so no setting may have such a name.
+"""Matches the variables that Kubernetes sets for services named `dledger*`.
+
+These variables are always ignored, so no setting may have such a name.
 """
 
 NAMES_SHOWN_MAX: Final = 20
@@ -77,7 +78,7 @@ EXIT_SETTINGS = 78
 
 DEFAULT = "default"
 DERIVED = "derived from other settings"
-"""The source of a value that was derived from other settings."""
+"""The source that is reported for a value derived from other settings."""
 
 
 class SettingsError(ValueError):
@@ -128,7 +129,7 @@ class TranslatedFile:
 
 
 class FileFormat(Protocol):
-    """An alternative format for settings files, which is recognised by the file's content."""
+    """An alternative format for settings files. The format is detected from a file's content."""
 
     @property
     def name(self) -> str:
@@ -214,30 +215,30 @@ class _Merge(Generic[T]):
         source = path_to_text(path)
         try:
             data = read_file(path)
-            other = self.other_format.translate(data, path) if self.other_format else None
-            if other is None:
+            translated_file = self.other_format.translate(data, path) if self.other_format else None
+            if translated_file is None:
                 table = _parse_toml(decode_text(data))
                 self.apply_table(table, source)
                 return () if table else (f"{source}: the file has no settings, so defaults apply",)
         except OSError as error:
-            raise SettingsError(f"{source}: {error.strerror}") from error
+            raise SettingsError(f"cannot read {source}: {error.strerror}") from error
         except SettingsError:
             raise
         except ValueError as error:  # This covers `NotText` and invalid TOML.
             raise SettingsError(f"{source}: {error}") from error
-        for file_setting in other.given:
+        for file_setting in translated_file.given:
             self._put(file_setting.key, file_setting.value, f"{source}: {file_setting.source}")
-        return tuple(f"{source}: {note}" for note in other.notes)
+        return tuple(f"{source}: {note}" for note in translated_file.notes)
 
     def apply_environment(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         """Apply the settings in the environment, and return notes for the user."""
-        ignored = []
+        ignored_names = []
         for name, text in sorted(environ.items()):
             if not name.startswith(PREFIX) or name in NOT_SETTINGS:
                 continue
             key = tuple(name.removeprefix(PREFIX).lower().split("__"))
             if KUBERNETES_VARIABLES.fullmatch(name):
-                ignored.append(name)
+                ignored_names.append(name)
             elif key in self.fields or self._is_entry(key):
                 self.apply_text(key, text, source=f"environment {name}")
             else:
@@ -245,16 +246,18 @@ class _Merge(Generic[T]):
                 hint = (
                     f" (did you mean {environment_variable(similar_name)}?)" if similar_name else ""
                 )
-                ignored.append(name + hint)
-        if not ignored:
+                ignored_names.append(name + hint)
+        if not ignored_names:
             return ()
-        listed_names = ignored[:NAMES_SHOWN_MAX]
-        more = (
-            f" and {len(ignored) - len(listed_names)} more"
-            if len(ignored) > len(listed_names)
+        shown_names = ignored_names[:NAMES_SHOWN_MAX]
+        remainder_note = (
+            f" and {len(ignored_names) - len(shown_names)} more"
+            if len(ignored_names) > len(shown_names)
             else ""
         )
-        return (f"ignoring unknown environment variables: {', '.join(listed_names)}{more}",)
+        return (
+            f"ignoring unknown environment variables: {', '.join(shown_names)}{remainder_note}",
+        )
 
     def apply_table(self, table: Mapping[str, Any], source: str, prefix: Key = ()) -> None:
         for name, value in table.items():
@@ -292,8 +295,8 @@ class _Merge(Generic[T]):
         return self.apply_text(tuple(name.strip().split(".")), text, source)
 
     def build(self, base: T | None = None) -> T:
-        built: T = self._build(self.cls, (), base)
-        return built
+        config: T = self._build(self.cls, (), base)
+        return config
 
     def _build(self, cls: type[Any], prefix: Key, base: Any) -> Any:
         """Build an instance of `cls` from the collected values.
@@ -336,7 +339,7 @@ class _Merge(Generic[T]):
                 if _is_table_list_type(expected_type) and _is_table_list(value)
                 else ""
             )
-            if isinstance(value, str) and _is_unquoted(value, expected_type):
+            if isinstance(value, str) and _is_valid_without_quotes(value, expected_type):
                 reasons = "write it without quotes"
             elif _is_table_list_type(expected_type) and isinstance(value, dict):
                 reasons = f"write [[{'.'.join(key)}]], in double brackets"
@@ -361,17 +364,17 @@ class _Merge(Generic[T]):
         return parent is not None and get_origin(_type(parent)) is dict
 
     def _closest(self, key: Key, *, section: bool = False) -> str:
-        known = [".".join(known) for known in self.fields]
+        known_names = [".".join(known) for known in self.fields]
         if section:
-            known += {".".join(known[:-1]) for known in self.fields if len(known) > 1}
-        return next(iter(difflib.get_close_matches(".".join(key), known, n=1)), "")
+            known_names += {".".join(known[:-1]) for known in self.fields if len(known) > 1}
+        return next(iter(difflib.get_close_matches(".".join(key), known_names, n=1)), "")
 
     def _unknown(self, key: Key, source: str, *, section: bool = False) -> SettingsError:
         similar_name = self._closest(key, section=section)
         hint = f"; did you mean {similar_name}?" if similar_name else ""
         if self.other_format is not None:
             hint = self.other_format.hint(key[-1]) or hint
-        return SettingsError(f"{source}: there is no setting {'.'.join(key)}{hint}")
+        return SettingsError(f"{source}: unknown setting {'.'.join(key)}{hint}")
 
 
 def setting_names(cls: type[Any]) -> tuple[str, ...]:
@@ -394,7 +397,7 @@ def decode_os_text(text: str, source: str) -> str:
     try:
         return os.fsencode(text).decode("utf-8")
     except UnicodeError as error:
-        raise SettingsError(f"{source} = {text!r}: the value is not UTF-8") from error
+        raise SettingsError(f"{source} = {text!r}: the value is not valid UTF-8") from error
 
 
 def path_to_text(path: Path) -> str:
@@ -462,7 +465,7 @@ def _reasons(error: Exception) -> list[str]:
     return [str(reason) for reason in cattrs.transform_error(error, path="")]
 
 
-def _is_unquoted(text: str, kind: Any) -> bool:
+def _is_valid_without_quotes(text: str, kind: Any) -> bool:
     """Check whether the string would be a valid number or boolean without its quotes."""
     if kind not in (int, float, bool):
         return False
@@ -477,7 +480,7 @@ def _describe(kind: Any) -> str:
     names = {
         str: "a string",
         bool: "true or false",
-        int: "a whole number",
+        int: "an integer",
         float: "a number",
         Path: "a path",
     }
@@ -497,9 +500,9 @@ def _describe(kind: Any) -> str:
     return str(kind)
 
 
-def _exactly(*accepted: type) -> Any:
+def _strict_hook(*accepted_types: type) -> Any:
     def structure(value: Any, expected_type: Any) -> Any:
-        if type(value) not in accepted:  # `isinstance` would accept True as an int.
+        if type(value) not in accepted_types:  # `isinstance` would accept True as an int.
             raise TypeError(type(value).__name__)
         return expected_type(value)
 
@@ -514,10 +517,10 @@ def _to_path(value: Any, _: Any) -> Path:
 
 def _converter() -> cattrs.Converter:
     converter = cattrs.Converter(forbid_extra_keys=True)
-    converter.register_structure_hook(str, _exactly(str))
-    converter.register_structure_hook(int, _exactly(int))
-    converter.register_structure_hook(bool, _exactly(bool))
-    converter.register_structure_hook(float, _exactly(float, int))
+    converter.register_structure_hook(str, _strict_hook(str))
+    converter.register_structure_hook(int, _strict_hook(int))
+    converter.register_structure_hook(bool, _strict_hook(bool))
+    converter.register_structure_hook(float, _strict_hook(float, int))
     converter.register_structure_hook(Path, _to_path)
     return converter
 
@@ -528,11 +531,11 @@ _CONVERTER = _converter()
 def _print_class(
     config: Any, defaults: Any, prefix: Key, origins: Mapping[Key, str]
 ) -> Iterator[str]:
-    nested: list[tuple[str, Any]] = []
+    sections: list[tuple[str, Any]] = []
     for attribute in attrs.fields(type(config)):
         value = getattr(config, attribute.name)
         if attrs.has(type(value)):
-            nested.append((attribute.name, value))
+            sections.append((attribute.name, value))
             continue
         doc, key = attribute.metadata.get("doc", ""), (*prefix, attribute.name)
         if attribute.metadata.get("reloadable", False):
@@ -544,7 +547,7 @@ def _print_class(
             yield f"# {attribute.name} =  # {origin}"
         else:
             yield f"{attribute.name} = {_to_toml(value)}  # {origin}"
-    for name, value in nested:
+    for name, value in sections:
         key = (*prefix, name)
         yield ""
         yield f"[{'.'.join(key)}]"

@@ -48,7 +48,8 @@ class Signals:
                 log.info(
                     "process.reload_requested",
                     signal=number.name,
-                    note="certificates are reloaded; settings and the cluster key need a restart",
+                    note="reloading certificates; changes to settings or the cluster key "
+                    "require a restart",
                 )
                 _RELOAD.get().unpark_all()
 
@@ -61,8 +62,8 @@ def open_signals() -> Iterator[Signals]:
     # faulthandler dumps the stacks even if the event loop is stuck.
     faulthandler.register(signal.SIGQUIT, file=STDERR)
     try:
-        with trio.open_signal_receiver(*STOP_SIGNALS, *IGNORED_SIGNALS, signal.SIGHUP) as received:
-            yield Signals(received, _has_terminal() and not under_nohup)
+        with trio.open_signal_receiver(*STOP_SIGNALS, *IGNORED_SIGNALS, signal.SIGHUP) as receiver:
+            yield Signals(receiver, _has_terminal() and not under_nohup)
     finally:
         faulthandler.unregister(signal.SIGQUIT)
 

@@ -35,9 +35,7 @@ UPTIME_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """The monotonic clock that keeps running during system suspend. On macOS, it is CLOCK_MONOTONIC."""
 
 SIOCGIFADDR: Final = 0x8915 if sys.platform == "linux" else 0xC0206921
-"""The ioctl that returns the IPv4 address of an interface. macOS and the BSDs use a different
-number from Linux.
-"""
+"""The ioctl that returns an interface's IPv4 address. Its number differs on macOS and BSD."""
 
 OPEN_MAX: Final = 10_240
 """The limit on open files that macOS accepts when its hard limit is "unlimited"."""
@@ -101,16 +99,16 @@ def signal_pidfd(pidfd: int, number: int) -> None:
         linux_calls.pidfd_send_signal(pidfd, number)
 
 
-def set_file_limit(hard: int) -> int:
+def set_file_limit(hard_limit: int) -> int:
     """Set the soft limit on open files as close to the hard limit as possible, and return it."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for limit in (hard, max(soft, OPEN_MAX)):
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for limit in (hard_limit, max(soft_limit, OPEN_MAX)):
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
         except (ValueError, OSError):
             continue
         return limit
-    return soft
+    return soft_limit
 
 
 @contextmanager

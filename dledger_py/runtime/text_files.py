@@ -22,7 +22,8 @@ SHOWN_MAX: Final = 60
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # Before UTF-16, whose mark is a prefix of this mark.
+    # Check UTF-32 before UTF-16, because their marks start with the same bytes.
+    (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -81,8 +82,8 @@ def decode_text(data: bytes) -> str:
             text = content.decode(encoding)
         except UnicodeDecodeError as error:
             raise NotText(
-                f"the file is encoded as {encoding.upper()} but is damaged at byte "
-                f"{len(mark) + error.start} ({error.reason}); save it again as UTF-8"
+                f"invalid {encoding.upper()} at byte {len(mark) + error.start} ({error.reason}); "
+                "save the file as UTF-8"
             ) from error
     text = text.replace("\r\n", "\n").replace("\r", "\n")
     if "\0" in text:
@@ -115,20 +116,22 @@ def _utf8(data: bytes) -> str:
     try:
         return data.decode("utf-8")
     except UnicodeDecodeError as error:
-        before = data[: error.start].replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-        line = before.count(b"\n") + 1
+        valid_prefix = data[: error.start].replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+        line = valid_prefix.count(b"\n") + 1
         start = max(data.rfind(b"\n", 0, error.start), data.rfind(b"\r", 0, error.start)) + 1
         line_bytes = data[start:].splitlines()[0]
-        where = f"line {line}: byte {data[error.start]:#04x} is not UTF-8"
+        problem = f"line {line}: byte {data[error.start]:#04x} is not UTF-8"
         pages = likely_code_pages(data)
         if not pages:
-            raise NotText(f"{where}; save the file as UTF-8 (in the editor's 'Save as')") from error
-        readings = " or ".join(
+            raise NotText(
+                f"{problem}; save the file as UTF-8 (in the editor's 'Save as')"
+            ) from error
+        candidates = " or ".join(
             f"{page} (the line reads {line_bytes.decode(page, 'replace').strip()[:SHOWN_MAX]!r})"
             for page in pages
         )
         raise NotText(
-            f"{where}. The file was probably saved in the code page {readings}. Convert it to "
+            f"{problem}. The file was probably saved in the code page {candidates}. Convert it to "
             f"UTF-8 with the editor's 'Save as', or with iconv -f {pages[0]} -t UTF-8"
         ) from error
 

@@ -41,19 +41,19 @@ class LineSplitter:
 
         Call `check` afterwards.
         """
-        ended = not data
+        at_eof = not data
         self._undecoded += data
         if self._encoding is None:
-            if not ended and _is_too_short(self._undecoded):
+            if not at_eof and _is_too_short(self._undecoded):
                 return []
             self._encoding = _detect_encoding(self._undecoded)
-        first, *others = self._as_utf8(self._encoding, ended).split(b"\n")
+        first, *others = self._as_utf8(self._encoding, at_eof).split(b"\n")
         self._line += first
         lines = []
         for start in others:
             lines.append(bytes(self._line))
             self._line = bytearray(start)
-        if ended and self._line and not self._damage:
+        if at_eof and self._line and not self._damage:
             # A carriage return ends a line only in a stream that has no line feed at all.
             lines += [bytes(self._line)] if self._count or lines else bytes(self._line).split(b"\r")
         self._count += len(lines)
@@ -61,20 +61,20 @@ class LineSplitter:
         return [line.removeprefix(codecs.BOM_UTF8) for line in lines]
 
     def check(self) -> None:
-        """Raise NotText if decoding failed after the last line that was returned."""
+        """Raise NotText if the input after the last returned line could not be decoded."""
         if self._damage:
             raise NotText(
-                f"line {self._count + 1}: the input is {str(self._encoding).upper()}, but damaged"
-                f" ({self._damage}); convert it to UTF-8"
+                f"line {self._count + 1}: invalid {str(self._encoding).upper()} "
+                f"({self._damage}); convert the input to UTF-8"
             )
 
-    def _as_utf8(self, encoding: str, ended: bool) -> bytes:
+    def _as_utf8(self, encoding: str, at_eof: bool) -> bytes:
         data, self._undecoded = self._undecoded, b""
         if encoding == "utf-8":
             return data
         decoder = codecs.getincrementaldecoder(encoding)()
         try:
-            text = decoder.decode(data, ended)
+            text = decoder.decode(data, at_eof)
             self._undecoded = decoder.getstate()[0]
         except UnicodeDecodeError as error:
             text, self._damage = data[: error.start].decode(encoding), error.reason
@@ -84,7 +84,8 @@ class LineSplitter:
 def _is_too_short(head: bytes) -> bool:
     """Check whether more bytes are needed to detect the encoding.
 
-    A short first line in UTF-8 is not delayed, because the next line may arrive much later.
+    A short first line in UTF-8 is processed immediately, because more input may not arrive for a
+    long time.
     """
     return len(head) < _HEAD_BYTES and (b"\0" in head or b"\n" not in head[1:])
 
@@ -95,18 +96,18 @@ def _detect_encoding(head: bytes) -> str:
     if encoding or b"\0" not in head:
         return encoding or "utf-8"
     if (encoding := unmarked_encoding(head)) != "utf-8":
-        text = _text(head, encoding)
+        text = _decode_if_text(head, encoding)
         is_text = text and ("\n" in text or "\r" in text or b"\n" not in head)
         return encoding if is_text else "utf-8"
     # The text may start with non-ASCII characters.
-    if _text(head.replace(b"\0", b" "), "utf-8") is None:
+    if _decode_if_text(head.replace(b"\0", b" "), "utf-8") is None:
         for encoding in ("utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"):
-            if "\n" in (_text(head, encoding) or ""):
+            if "\n" in (_decode_if_text(head, encoding) or ""):
                 return encoding
     return "utf-8"
 
 
-def _text(head: bytes, encoding: str) -> str | None:
+def _decode_if_text(head: bytes, encoding: str) -> str | None:
     try:
         text = codecs.getincrementaldecoder(encoding)().decode(head)
     except UnicodeDecodeError:

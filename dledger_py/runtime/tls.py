@@ -46,13 +46,13 @@ READ_MIN_BYTES: Final = 2 * RECORD_MAX_BYTES
 HANDSHAKE_READ_BYTES: Final = 4 << 10
 """The read size during the handshake.
 
-With this size, less than one record of data remains buffered after the handshake.
+This size ensures that less than one record remains buffered after the handshake.
 """
 
 ENCRYPT_BYTES: Final = 256 << 10
 """The maximum number of bytes that are encrypted for one send.
 
-If the socket cannot accept the data, both the plain text and the encrypted copy stay in memory.
+If the socket cannot accept the data, both the plaintext and the ciphertext stay in memory.
 """
 
 WRITE_CHUNK_BYTES: Final = 16 << 10
@@ -102,12 +102,12 @@ class TlsFiles:
         **Raises** ValueError, naming the missing settings, if only some are set.
         """
         files = {"tls_certificate": certificate, "tls_key": key, "tls_ca": ca}
-        missing = [name for name, file in files.items() if not file]
-        if len(missing) == len(files):
+        missing_settings = [name for name, file in files.items() if not file]
+        if len(missing_settings) == len(files):
             return None
-        if missing:
+        if missing_settings:
             raise ValueError(
-                f"{' and '.join(missing)} must also be set; TLS requires tls_certificate, tls_key "
+                f"{' and '.join(missing_settings)} must also be set; TLS requires tls_certificate, tls_key "
                 "and tls_ca"
             )
         return cls(certificate=certificate, key=key, ca=ca)
@@ -124,8 +124,8 @@ class TlsFiles:
         names = self.do_tls_handshake(dialling, listening)
         if name not in names:
             raise ValueError(
-                f"{self._label('certificate')} is for {listed(names)}: {name!r} must be"
-                " a DNS entry of its subjectAltName"
+                f"{self._label('certificate')} is for {listed(names)}; add {name!r} as a DNS "
+                "entry to its subjectAltName"
             )
         return Contexts(dialling, listening, first_expiry(self.certificate, self.ca))
 
@@ -147,7 +147,7 @@ class TlsFiles:
                 if file := getattr(self, setting):
                     open(file, "rb").close()
             except OSError as error:
-                raise ValueError(f"{self._label(setting)}: {error.strerror}") from error
+                raise ValueError(f"cannot read {self._label(setting)}: {error.strerror}") from error
         try:
             if self.certificate:
                 context.load_cert_chain(self.certificate, self.key, password=self._no_password)
@@ -161,7 +161,7 @@ class TlsFiles:
                 context.load_verify_locations(cafile=self.ca)
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._label('ca')}: the file has no certificates in PEM format: {_text(error)}"
+                f"{self._label('ca')} contains no certificates in PEM format: {_text(error)}"
             ) from error
 
     def do_tls_handshake(
@@ -197,8 +197,9 @@ class TlsFiles:
 
 
 class TlsSocket:
-    """A TLS connection with the interface of a plain socket. Call `do_tls_handshake` before using
-    it.
+    """A TLS connection with the interface of a plain socket.
+
+    Call `do_tls_handshake` first.
     """
 
     def __init__(self, sock: Socket, context: ssl.SSLContext, *, server_side: bool) -> None:
@@ -226,7 +227,7 @@ class TlsSocket:
                 done = self.try_handshake()
             except TlsError:
                 with suppress(OSError):
-                    self.push()  # Send the alert that tells the peer why.
+                    self.push()  # Send the TLS alert, so that the peer learns the reason.
                 raise
             await self._push_all(host)
             if done:
@@ -270,8 +271,8 @@ class TlsSocket:
 
     def recv_into(self, buffer: memoryview, /) -> int:
         """Receive like a socket, but also raise BlockingIOError while a record is incomplete."""
-        # Data is decrypted in place. The gap at the start of the buffer leaves room for the plain
-        # text of a record that was partly received by an earlier read.
+        # Data is decrypted in place. The gap at the start of the buffer leaves room for the
+        # plaintext of a record that an earlier read received only in part.
         ciphertext = buffer[RECORD_MAX_BYTES:]
         assert len(ciphertext) >= RECORD_MAX_BYTES, "the buffer must hold two records"
         if self._failure is not None:
@@ -286,21 +287,23 @@ class TlsSocket:
             size = 0
         if not size and not self._received.pending:
             return 0
-        filled = self._decrypt(ciphertext[:size], buffer)
-        if filled or self._close_notified:
-            return filled
+        plaintext_bytes = self._decrypt(ciphertext[:size], buffer)
+        if plaintext_bytes or self._close_notified:
+            return plaintext_bytes
         if self._failure is not None:
             raise self._failure
         raise BlockingIOError
 
     def _decrypt(self, ciphertext: memoryview, buffer: memoryview) -> int:
         received = self._received
-        filled = consumed = 0
-        while consumed < len(ciphertext) or received.pending:
+        plaintext_bytes = consumed_bytes = 0
+        while consumed_bytes < len(ciphertext) or received.pending:
             if not received.pending:
-                consumed += received.write(ciphertext[consumed : consumed + RECORD_MAX_BYTES])
+                consumed_bytes += received.write(
+                    ciphertext[consumed_bytes : consumed_bytes + RECORD_MAX_BYTES]
+                )
             try:
-                count = self._read(RECORD_MAX_BYTES, buffer[filled:])
+                count = self._read(RECORD_MAX_BYTES, buffer[plaintext_bytes:])
             except ssl.SSLWantReadError:
                 if self._encrypted.pending <= RECORD_MAX_BYTES:
                     continue
@@ -312,8 +315,8 @@ class TlsSocket:
             if not count:  # After close_notify, every read returns 0, even if more data arrives.
                 self._stop_reading(None)
                 break
-            filled += count
-        return filled
+            plaintext_bytes += count
+        return plaintext_bytes
 
     def _stop_reading(self, failure: TlsError | None) -> None:
         """Make the next read raise `failure`, or report end of stream if `failure` is None."""
@@ -332,28 +335,30 @@ class TlsSocket:
         if self._unsent:
             self.push()
         view = memoryview(content)
-        sent = min(self._unreported_bytes, len(view))
-        self._unreported_bytes -= sent
-        while sent < len(view):
-            chunk = view[sent : sent + ENCRYPT_BYTES]
-            written = len(chunk)
+        sent_bytes = min(self._unreported_bytes, len(view))
+        self._unreported_bytes -= sent_bytes
+        while sent_bytes < len(view):
+            chunk = view[sent_bytes : sent_bytes + ENCRYPT_BYTES]
+            chunk_bytes = len(chunk)
             self._unsent = memoryview(self._encrypt(chunk))
             try:
                 self.push()
             except BlockingIOError:
-                self._unreported_bytes = written
-                if sent:
+                self._unreported_bytes = chunk_bytes
+                if sent_bytes:
                     break
                 raise
-            sent += written
-        return sent
+            sent_bytes += chunk_bytes
+        return sent_bytes
 
     def _encrypt(self, content: memoryview) -> bytes:
         if len(content) <= WRITE_CHUNK_BYTES:
             self._tls.write(content)  # A memory buffer always accepts all the data.
             return self._encrypted.read()
         starts = range(0, len(content), WRITE_CHUNK_BYTES)
-        return b"".join([self._encrypt(content[at : at + WRITE_CHUNK_BYTES]) for at in starts])
+        return b"".join(
+            [self._encrypt(content[start : start + WRITE_CHUNK_BYTES]) for start in starts]
+        )
 
     def push(self) -> None:
         """Send all encrypted data.

@@ -15,7 +15,7 @@ LOOKALIKES: Final = {
         "\u2018\u2019\u201a\u201b\uff07\u2032\u0060\u00b4", "a typographic quote; write '"
     ),
     **dict.fromkeys(
-        "\u00a0\u2007\u202f\u3000\u2009\u2003", "a special space; write an ordinary one"
+        "\u00a0\u2007\u202f\u3000\u2009\u2003", "a special space character; write an ordinary space"
     ),
     **dict.fromkeys("\u200b\u200c\u200d\u2060\ufeff\u00ad", "an invisible character; delete it"),
     **dict.fromkeys("\uff1d", "a full-width equals sign; write ="),
