@@ -1,8 +1,8 @@
 """TLS on an accepted connection, for a server that reads only when epoll reports a ready socket.
 
-Invariants: after the first read, the socket is readable whenever the TLS layer has buffered data or
-has reached the end of the stream. A TLS connection can therefore be paused and resumed in the same
-way as a plaintext connection.
+Invariant: after the first read, the socket is readable whenever the TLS layer has buffered data or
+has reached the end of the stream. A TLS connection can therefore be paused and resumed like a
+plaintext connection.
 """
 
 import socket
@@ -34,8 +34,9 @@ class AcceptedTls(TlsSocket):
 
     @property
     def unsent_bytes(self) -> int:
-        """The number of encrypted bytes in the send buffer. The buffer is cleared only after all of
-        it has been written to the socket.
+        """The number of encrypted bytes in the send buffer.
+
+        The buffer is cleared only after it has been completely written to the socket.
         """
         return self._unreported_bytes + self._encrypted.pending
 

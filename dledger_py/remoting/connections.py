@@ -47,9 +47,10 @@ _BROKEN_LISTENER: Final = {errno.EBADF, errno.EINVAL, errno.ENOTSOCK}
 STOPPED: Final = "server stopped"
 
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)
-"""The SO_LINGER value that resets a connection when the server stops or is killed. Java clients
-before 5.x fail their outstanding requests immediately after a reset. After an orderly close, they
-wait for the requests to time out.
+"""The SO_LINGER value that resets a connection when the server stops or is killed.
+
+After a reset, Java clients before 5.x fail their outstanding requests immediately. After an orderly
+close, they wait for the requests to time out.
 """
 _ORDERLY_CLOSE: Final = struct.pack("ii", 0, 0)
 
@@ -84,7 +85,7 @@ class ConnectionTable(ABC):
         self._listeners: dict[int, Socket] = {}
         self._accepting = True
         self._connections: dict[int, InboundConnection] = {}
-        # The established connections. `_handshakes` manages those that are still being set up.
+        # The established connections. `_handshakes` manages the others.
         self._established: dict[int, InboundConnection] = {}
         serves_tls = tls is not None and tls.settings.mode != "disabled"
         self._handshakes: Handshakes | None = None
@@ -129,11 +130,11 @@ class ConnectionTable(ABC):
 
     def watch(self, connection: InboundConnection) -> None:
         """Update the events that epoll monitors for the connection."""
-        reading = 0 if connection.paused or connection.closed else READABLE
+        read_mask = 0 if connection.paused or connection.closed else READABLE
         fd = connection.socket.fileno()
         if fd in self._connections:
             assert self._epoll is not None
-            self._epoll.modify(fd, reading | (WRITABLE if connection.blocked else 0))
+            self._epoll.modify(fd, read_mask | (WRITABLE if connection.blocked else 0))
 
     # --- accepting -----------------------------------------------------------------------------
 
@@ -225,7 +226,7 @@ class ConnectionTable(ABC):
     def _stop_accepting(self, error: OSError) -> None:
         """Stop polling the listeners until a file descriptor is available.
 
-        Readiness is level-triggered, so the server would otherwise spin.
+        Polling is level-triggered, so the server would otherwise busy-loop.
         """
         if self._log_limit.allows("", "accept", self._host.monotonic_s()):
             log.warning("remoting.accepting_paused", reason=error.strerror)
@@ -302,11 +303,11 @@ class ConnectionTable(ABC):
                 connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ORDERLY_CLOSE)
         # A health check connects and then disconnects without any outstanding requests.
         is_routine = reason.endswith("by peer") and not connection.unanswered
-        level = log.warning if broken else log.debug if is_routine else log.info
+        log_method = log.warning if broken else log.debug if is_routine else log.info
         is_rate_limited = broken or (connection.unauthenticated and not is_routine)
         address = connection.remote[0]
         if not is_rate_limited or self._log_limit.allows(address, reason, self._host.monotonic_s()):
-            level(
+            log_method(
                 "remoting.connection_closed",
                 peer=connection.peer,
                 conn=connection.id,

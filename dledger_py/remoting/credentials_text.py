@@ -31,15 +31,17 @@ def parse_credentials(text: str) -> dict[str, str]:
     table = _parse_toml("\n".join(lines)) or {}
     if table.keys() == set(NAMES) and all(map(is_key, table.values())):
         return table
-    seen: dict[str, int] = {}
+    line_numbers: dict[str, int] = {}
     for number, line in enumerate(lines, 1):
         if problem := _diagnose_line(line):
             raise ValueError(f"line {number}: {problem}")
         for name in _parse_toml(line) or ():
-            if seen.setdefault(name, number) != number:
-                raise ValueError(f"line {number}: {name} is already set on line {seen[name]}")
-    missing = [name for name in NAMES if name not in seen]
-    raise ValueError(f"the file does not set {' or '.join(missing)}")
+            if line_numbers.setdefault(name, number) != number:
+                raise ValueError(
+                    f"line {number}: {name} is already set on line {line_numbers[name]}"
+                )
+    missing_names = [name for name in NAMES if name not in line_numbers]
+    raise ValueError(f"the file does not set {' or '.join(missing_names)}")
 
 
 def is_key(value: object) -> bool:
@@ -71,10 +73,10 @@ def _diagnose_line(line: str) -> str | None:
     assert assignment is not None
     name, separator, value = (part.strip() for part in assignment.groups())
     if not separator:
-        return 'the line must have the form name = "value"'
+        return 'expected name = "value"'
     if name.strip("\"'") not in NAMES:
         suggestions = difflib.get_close_matches(name.lower(), NAMES, n=1)
-        return f"the name is unknown; use {' or '.join(suggestions or NAMES)}"
+        return f"unknown name; use {' or '.join(suggestions or NAMES)}"
     if separator == ":":
         return "use = instead of a colon"
     return _diagnose_value(name, value, is_toml=table is not None)
@@ -92,6 +94,6 @@ def _diagnose_value(name: str, value: str, *, is_toml: bool) -> str:
     if value.count(value[0]) == 1:
         return f"the value of {name} has no closing quote"
     return (
-        f"there is text after the closing quote of {name}; delete it, or escape the quote inside "
-        "the value"
+        f"unexpected text after the closing quote of {name}; delete the text, or escape the "
+        "quote inside the value"
     )

@@ -1,17 +1,16 @@
 """Decides the order in which connections are served when one iteration cannot serve them all.
 
-The algorithm is start-time fair queueing. Each connection has a *tag*, which measures how much
-service it has received, in virtual time. Serving a connection increases its tag by the cost of the
-work. The current virtual time is the tag of the connection that was served last. The lowest tag is
-served first, so a lightly loaded connection goes ahead of heavily loaded ones, regardless of their
-number and backlog.
+The algorithm is start-time fair queueing. Each connection has a *tag*, which measures the service
+that the connection has received, in virtual time. Serving a connection increases its tag by the
+cost of the work. The current virtual time is the tag of the most recently served connection. The
+lowest tag is served first, so a lightly loaded connection goes ahead of any number of heavily
+loaded ones.
 
 Invariants:
-- A connection is not charged for a turn that takes less than half of the typical service time, so
-  small requests never wait behind large requests. The typical service time is a weighted average of
-  recent turn lengths that favours longer turns.
-- A connection is not charged while no other connection is waiting, because it is not delaying any
-  other work.
+- A connection is not charged for a turn shorter than half the typical service time, so small
+  requests never wait behind large ones. The typical service time is a moving average that gives
+  more weight to longer turns.
+- A connection is charged only while other connections are waiting.
 - An idle connection accumulates at most CREDIT_NS of credit, however long it has been idle.
 
 This module does no I/O and reads no clock. Costs are in nanoseconds, and the caller measures or
@@ -27,8 +26,10 @@ AVERAGING_WINDOW_NS: Final = 20_000_000
 """The window for averaging the typical service time, measured in time spent serving connections."""
 
 INITIAL_SERVICE_TIME_NS: Final = 10_000_000.0
-"""The initial estimate of the typical service time. It is deliberately high, because a connection
-that is charged by mistake has to wait for all the others.
+"""The initial estimate of the typical service time.
+
+The estimate is deliberately high. With a low one, a connection could be charged unfairly and would
+have to wait for all the others.
 """
 
 CREDIT_NS: Final = 5_000_000
@@ -60,7 +61,7 @@ class FairQueue(Generic[ConnectionT]):
         self._service_time_ns = INITIAL_SERVICE_TIME_NS
 
     def admit(self, connection: ConnectionT) -> None:
-        """Initialise a new connection's tag so that lightly loaded connections go first."""
+        """Initialise a new connection's tag so that existing, lightly loaded connections go first."""
         connection.tag_ns = self._virtual_ns + 1
 
     def reset_tag(self, connection: ConnectionT) -> None:

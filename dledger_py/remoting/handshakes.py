@@ -42,8 +42,10 @@ from dledger_py.runtime.host import Host
 from dledger_py.runtime.tls import TlsError
 
 STEPS_MAX: Final = 32
-"""The maximum number of handshake steps that are passed to the worker thread in one batch. Steps
-are batched because, on a busy event loop, the round trip to the thread can take longer than a step.
+"""The maximum number of handshake steps to pass to the worker thread at once.
+
+Steps are batched because, on a busy event loop, the round trip to the thread can take longer than a
+step.
 """
 
 _TLS_FIRST_BYTE: Final = b"\x16"
@@ -97,7 +99,7 @@ class Handshakes:
             while not self._steps:
                 await self._wakeups.park()
             batch = self._take_steps()
-            await self._host.run_in_thread(_compute, list(batch.values()))
+            await self._host.run_in_thread(_compute_steps, list(batch.values()))
             for connection, handshake in batch.items():
                 if not connection.closed:
                     self._finish_step(connection, handshake)
@@ -178,12 +180,12 @@ class Handshakes:
         sock = connection.socket
         assert self._tls is not None
         assert isinstance(sock, socket.socket), "simulations have no TLS"
-        first = sock.recv(DETECTION_BYTES, socket.MSG_PEEK)
-        if not first:
+        first_bytes = sock.recv(DETECTION_BYTES, socket.MSG_PEEK)
+        if not first_bytes:
             self._fail(connection, None)
-        elif starts_header(first):
+        elif starts_header(first_bytes):
             raise ProxyHeaderError(UNEXPECTED_HEADER)
-        elif first.startswith(_TLS_FIRST_BYTE):
+        elif first_bytes.startswith(_TLS_FIRST_BYTE):
             if not self._enforcing:
                 self._track_unfinished(connection)
             self._handshakes[connection] = _Handshake(AcceptedTls(sock, self._tls.listening))
@@ -255,11 +257,11 @@ class Handshakes:
             self._table.close(
                 connection, "TLS: the client disconnected during the handshake", broken=True
             )
-        else:  # Health checks end this way, including TLS checks that abandon the handshake.
+        else:  # Load balancers' health checks disconnect here, even in the middle of a handshake.
             self._table.close(connection, "closed by peer")
 
 
-def _compute(handshakes: list[_Handshake]) -> None:
+def _compute_steps(handshakes: list[_Handshake]) -> None:
     """Compute the next step of each handshake. This function runs in the worker thread."""
     for handshake in handshakes:
         try:

@@ -1,13 +1,13 @@
 """The state of an accepted connection, including its outstanding requests and unsent data.
 
-A connection has no task of its own. The server reads from it, dispatches its requests and flushes
-its responses. Handlers use it through the `router.Connection` protocol.
+A connection has no task of its own. The server reads from the socket, dispatches the requests and
+flushes the responses. Handlers see a connection only through the `router.Connection` protocol.
 
-To apply back-pressure, the server stops reading from a *full* connection until its usage falls
-below half of every limit. A connection is full if it has too many outstanding requests or too much
-unread response data. Each byte limit is capped at the connection's share of the free memory (see
-`memory_budget`). Frames that were already received wait in the connection's backlog. The limits
-therefore hold even if one read contains many small requests that have large responses.
+A connection is *full* if it has too many outstanding requests or too much unread response data. To
+apply back-pressure, the server stops reading from a full connection until usage falls below half of
+every limit. Each byte limit is capped at the connection's share of the free memory (see
+`memory_budget`). Frames that were already received wait in the connection's backlog, so the limits
+hold even if one read contains many small requests with large responses.
 """
 
 from collections import deque
@@ -53,8 +53,8 @@ class ServerLimits:
     # The total size of the responses that a slow client has not read yet. This is enough for 32
     # full pull responses.
     out_bytes_max: int = 8 * 1024 * 1024
-    # The hard limit on unread responses, above which the connection is closed. Unread responses can
-    # exceed `out_bytes_max` when many long polls complete at the same time.
+    # The hard limit on unread responses. A connection that exceeds it is closed. Unread responses
+    # can exceed `out_bytes_max` when many long polls complete at the same time.
     out_bytes_fatal: int = 128 * 1024 * 1024
     # A connection is closed after this long without reads or writes, as in RocketMQ.
     idle_timeout_s: float = 120.0
@@ -65,8 +65,8 @@ class ServerLimits:
     # protocol header.
     handshake_timeout_s: float = 10.0
     # The maximum number of connections that have not sent a valid signature yet. The limit applies
-    # only if the server requires authentication. It is high because Java clients keep idle
-    # connections to all the name servers that they are not using.
+    # only if the server requires authentication. It is high because a Java client keeps an idle
+    # connection to each standby name server.
     unauthenticated_max: int = 4096
     # The authentication timeout equals the idle timeout, so enabling access control does not close
     # idle connections any sooner.
@@ -275,20 +275,20 @@ class InboundConnection:
         self.slot.peer = self.peer
 
     def is_full(self) -> bool:
-        allowed = self._server.allowed
+        quota = self._server.allowed
         return (
-            self.unanswered >= allowed.unanswered
-            or self.unanswered_bytes >= allowed.unanswered_bytes
-            or self.out_bytes >= allowed.out_bytes
+            self.unanswered >= quota.unanswered
+            or self.unanswered_bytes >= quota.unanswered_bytes
+            or self.out_bytes >= quota.out_bytes
         )
 
     def can_resume(self) -> bool:
         """Check whether usage is below half of every limit, so that reading can resume."""
-        allowed = self._server.allowed
+        quota = self._server.allowed
         return (
-            self.unanswered * 2 <= allowed.unanswered
-            and self.unanswered_bytes * 2 <= allowed.unanswered_bytes
-            and self.out_bytes * 2 <= allowed.out_bytes
+            self.unanswered * 2 <= quota.unanswered
+            and self.unanswered_bytes * 2 <= quota.unanswered_bytes
+            and self.out_bytes * 2 <= quota.out_bytes
         )
 
     def held_bytes(self) -> int:
@@ -305,7 +305,7 @@ class InboundConnection:
     def may_need_accounting(self) -> bool:
         """Check cheaply whether `held_bytes` may be large enough to charge to the budget.
 
-        Most connections have only one small request outstanding.
+        This is false for most connections, which have only one small request outstanding.
         """
         return (
             self.unanswered > 1
@@ -359,7 +359,7 @@ class InboundConnection:
     def next_chunk(self, size_max: int) -> bytes | memoryview:
         """Remove and return the data for one send call, up to about *size_max* bytes.
 
-        A large buffer is never joined with others. Otherwise, its remainder would be copied again
+        A large buffer is never joined with others, because its unsent part would be copied again
         after every partial write.
         """
         out = self.out

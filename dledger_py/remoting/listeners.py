@@ -1,8 +1,8 @@
 """Opens the sockets on which a server listens for clients.
 
-A parent process can reserve a port by binding a socket with SO_REUSEADDR and never listening on it.
-On Linux, one server can still listen on the reserved port, but a second one cannot. SO_REUSEPORT is
-not used, because it would let two brokers share a port without an error.
+A parent process can reserve a port by binding a socket with SO_REUSEADDR without listening. On
+Linux, exactly one server can then listen on the reserved port. SO_REUSEPORT is not used, because it
+would let two brokers share a port without an error.
 """
 
 import errno

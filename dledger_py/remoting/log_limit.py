@@ -1,4 +1,7 @@
-"""Rate-limits log messages about closed connections, because rejected clients retry immediately."""
+"""Rate-limits log messages about closed connections.
+
+Rejected clients retry immediately, so they would otherwise flood the log.
+"""
 
 from collections import Counter
 from typing import Final

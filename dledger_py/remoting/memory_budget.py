@@ -25,16 +25,13 @@ REQUEST_BYTES: Final = 2 << 10
 """The memory overhead of a request in progress (such as a long poll), excluding its frame."""
 
 COUNTED_MIN_BYTES: Final = 8 << 10
-"""A connection is charged to the budget only if it uses at least this many bytes. Most connections
-use far less.
-"""
+"""The minimum memory use that is charged to the budget. Most connections use far less."""
 
 IDLE_MIN_S: Final = 0.001
 """An amount added to every idle time, so that recently active connections are ranked by size."""
 
 MACHINE_MEMORY_DIVISOR: Final = 4
-"""The default budget is a quarter of the memory available to the process, within the bounds below.
-"""
+"""By default, the budget is a quarter of the available memory, within the bounds below."""
 
 DEFAULT_MIN_BYTES: Final = 64 << 20
 DEFAULT_MAX_BYTES: Final = 1 << 30
@@ -102,7 +99,7 @@ class MemoryBudget:
         `candidates` pairs each connection with its idle time in seconds. Connections are ranked by
         memory use multiplied by idle time.
         """
-        ranked = sorted(
+        ranking = sorted(
             (
                 (size * (IDLE_MIN_S + idle_s), connection)
                 for connection, idle_s in candidates
@@ -111,23 +108,24 @@ class MemoryBudget:
             key=lambda entry: entry[0],
             reverse=True,
         )
-        excess = self.used_bytes - self.limit_bytes + self.limit_bytes // FREE_SHARE_DIVISOR
+        excess_bytes = self.used_bytes - self.limit_bytes + self.limit_bytes // FREE_SHARE_DIVISOR
         victims: list[ConnectionT] = []
-        for _, connection in ranked:
-            if excess <= 0:
+        for _, connection in ranking:
+            if excess_bytes <= 0:
                 break
             victims.append(connection)
-            excess -= connection.droppable_bytes()
+            excess_bytes -= connection.droppable_bytes()
         return victims
 
     def _update_share(self) -> None:
-        free = self.limit_bytes - self.used_bytes
-        self.share_bytes = max(SHARE_MIN_BYTES, free // FREE_SHARE_DIVISOR)
+        free_bytes = self.limit_bytes - self.used_bytes
+        self.share_bytes = max(SHARE_MIN_BYTES, free_bytes // FREE_SHARE_DIVISOR)
 
 
 class Overloaded(Refused):
-    """Raised when requests in progress have exhausted the memory budget. The client receives
-    SYSTEM_BUSY.
+    """Raised when requests in progress have exhausted the memory budget.
+
+    The client receives SYSTEM_BUSY.
     """
 
     code = ResponseCode.SYSTEM_BUSY

@@ -1,9 +1,9 @@
 """Tracks connections that have not yet completed a handshake or authenticated.
 
 When a limit is reached, the server does not reject the new connection. Instead, it evicts an old
-connection from the address that has the most pending connections. A flood of connections therefore
-displaces only connections from the flooding address. A legitimate client at that address can still
-connect if it completes its setup before its connection becomes the oldest.
+connection from the address with the most pending connections. A flood from one address therefore
+does not affect other addresses. Even a legitimate client at the flooding address can connect,
+provided that it finishes before its connection becomes the oldest.
 """
 
 from collections import Counter
@@ -29,8 +29,8 @@ class PendingConnections(Generic[PendingT]):
         self.held_bytes = 0
         self._deadlines_s: dict[PendingT, float] = {}
         self._addresses: dict[PendingT, str] = {}  # each connection's key in `_by_address`
-        # The memory use of each connection, grouped by address. Within a group, the connection that
-        # has been stalled the longest comes first.
+        # The memory use of each connection, grouped by address. Within a group, the longest-stalled
+        # connection comes first.
         self._by_address: dict[str, dict[PendingT, int]] = {}
         self._bytes_by_address: Counter[str] = Counter()
 

@@ -70,9 +70,10 @@ class HeaderReader:
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock
         self.consumed_bytes = b""
-        """The bytes of an incomplete header that have been consumed so far. If the reader returns
-        `NO_HEADER`, these bytes (at most three) only resembled a header, and are the start of the
-        client's data.
+        """The bytes of an incomplete header that have been consumed so far.
+
+        If the reader returns `NO_HEADER`, these bytes (at most three) were not a header after all,
+        but the start of the client's data.
         """
 
     def read_nowait(self) -> ProxyHeader | None:
@@ -81,14 +82,14 @@ class HeaderReader:
         **Raises** ProxyHeaderError if the header is malformed, and OSError if the connection fails.
         """
         try:
-            available = self._socket.recv(HEADER_BYTES_MAX, socket.MSG_PEEK)
+            peeked_bytes = self._socket.recv(HEADER_BYTES_MAX, socket.MSG_PEEK)
         except BlockingIOError:
             return None
-        if not available:
+        if not peeked_bytes:
             raise ConnectionAbortedError
-        header = parse_header(self.consumed_bytes + available)
+        header = parse_header(self.consumed_bytes + peeked_bytes)
         if header is None:  # Consume the bytes, or the socket would stay readable.
-            self.consumed_bytes += self._socket.recv(len(available))
+            self.consumed_bytes += self._socket.recv(len(peeked_bytes))
         elif header.size_bytes:
             self._socket.recv(header.size_bytes - len(self.consumed_bytes))
             self.consumed_bytes = b""

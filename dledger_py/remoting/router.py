@@ -82,8 +82,8 @@ class Refused(Exception):
 class Response(Generic[ReplyT]):
     """A response, consisting of header fields, a body and a code.
 
-    Hot paths set `rendered` instead of `header`. `rendered` contains the header fields, already
-    encoded from a template as a JSON object with string values.
+    Hot paths set `rendered` instead of `header`, to pass header fields that are already encoded as
+    a JSON object with string values.
     """
 
     header: ReplyT = None  # type: ignore[assignment]  # no header is the usual case
@@ -115,7 +115,7 @@ class Connection(Protocol):
     ) -> int:
         """Send a request to the client without blocking, and return its number for `forget`.
 
-        The request is one-way unless *on_reply* is given. *on_reply* is called once, with the
+        The request is one-way unless *on_reply* is given. That callback is called once, with the
         response, or with None if the connection closes first.
 
         Nothing is sent if the connection is closed, or if the client has too many outstanding
@@ -124,7 +124,7 @@ class Connection(Protocol):
         """
 
     def forget(self, number: int) -> None:
-        """Discard the callback of a request whose response is not needed."""
+        """Discard a request's callback, because the response is no longer needed."""
 
     def on_close(self, callback: Callable[[], None]) -> None:
         """Call *callback* once when the connection closes, or immediately if it has closed."""
@@ -195,9 +195,7 @@ class DeferredResponse(Generic[ReplyT]):
         return self._connection.closed
 
     def respond(self, response: Response[ReplyT]) -> None:
-        """Send the response. It is discarded if the request is one-way or the connection has
-        closed.
-        """
+        """Send the response, unless the request is one-way or the connection has closed."""
         assert not self.completed, "the request already has a response"
         self.completed = True
         if self._flag & ONE_WAY:
@@ -262,15 +260,14 @@ class BulkHandler(Protocol):
     """A handler that processes many requests in one call, directly from the received bytes."""
 
     bulk_codes: frozenset[int]
-    """The request codes that enable this handler. After a connection has sent one such request, the
-    server passes that connection's raw data to the handler.
+    """The request codes that enable this handler. Once a connection has sent such a request, all
+    further data from that connection is offered to the handler.
     """
 
     def try_handle_bulk(
         self, connection: ResponseWriter, received: memoryview, requests_max: int
     ) -> tuple[int, int]:
-        """Handle the frames in *received*, stopping at the first frame that needs a regular
-        handler.
+        """Handle the frames in *received*, up to the first that needs a regular handler.
 
         Return the number of frames and the number of bytes consumed. The responses are sent after
         this call returns.
@@ -318,13 +315,13 @@ def handles(request: type[Request[ReplyT]]) -> _HandlerDecorator[ReplyT]:
         parameters = list(inspect.signature(method).parameters.values())
         if len(parameters) != 3:
             raise TypeError(f"{method.__qualname__} must take (self, request, context)")
-        annotated = parameters[1].annotation
-        if isinstance(annotated, str):
-            annotated = typing.get_type_hints(method).get(parameters[1].name)
-        if annotated is not request:
+        annotation = parameters[1].annotation
+        if isinstance(annotation, str):
+            annotation = typing.get_type_hints(method).get(parameters[1].name)
+        if annotation is not request:
             raise TypeError(
                 f"{method.__qualname__} handles {request.__name__}, but its parameter is "
-                f"annotated with {annotated}"
+                f"annotated with {annotation}"
             )
         setattr(method, _HANDLES, request)
         return method
@@ -408,13 +405,11 @@ def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]]
             if request is None:
                 continue
             if request in methods:
-                raise TypeError(
-                    f"{request.__name__} is handled twice, the second time by {handler!r}"
-                )
+                raise TypeError(f"duplicate handler for {request.__name__}: {handler!r}")
             methods[request] = getattr(handler, name)
-    missing = [request.__name__ for request in required if request not in methods]
-    if missing:
-        raise TypeError(f"no handler for {', '.join(missing)}")
+    missing_names = [request.__name__ for request in required if request not in methods]
+    if missing_names:
+        raise TypeError(f"no handler for {', '.join(missing_names)}")
     table = {
         variant.code: Route(
             variant.request,

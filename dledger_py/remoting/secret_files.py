@@ -25,7 +25,7 @@ def read_secret_file(path: Path) -> str:
             _check_mode(path, os.fstat(file.fileno()))
             data = file.read(SIZE_MAX_BYTES + 1)
     except OSError as error:
-        raise ValueError(f"{path} cannot be read: {error.strerror}") from error
+        raise ValueError(f"cannot read {path}: {error.strerror}") from error
     if len(data) > SIZE_MAX_BYTES:
         raise ValueError(f"{path} is larger than {SIZE_MAX_BYTES} bytes")
     encoding = next((name for marks, name in _ENCODINGS if data.startswith(marks)), "utf-8-sig")
@@ -35,7 +35,7 @@ def read_secret_file(path: Path) -> str:
         text = data.decode(encoding, "replace").replace("\ufffd", "\0")
     if "\0" in text:  # UTF-16 without a byte-order mark also decodes as UTF-8.
         line = len(text[: text.index("\0") + 1].splitlines())
-        raise ValueError(f"{path}, line {line}: this is not UTF-8 text; save the file as UTF-8")
+        raise ValueError(f"{path}, line {line}: invalid UTF-8; save the file as UTF-8")
     return text
 
 
@@ -48,8 +48,8 @@ def _check_mode(path: Path, status: os.stat_result) -> None:
     mode = stat.S_IMODE(status.st_mode)
     if os.name == "posix" and mode & (0o037 if status.st_uid == 0 else 0o077):
         raise ValueError(
-            f"other users have access to {path} (mode {mode:o}); run chmod 600 on it, or mount "
-            "the Kubernetes secret with defaultMode 0440"
+            f"{path} is accessible to other users (mode {mode:o}); run chmod 600 on the file, or "
+            "mount the Kubernetes secret with defaultMode 0440"
         )
 
 

@@ -114,8 +114,8 @@ class Server(ConnectionTable):
         self._dirty: list[InboundConnection] = []
         self._large_senders: deque[InboundConnection] = deque()  # connections with large responses
         self._clock = self._host.monotonic_ns
-        # The iteration ends when the CPU time reaches `_iteration_until_ns`. The CPU time is not
-        # checked until the monotonic clock reaches `_iteration_checks_from_ns`.
+        # The iteration ends when the CPU time reaches `_iteration_until_ns`. CPU time is checked
+        # only after the monotonic clock has reached `_iteration_checks_from_ns`.
         self._iteration_until_ns = self._iteration_checks_from_ns = self._slice_until_ns = 0
         self._yield_ns = 0  # the deadline for yielding to other tasks
         self._in_iteration = False
@@ -151,15 +151,15 @@ class Server(ConnectionTable):
     def flush(self) -> None:
         """Send the queued responses without blocking.
 
-        If time runs out, the remaining large responses are sent shortly afterwards.
+        Large responses that do not fit in the time limit are sent by a later flush.
         """
         if self._flushing or not (self._dirty or self._large_senders or self._queue.waiting):
             return
         self._flushing = True
         try:
             while self._dirty:
-                dirty, self._dirty = self._dirty, []
-                for connection in dirty:
+                dirty_connections, self._dirty = self._dirty, []
+                for connection in dirty_connections:
                     if connection.out_bytes > LARGE_RESPONSE_BYTES:
                         self._large_senders.append(connection)
                     else:
@@ -228,14 +228,14 @@ class Server(ConnectionTable):
         """Serve the sockets that are ready."""
         iterations = 0
         while True:
-            ready = epoll.poll(0, READY_SOCKETS_MAX)
-            if not ready:
+            ready_sockets = epoll.poll(0, READY_SOCKETS_MAX)
+            if not ready_sockets:
                 iterations = 0
                 await self._host.wait_readable(epoll.fileno())
                 continue
             if not iterations:
                 self._yield_ns = self._clock() + ITERATION_NS
-            self._iterate(ready)
+            self._iterate(ready_sockets)
             iterations += 1
             if (
                 iterations >= ITERATIONS_MAX
@@ -346,9 +346,9 @@ class Server(ConnectionTable):
 
     def _serve_connection(self, connection: InboundConnection) -> None:
         """Serve the connection's backlog, or read from its socket, for a limited time."""
-        contended = bool(self._queue.waiting)
+        is_contended = bool(self._queue.waiting)
         is_over = self._iteration_is_over
-        if contended:
+        if is_contended:
             started_ns = self._host.cpu_ns()
             self._slice_until_ns = started_ns + SLICE_NS
             is_over = self._slice_is_over
@@ -356,7 +356,7 @@ class Server(ConnectionTable):
             self._serve_backlog(connection, is_over)
         else:
             self._read(connection, is_over)
-        if contended:
+        if is_contended:
             self._queue.charge(connection, self._host.cpu_ns() - started_ns)
         else:
             self._queue.reset_tag(connection)
@@ -391,41 +391,44 @@ class Server(ConnectionTable):
     def _serve_in_parts(
         self, connection: InboundConnection, received: memoryview, is_over: Callable[[], bool]
     ) -> None:
-        """Pass frames to the bulk handler. If it declines a frame, dispatch that frame
-        individually.
+        """Pass frames to the bulk handler, and dispatch any declined frame individually.
 
         If a call to the bulk handler consumes no frames, dispatch all the remaining frames
         normally.
         """
         framer = connection.framer
         if framer.pending_bytes:
-            first = received[: framer.first_frame_bytes(received)]
-            received = received[len(first) :]
-            completed = framer.take_completed(first)
-            if completed is None or not self._serve_bulk(connection, completed):
-                self._frame_and_dispatch(connection, completed or first, is_over)
+            frame_tail = received[: framer.first_frame_bytes(received)]
+            received = received[len(frame_tail) :]
+            completed_frame = framer.take_completed(frame_tail)
+            if completed_frame is None or not self._serve_bulk(connection, completed_frame):
+                self._frame_and_dispatch(connection, completed_frame or frame_tail, is_over)
         while received and not connection.closed:
-            used = 0 if framer.pending_bytes else self._serve_bulk(connection, received)
-            if used == len(received):
+            consumed_bytes = 0 if framer.pending_bytes else self._serve_bulk(connection, received)
+            if consumed_bytes == len(received):
                 return
-            received = received[used:]
-            framed = framer.first_frame_bytes(received) if used and not is_over() else len(received)
-            self._frame_and_dispatch(connection, received[:framed], is_over)
-            received = received[framed:]
+            received = received[consumed_bytes:]
+            frame_bytes = (
+                framer.first_frame_bytes(received)
+                if consumed_bytes and not is_over()
+                else len(received)
+            )
+            self._frame_and_dispatch(connection, received[:frame_bytes], is_over)
+            received = received[frame_bytes:]
 
     def _serve_bulk(self, connection: InboundConnection, received: memoryview) -> int:
         """Offer data to the bulk handler, subject to the connection's limits.
 
         Return the number of bytes that the handler consumed.
         """
-        bulk, allowed = self._routes.bulk, self.allowed
+        bulk, quota = self._routes.bulk, self.allowed
         if bulk is None or self._overloaded or connection.backlog or connection.is_full():
             return 0
         try:
-            requests, used = bulk.try_handle_bulk(
+            requests, consumed_bytes = bulk.try_handle_bulk(
                 connection,
-                received[: allowed.unanswered_bytes - connection.unanswered_bytes],
-                allowed.unanswered - connection.unanswered,
+                received[: quota.unanswered_bytes - connection.unanswered_bytes],
+                quota.unanswered - connection.unanswered,
             )
         except Exception:  # It is unknown which frames were consumed, so the stream is unusable.
             log.exception("remoting.bulk_handler_failed", conn=connection.id, peer=connection.peer)
@@ -435,8 +438,8 @@ class Server(ConnectionTable):
             self._requests += requests
             connection.serialization = JSON
             connection.unanswered += requests
-            connection.unanswered_bytes += used
-        return used
+            connection.unanswered_bytes += consumed_bytes
+        return consumed_bytes
 
     def _frame_and_dispatch(
         self, connection: InboundConnection, received: memoryview, is_over: Callable[[], bool]
@@ -526,9 +529,9 @@ class Server(ConnectionTable):
         """Charge the connection to the memory budget, and update the per-connection limits."""
         budget = self.budget
         if not connection.closed or connection.out:  # Skip connections that have been released.
-            before = connection.counted_bytes
+            previous_bytes = connection.counted_bytes
             budget.count(connection)
-            if connection.counted_bytes != before:
+            if connection.counted_bytes != previous_bytes:
                 connection.counted_since_ns = self._clock()
             if connection.unauthenticated:
                 self._count_unauthenticated(connection)
@@ -551,26 +554,26 @@ class Server(ConnectionTable):
     # --- sending -------------------------------------------------------------------------------
 
     def _send(self, connection: InboundConnection) -> None:
-        """Write as much queued data as the socket accepts. The rest waits until it is writable."""
+        """Write as much queued data as the socket accepts, and keep the rest for later."""
         out = connection.out
         sends = 0
         while out and not connection.blocked:
             chunk = connection.next_chunk(SEND_SIZE)
             try:
-                sent = connection.socket.send(chunk)
+                sent_bytes = connection.socket.send(chunk)
             except (BlockingIOError, InterruptedError):
-                sent = 0
+                sent_bytes = 0
             except OSError as error:
                 self.close(connection, f"socket error: {error.strerror}")
                 return
-            connection.out_bytes -= sent
-            self._sent_bytes += sent
-            if sent:
+            connection.out_bytes -= sent_bytes
+            self._sent_bytes += sent_bytes
+            if sent_bytes:
                 connection.last_active_tick = self._tick
-            if sent < len(chunk):
-                out.appendleft(memoryview(chunk)[sent:])
+            if sent_bytes < len(chunk):
+                out.appendleft(memoryview(chunk)[sent_bytes:])
             sends += 1
-            if out and (sent < len(chunk) or sends >= SENDS_MAX):
+            if out and (sent_bytes < len(chunk) or sends >= SENDS_MAX):
                 connection.blocked = True
                 self.watch(connection)
         if connection.out_bytes > self.limits.out_bytes_fatal:

@@ -25,9 +25,7 @@ class PolicyEntryInfo:
     resource: str
     actions: tuple[str, ...] = ()
     source_ips: tuple[str, ...] = ()
-    """The source addresses and networks that the rule applies to. If none are listed, the rule
-    applies to all addresses.
-    """
+    """The source addresses and networks that the rule applies to. If empty, all addresses match."""
     decision: str = ""
     """Either `Allow` or `Deny`."""
 
@@ -161,8 +159,8 @@ class RegisterUsers(Request[None]):
 class UserTableReply(Reply):
     """The response to `GetUserTable`.
 
-    The body has the same format as in `RegisterUsers`. It is empty if the digest in the request is
-    still current. `leads` is true if the broker is the leader, and `enforces` is true if it
+    The body has the same format as in `RegisterUsers`, or is empty if the request's digest is still
+    current. `leads` is true if the broker is the leader, and `enforces` is true if the broker
     enforces access control.
     """
 

@@ -51,8 +51,8 @@ class Assignment:
 class Assignments:
     """The queues that are assigned to a consumer.
 
-    The list is None if the broker cannot compute the assignment at the moment. The consumer then
-    keeps its current queues.
+    The list is None if the broker is temporarily unable to compute the assignment. The consumer
+    then keeps its current queues.
     """
 
     message_queue_assignments: tuple[Assignment, ...] | None = None
@@ -72,8 +72,7 @@ class RequestMode:
     """The consumption mode of a consumer group for one topic.
 
     In pop mode, each consumer also shares the queues of the next `pop_share_queue_num` consumers.
-    Every consumer gets every queue if that number is 0 or less, or is large enough to include all
-    the other consumers.
+    If that number is 0 or less, or covers all the other consumers, every consumer gets every queue.
     """
 
     topic: str

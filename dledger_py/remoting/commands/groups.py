@@ -65,12 +65,11 @@ class CreateGroups(Request[None]):
 class GroupConfigs:
     group_config_list: tuple[GroupConfig, ...] = ()
     check_only: tuple[GroupConfig, ...] | None = None
-    """The consumer groups to validate in a dry run. This is an extension to RocketMQ's protocol. It
-    uses a separate key so that RocketMQ's brokers ignore these groups instead of creating them.
+    """The consumer groups to validate in a dry run. This is an extension to RocketMQ's protocol.
+    The key is separate so that RocketMQ's brokers ignore these groups instead of creating them.
     """
     created_before: Int32 | None = None
-    """For a dry run, the number of new groups in the earlier batches of the same import.
-    """
+    """In a dry run, how many groups the earlier batches of the same import would create."""
 
 
 @frozen(kw_only=True)

@@ -47,18 +47,19 @@ _decode_json: Final = Decoder().decode
 
 DIALECT_BYTES_MAX: Final = 1 << 20
 """The size limit for a body in fastjson's dialect. A body of this size takes 0.4 s to parse. Admin
-tools use a higher limit, because they wait for only one response at a time.
+tools can afford a higher limit, because they process only one response at a time.
 """
 
 NESTING_MAX: Final = 32
-"""The maximum nesting depth of an opaque JSON value, such as a retry policy (which has three
-levels). The limit keeps the encoder from exhausting the stack.
+"""The maximum nesting depth of an opaque JSON value. A retry policy, for example, has three levels.
+The limit keeps the encoder from exhausting the stack.
 """
 
 
 class MalformedBody(Malformed):
-    """Raised when the body is not JSON, or a member is missing or invalid. The request has had no
-    effect.
+    """Raised when the body is not valid JSON, or a member is missing or invalid.
+
+    The request has had no effect.
     """
 
 
@@ -179,8 +180,8 @@ def _reader(kind: Any) -> _Reader:
 def _make_reader(kind: Any) -> _Reader:
     origin = get_origin(kind)
     if origin in (Union, UnionType):
-        (inner,) = (member for member in get_args(kind) if member is not type(None))
-        return _reader(inner)
+        (value_type,) = (member for member in get_args(kind) if member is not type(None))
+        return _reader(value_type)
     if origin is tuple:
         return _array_reader(get_args(kind)[0])
     if origin in (Mapping, dict) or (isinstance(origin, type) and issubclass(origin, Mapping)):
@@ -341,35 +342,36 @@ def strict(body: bytes) -> bytes:
 
     Any other invalid JSON is passed through for the parser to reject.
 
-    **Raises** MalformedBody if an object key contains another object key. No client sends this, and
-    escaping the nested quotes would double the text at each level.
+    **Raises** MalformedBody if objects used as keys are nested. No client sends such keys, and
+    escaping their quotes would double the text at each level.
     """
-    out: list[str] = []
-    open_braces: list[tuple[str, int]] = []  # each open bracket and its index in `out`
+    tokens: list[str] = []
+    open_braces: list[tuple[str, int]] = []  # each open bracket and its index in `tokens`
     expects_key = within_key = False
     for token in _TOKEN.findall(body.decode(errors="replace")):
         if token in ("{", "["):
-            # If this object is a key, record where it starts so it can be quoted when it ends.
+            # If this object is a key, record its start so that the whole object can be quoted
+            # later.
             if expects_key and within_key:
                 raise MalformedBody(
-                    "the body is not JSON: an object used as a map key contains another such key"
+                    "the body is not JSON: objects used as map keys must not be nested"
                 )
             within_key = within_key or expects_key
-            open_braces.append(("key" if expects_key else token, len(out)))
-            out.append(token)
+            open_braces.append(("key" if expects_key else token, len(tokens)))
+            tokens.append(token)
             expects_key = token == "{"
         elif token in ("}", "]"):
-            out.append(token)
+            tokens.append(token)
             kind, start = open_braces.pop() if open_braces else ("", 0)
             if kind == "key":
-                out[start:] = [json_encode("".join(out[start:])).decode()]
+                tokens[start:] = [json_encode("".join(tokens[start:])).decode()]
                 within_key = False
             expects_key = False
         elif token == ",":
-            out.append(token)
+            tokens.append(token)
             expects_key = bool(open_braces) and open_braces[-1][0] != "["
         else:
             bare_key = expects_key and token != ":" and not token.startswith('"')
-            out.append(f'"{token}"' if bare_key else token)
+            tokens.append(f'"{token}"' if bare_key else token)
             expects_key = False
-    return "".join(out).encode()
+    return "".join(tokens).encode()

@@ -11,8 +11,8 @@ from dledger_py.remoting.wire.schema import Request, wire
 class QueueLockBody:
     """A consumer and a set of queues. This is the body of lock and unlock requests.
 
-    RocketMQ's `onlyThisBroker` field is omitted. That field controls how RocketMQ's masters copy
-    each other's locks. Here, locks are replicated through the log instead.
+    The `onlyThisBroker` field is omitted. In RocketMQ, it controls how masters copy each other's
+    locks, but here locks are replicated through the log.
     """
 
     client_id: str

@@ -94,7 +94,7 @@ class Epoch:
 
 @frozen(kw_only=True)
 class Epochs:
-    """The epochs that still have entries in the log."""
+    """The epochs whose entries are still in the log."""
 
     cluster_name: str
     broker_name: str

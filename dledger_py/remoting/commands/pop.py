@@ -1,11 +1,11 @@
 """Requests for pop consumption, and the handles that identify popped messages.
 
 In pop mode, a consumer requests messages from a broker without owning a queue. The messages are
-invisible to the other consumers in its group for the requested time. The consumer acknowledges each
-message with the message's *handle*, a string that encodes the location of the message and the time
-of the pop. Clients store the handle in the `POP_CK` property and treat it as opaque, with one
-exception. If the handle marks the message as a retry, requests for that message must specify the
-consumer group's retry topic.
+then invisible to the rest of the consumer group for the requested time. The consumer acknowledges
+each message with its *handle*, a string that encodes the message's location and the time of the
+pop. Clients store the handle in the `POP_CK` property and treat it as opaque, with one exception:
+if the handle marks the message as a retry, requests for that message must specify the consumer
+group's retry topic.
 
 Source: docs/development/protocol/transactions-delays-pop.md; ExtraInfoUtil.java,
 MQClientAPIImpl.java (processPopResponse).
@@ -23,31 +23,31 @@ from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Malformed, Reply, Request, wire
 
 ANY_QUEUE: Final = -1
-"""The queue id that requests messages from any of the topic's queues on the broker."""
+"""The queue id with which a consumer pops from any of the topic's queues on a broker."""
 
 IN_ORDER: Final = 999
 """The `revive_qid` of an ordered pop. Any other value means that the pop is unordered."""
 
 RENEWABLE: Final = 998
-"""The `revive_qid` of a handle that stays valid when the message's invisible time changes. The
-proxy uses this value, because clients keep the original handle while the proxy extends the
-invisible time.
+"""The `revive_qid` of a handle that stays valid when the message's invisible time changes.
+
+The proxy needs such handles, because it extends the invisible time while the client keeps the
+original handle.
 """
 
 RETRY_V2_QID: Final = 997
-"""The `revive_qid` that marks a handle's origin as `RETRY_V2`, regardless of the origin field. Java
-clients before 5.2 do not support `RETRY_V2`. They lose the origin when they rebuild a handle after
-changing the invisible time.
+"""The `revive_qid` that marks a handle's origin as `RETRY_V2`, regardless of the origin field.
+
+Java clients before 5.2 do not support `RETRY_V2`. They lose the origin field when they rebuild a
+handle after changing the invisible time.
 """
 
 FROM_FIRST, FROM_LAST = 0, 1
-"""The values of `init_mode`, which determines where a consumer group starts when it reads a queue
-for the first time.
-"""
+"""The values of `init_mode`, which sets a consumer group's initial position in a queue."""
 
 NUMBER_MAX: Final = 2**63 - 1
-"""The largest Java long. Numbers in handles and acknowledgements must not exceed it, because the
-log cannot store larger values.
+"""The largest Java long. The log cannot store larger values, so this is the limit for numbers in
+handles and acknowledgements.
 """
 
 BATCH_BYTES_MAX: Final = 1024
@@ -169,7 +169,7 @@ def order_counts(queues: Iterable[PoppedQueue]) -> str:
     """Format the `order_count_info` field of a pop response.
 
     The field contains the number of failed attempts for each redelivered message. It also contains
-    the lowest such number in each queue, because old clients read only that value.
+    the minimum for each queue, because old clients read only that value.
     """
     parts = []
     for queue in queues:
@@ -309,25 +309,25 @@ class BatchAck:
         if len(self.bits) > 2 * BATCH_BYTES_MAX:
             raise Malformed(f"the acknowledgement bitmap is too long ({len(self.bits)} characters)")
         try:
-            number = int.from_bytes(base64.b64decode(self.bits, validate=True), "little")
+            bitmap = int.from_bytes(base64.b64decode(self.bits, validate=True), "little")
         except (binascii.Error, ValueError) as error:
             raise Malformed(f"the acknowledgement bitmap is not valid Base64: {error}") from error
-        if self.first_offset + number.bit_length() > NUMBER_MAX:
+        if self.first_offset + bitmap.bit_length() > NUMBER_MAX:
             raise Malformed(
                 f"the acknowledged offsets starting at {self.first_offset} do not fit in 64 bits"
             )
         offsets: list[int] = []
-        while number:  # Visit only the set bits, since a request may have many sparse bitmaps.
-            lowest = number & -number
-            offsets.append(self.first_offset + lowest.bit_length() - 1)
-            number ^= lowest
+        while bitmap:  # Visit only the set bits, since a request may have many sparse bitmaps.
+            lowest_bit = bitmap & -bitmap
+            offsets.append(self.first_offset + lowest_bit.bit_length() - 1)
+            bitmap ^= lowest_bit
         return offsets
 
 
 def ack_bits(first_offset: int, offsets: Iterable[int]) -> str:
     """Encode the offsets as a bitmap for `BatchAck.bits`."""
-    number = sum(1 << offset - first_offset for offset in offsets)
-    return base64.b64encode(number.to_bytes((number.bit_length() + 7) // 8, "little")).decode()
+    bitmap = sum(1 << offset - first_offset for offset in offsets)
+    return base64.b64encode(bitmap.to_bytes((bitmap.bit_length() + 7) // 8, "little")).decode()
 
 
 @frozen(kw_only=True)
@@ -347,9 +347,7 @@ class AckMessages(Request[None]):
 
 @frozen(kw_only=True)
 class InvisibleTimeReply(Reply):
-    """The fields of the message's new handle. In that handle, `first_offset` is the message's
-    offset.
-    """
+    """The fields of the message's new handle, whose `first_offset` is the message's own offset."""
 
     pop_time: int
     invisible_time: int

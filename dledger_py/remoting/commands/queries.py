@@ -9,7 +9,7 @@ from dledger_py.remoting.wire.schema import Int32, Reply, Request, wire
 
 BY_UNIQUE_KEY: Final = "U"
 BY_TAG: Final = "T"
-"""Values of `index_type`. The value "K", or no value, searches all keys."""
+"""The values of `index_type`. If the field is "K" or omitted, all keys are searched."""
 
 
 @frozen(kw_only=True)

@@ -35,8 +35,8 @@ class RegisterBody:
     topic_config_serialize_wrapper: TopicTable = TopicTable()
     filter_server_list: tuple[str, ...] = ()
     changed_topics: tuple[str, ...] | None = None
-    """An extension to RocketMQ's protocol. If this field is present, the registration is partial
-    and covers only these topics. A listed topic that is missing from the table has been deleted.
+    """If set, the registration is partial and covers only these topics. A topic that is listed here
+    but missing from the table has been deleted. This is an extension to RocketMQ's protocol.
     """
 
 
@@ -99,7 +99,7 @@ def _inflate(body: bytes) -> bytes:
 def _topic(text: bytes) -> TopicConfig:
     words = text.decode(errors="replace").split(" ", 5)
     if len(words) < len(_TOPIC_FIELDS):
-        raise MalformedBody(f"the topic settings {text[:80]!r} have fewer than five fields")
+        raise MalformedBody(f"invalid topic settings {text[:80]!r}: fewer than five fields")
     members: dict[str, object] = dict(zip(_TOPIC_FIELDS, words, strict=False))
     attributes = parse(words[5].encode()) if len(words) > 5 and words[5] else None
     if isinstance(attributes, dict):
@@ -117,13 +117,14 @@ class _SectionReader:
     def length(self) -> int:
         if self._position + 4 > len(self._data):
             raise MalformedBody(
-                f"the registration ends at byte {len(self._data)}, where a length was expected"
+                "truncated registration: expected a length field, but the data ends at byte "
+                f"{len(self._data)}"
             )
         (value,) = _LENGTH.unpack_from(self._data, self._position)
         self._position += 4
         if value < 0:
             raise MalformedBody(
-                f"the registration has a negative length {value} at byte {self._position - 4}"
+                f"corrupt registration: negative length {value} at byte {self._position - 4}"
             )
         return int(value)
 
@@ -132,8 +133,8 @@ class _SectionReader:
         end = self._position + size
         if end > len(self._data):
             raise MalformedBody(
-                f"a section of {size} bytes at byte {self._position} extends past the end of the "
-                f"registration ({len(self._data)} bytes)"
+                f"truncated registration: the {size}-byte section at byte {self._position} "
+                f"extends past the end ({len(self._data)} bytes)"
             )
         section = self._data[self._position : end]
         self._position = end

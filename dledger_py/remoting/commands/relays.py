@@ -1,8 +1,7 @@
 """Requests that a broker relays between two clients.
 
 There are two kinds: replies in request-reply messaging, and queries from an admin tool to a
-consumer. A query uses the same request code on both hops: from the tool to the broker, and from the
-broker to the consumer.
+consumer. A query keeps its request code when the broker forwards it to the consumer.
 """
 
 from collections.abc import Mapping

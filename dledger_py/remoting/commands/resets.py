@@ -1,7 +1,7 @@
 """Administrative requests that reset a consumer group's offsets or copy them from another group.
 
-Normally the broker stores a reset, and consumers pick it up with their next pull. Client-side
-resets are an older mechanism, in which the broker sends the new offsets to each client.
+Normally the broker stores the new offsets, and they take effect on each consumer's next pull.
+Client-side resets are an older mechanism, in which the broker sends the new offsets to each client.
 """
 
 from collections.abc import Mapping

@@ -20,8 +20,8 @@ class BrokerData:
     enable_acting_master: bool = False
     zone_name: str | None = None
     member_addrs: Mapping[int, str] | None = None
-    """The addresses of the individual members. This field is set if `broker_addrs` contains only
-    the group's stable address. It is an extension to RocketMQ's cluster information.
+    """The addresses of the individual members, if `broker_addrs` contains only the group's stable
+    address. This field is an extension to RocketMQ's protocol.
     """
 
     @property
@@ -45,7 +45,8 @@ class QueueData:
 class TopicRoute:
     """The broker groups that serve a topic.
 
-    Groups without a leader (id 0) are included, because consumers continue to read from them.
+    Broker groups without a leader (no member with id 0) are included, because consumers continue to
+    read from them.
     """
 
     broker_datas: tuple[BrokerData, ...] = ()

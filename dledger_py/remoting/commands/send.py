@@ -123,8 +123,9 @@ def render_send_reply(
 def send_response_template(region: str, trace_on: bool, store_host: bytes) -> bytes:
     """Return the fields of a send response as a %-format template.
 
-    The template's arguments are the offset message ids (without the host part of the first id), the
-    queue id, the queue offset and the unique id. The unique id is not escaped.
+    The template's arguments are the offset message ids, the queue id, the queue offset and the
+    unique id. The host part of the first offset message id is already in the template. The unique
+    id is not escaped.
     """
     template = send_reply_template(region, trace_on)
     msg_id, placeholder = f"{store_host.hex().upper()}%s".encode(), b"%b"

@@ -1,4 +1,4 @@
-"""The text format of the requests that read and change settings: one `key=value` pair per line.
+"""The text format for reading and changing settings: one `key=value` pair per line.
 
 This is a small subset of Java's properties syntax. It supports comments, spaces around the key, and
 `=` or `:` as the separator. It does not support line continuations or Unicode escapes, which
@@ -29,9 +29,9 @@ def decode_settings(body: bytes) -> dict[str, str]:
     for line in map(str.strip, lines):
         if not line or line[0] in "#!":
             continue
-        separators = [at for at in (line.find("="), line.find(":")) if at > 0]
+        separators = [position for position in (line.find("="), line.find(":")) if position > 0]
         if not separators:
-            raise MalformedBody(f"the settings line {line[:60]!r} does not have the form key=value")
+            raise MalformedBody(f"invalid settings line {line[:60]!r} (expected key=value)")
         at = min(separators)
         settings[line[:at].rstrip()] = line[at + 1 :].lstrip()
     return settings

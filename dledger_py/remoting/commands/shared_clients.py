@@ -29,13 +29,13 @@ class SharedClient:
     group: str
     is_consumer: bool
     producer_user: str = ""
-    """The user that registered this producer, if access control is enabled. Producers of different
-    users are tracked separately. This lets every member detect when two users register the same
-    client id, and reject reply messages for that id.
+    """The user that registered this producer, if access control is enabled. Producers are tracked
+    separately for each user. If two users register the same client id, every member can therefore
+    detect the conflict and reject reply messages for that id.
     """
     presence: Presence
     connection: str
-    """An id for the connection that is unique across all members and across restarts."""
+    """A connection id that is unique across members and restarts."""
     host: str = ""
     port: int = 0
     language: str = ""

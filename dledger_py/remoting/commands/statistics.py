@@ -113,10 +113,11 @@ class ConsumerConnections:
     consume_from_where: ConsumeFromWhere = ConsumeFromWhere.CONSUME_FROM_LAST_OFFSET
     subscription_table: Mapping[str, SubscriptionData] = Factory(dict)
     subscription_differences: Mapping[str, Mapping[str, tuple[str, ...]]] | None = None
-    """The topics for which the group's consumers have different subscriptions. For each topic,
-    client ids are grouped by filter expression. Consumers that do not subscribe to the topic are
-    listed under an empty expression. This is an extension to RocketMQ's protocol, and is omitted if
-    there are no differences.
+    """The topics for which the group's consumers have different subscriptions.
+
+    For each topic, client ids are grouped by filter expression. Consumers that do not subscribe to
+    the topic are listed under an empty expression. This field is an extension to RocketMQ's
+    protocol, and is omitted if there are no differences.
     """
 
 

@@ -16,8 +16,8 @@ PERM_READ = 4
 class DataVersion:
     """The version of a table. Two versions are equal only if all three fields match.
 
-    `state_version` is the term of the leader that wrote the table. It prevents a deposed leader
-    from overwriting its successor's registration.
+    `state_version` is the term of the leader that wrote the table. This field prevents a deposed
+    leader from overwriting the new leader's registration.
     """
 
     state_version: int = 0
@@ -89,12 +89,11 @@ class CreateTopics(Request[None]):
 class TopicConfigs:
     topic_config_list: tuple[TopicConfig, ...] = ()
     check_only: tuple[TopicConfig, ...] | None = None
-    """The topics to validate in a dry run. This is an extension to RocketMQ's protocol. It uses a
-    separate key so that RocketMQ's brokers ignore these topics instead of creating them.
+    """The topics to validate in a dry run. This is an extension to RocketMQ's protocol. The key is
+    separate so that RocketMQ's brokers ignore these topics instead of creating them.
     """
     created_before: Int32 | None = None
-    """For a dry run, the number of new topics in the earlier batches of the same import.
-    """
+    """In a dry run, how many topics the earlier batches of the same import would create."""
 
 
 @frozen(kw_only=True)

@@ -190,17 +190,17 @@ class ResponseCode(IntEnum):
 
 PERMANENT_FIELD = "__lasting"
 """A header field that marks an error as permanent, meaning that a new leader would return the same
-error. A member that forwarded the request does not retry after such an error.
+error. A member that forwarded the request does not retry it.
 """
 
 CLOSING = "__closing"
-"""A header field in an error response from a member that is about to close the connection. The
-client should send further requests on a new connection.
+"""A header field that warns the client that the member is about to close the connection. It appears
+in error responses. The client should send further requests on a new connection.
 """
 
 OUTCOME_UNKNOWN = "leadership changed while the request was under way: it may have been carried out"
-"""The remark that marks a SYSTEM_ERROR as retryable for proxies. Proxies and the members of a
-broker group match this text, so it must not change.
+"""The remark that tells a proxy that a SYSTEM_ERROR is retryable. Proxies and brokers match this
+text, so it must not change.
 """
 
 

@@ -91,9 +91,9 @@ class Framer:
         """Return the buffered frame's bytes if `data` completes it exactly, and None otherwise."""
         if len(self._buffered) < 8 or len(self._buffered) + len(data) != self._needed:
             return None
-        completed, self._buffered, self._needed = self._buffered, bytearray(), 8
-        completed += data
-        return memoryview(completed)
+        frame_bytes, self._buffered, self._needed = self._buffered, bytearray(), 8
+        frame_bytes += data
+        return memoryview(frame_bytes)
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Frame]:
         """Add `data` to the stream, and return the frames that it completes.
@@ -111,14 +111,13 @@ class Framer:
         else:
             buffer = bytes(data)
         frames: list[Frame] = []
-        used = self._parse(buffer, frames)
-        if used < len(buffer):
-            rest += buffer[used:] if used else buffer
+        consumed_bytes = self._parse(buffer, frames)
+        if consumed_bytes < len(buffer):
+            rest += buffer[consumed_bytes:] if consumed_bytes else buffer
         return frames
 
     def _parse(self, data: bytes, frames: list[Frame]) -> int:
-        """Append the complete frames in `data` to `frames`, and return the number of bytes
-        consumed.
+        """Append the complete frames in `data` to `frames`, and return the bytes consumed.
 
         Slicing bytes is cheaper than slicing a memoryview, even counting the initial copy.
         """
@@ -127,31 +126,31 @@ class Framer:
         unpack = _PREFIX.unpack_from
         decode_json = headers_json.decode
         while end - position >= 8:
-            length, second = unpack(data, position)
-            if length > FRAME_SIZE_MAX - 4 or (second & 0xFFFFFF) + 4 > length:
-                raise FrameError(_explain_invalid_prefix(length, second & 0xFFFFFF), frames)
+            length, header_word = unpack(data, position)
+            if length > FRAME_SIZE_MAX - 4 or (header_word & 0xFFFFFF) + 4 > length:
+                raise FrameError(_explain_invalid_prefix(length, header_word & 0xFFFFFF), frames)
             stop = position + 4 + length
             if stop > end:
                 self._needed = stop - position
                 return position
             try:
-                if second <= 0xFFFFFF:
-                    body = position + 8 + second
-                    frame = decode_json(data[position + 8 : body])
+                if header_word <= 0xFFFFFF:
+                    body_start = position + 8 + header_word
+                    frame = decode_json(data[position + 8 : body_start])
                     frame.serialization = JSON
-                elif second >> 24 == BINARY:
-                    body = position + 8 + (second & 0xFFFFFF)
-                    frame = headers_binary.decode(memoryview(data)[position + 8 : body])
+                elif header_word >> 24 == BINARY:
+                    body_start = position + 8 + (header_word & 0xFFFFFF)
+                    frame = headers_binary.decode(memoryview(data)[position + 8 : body_start])
                     frame.serialization = BINARY
                 else:
                     raise FrameError(
-                        f"unknown header serialisation {second >> 24}; it must be 0 or 1"
+                        f"unknown header serialisation {header_word >> 24} (expected 0 or 1)"
                     )
             except FrameError as error:
                 error.frames = frames
                 raise
             frame.size = length + 4
-            frame.body = data[body:stop]
+            frame.body = data[body_start:stop]
             frames.append(frame)
             position = stop
         self._needed = 8
@@ -164,7 +163,7 @@ def _explain_invalid_prefix(length: int, header_size: int) -> str:
             return "received a TLS handshake, but tls.mode is disabled"
         if starts_header(length.to_bytes(4)):
             return UNEXPECTED_HEADER
-        return f"the frame has {length + 4} bytes, but at most {FRAME_SIZE_MAX} are allowed"
+        return f"the frame is too large ({length + 4} bytes, maximum {FRAME_SIZE_MAX})"
     return f"a header of {header_size} bytes does not fit in a frame of length {length}"
 
 
@@ -257,9 +256,9 @@ def request_renderer(code: int, flag: int, fields: bytes) -> Callable[..., bytes
 
 def _head_template(code: int, flag: int, fields: bytes) -> bytes:
     """Return a %-format header template whose arguments are the field values and `opaque`."""
-    before, _, after = (_HEAD_FIELDS % (code, b"\0", flag, 0)).partition(b"\0")
-    after = after.replace(b"%", b"%%").replace(b'"opaque":0', b'"opaque":%d')
-    return before.replace(b"%", b"%%") + fields + after
+    prefix, _, suffix = (_HEAD_FIELDS % (code, b"\0", flag, 0)).partition(b"\0")
+    suffix = suffix.replace(b"%", b"%%").replace(b'"opaque":0', b'"opaque":%d')
+    return prefix.replace(b"%", b"%%") + fields + suffix
 
 
 def encode_request(
@@ -277,8 +276,8 @@ def encode_request(
     missing.
     """
     flag = ONE_WAY if one_way else 0
-    rendered = render_fields(fields) if fields else b""
-    return encode_head(code, flag, opaque, rendered, None, len(body), serialization) + body
+    fields_json = render_fields(fields) if fields else b""
+    return encode_head(code, flag, opaque, fields_json, None, len(body), serialization) + body
 
 
 def encode_response(
@@ -288,9 +287,9 @@ def encode_response(
     body: bytes = b"",
     remark: str | None = None,
 ) -> bytes:
-    """Encode a complete response frame, using the same serialisation as the request `to`."""
-    rendered = render_fields(fields) if fields else b""
-    head = encode_head(code, RESPONSE, to.opaque, rendered, remark, len(body), to.serialization)
+    """Encode a complete response frame, using the same serialisation as `request`."""
+    fields_json = render_fields(fields) if fields else b""
+    head = encode_head(code, RESPONSE, to.opaque, fields_json, remark, len(body), to.serialization)
     return head + body
 
 

@@ -1,4 +1,4 @@
-"""A decoded frame, which has the same form for JSON and binary headers.
+"""The decoded form of a frame. It is the same for JSON and binary headers.
 
 `Frame` is a msgspec Struct rather than an attrs class so that the JSON decoder can fill it
 directly. This was the fastest option measured: a separate envelope costs another 0.35 µs per
@@ -18,10 +18,10 @@ _Int32 = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 
 
 class FrameError(Exception):
-    """Raised when the data is not a valid frame. The frame has had no effect, and the connection is
-    unusable.
+    """Raised when the data is not a valid frame.
 
-    `frames` contains the complete frames that preceded the invalid data.
+    The frame has had no effect, and the connection is unusable. `frames` contains the complete
+    frames that preceded the invalid data.
     """
 
     def __init__(self, reason: str, frames: "list[Frame] | None" = None) -> None:

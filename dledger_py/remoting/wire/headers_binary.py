@@ -79,8 +79,10 @@ def _encode(
             name, content = key.encode(), value.encode()
             parts += (_KEY_LENGTH.pack(len(name)), name, _LENGTH.pack(len(content)), content)
     ext = b"".join(parts)
-    fixed = _FIXED.pack(_int16(code), language, _int16(version), opaque, flag, len(remark_bytes))
-    return b"".join((fixed, remark_bytes, _LENGTH.pack(len(ext)), ext))
+    fixed_part = _FIXED.pack(
+        _int16(code), language, _int16(version), opaque, flag, len(remark_bytes)
+    )
+    return b"".join((fixed_part, remark_bytes, _LENGTH.pack(len(ext)), ext))
 
 
 def _int16(value: int) -> int:

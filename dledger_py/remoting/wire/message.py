@@ -50,7 +50,7 @@ _CACHED_TAG_CHARS_MAX: Final = 128  # the longest tag whose hash is cached, in c
 TOPIC_SIZE_V1_MAX: Final = 127
 TOPIC_SIZE_MAX: Final = 255
 BODY_CRC_MASK: Final = 0x7FFFFFFF
-RECONSUME_TIMES_MAX: Final = 0x7FFFFFFF  # Producers can send this, so increments are capped.
+RECONSUME_TIMES_MAX: Final = 0x7FFFFFFF  # Increments stop here, as a producer may send any count.
 
 _HEAD_V4 = Layout(">IIIiiqqiq8sq8siqi")  # up to and including the body length
 _HEAD = {
@@ -91,7 +91,7 @@ def pack_host(host: str, port: int) -> bytes:
     cannot read a message with an invalid port.
     """
     if not 0 <= port <= PORT_MAX:
-        raise ValueError(f"port {port} is outside the range 0 to {PORT_MAX}")
+        raise ValueError(f"invalid port {port} (expected 0 to {PORT_MAX})")
     address = ip_address(host.partition("%")[0])
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
         address = address.ipv4_mapped
@@ -143,7 +143,7 @@ def encode_record(
     properties_size = len(properties)
     if properties_size > property_text.PROPERTIES_SIZE_MAX:
         raise MalformedRecord(
-            f"the properties have {properties_size} bytes, but at most 32767 are allowed"
+            f"the properties are too long ({properties_size} bytes, maximum 32767)"
         )
     magic = MAGIC_V1
     if name_size <= TOPIC_SIZE_V1_MAX:
@@ -153,7 +153,7 @@ def encode_record(
         name_length = _LENGTH_2.pack(name_size)
     else:
         raise MalformedRecord(
-            f"the topic name has {name_size} bytes, but at most {TOPIC_SIZE_MAX} are allowed"
+            f"the topic name is too long ({name_size} bytes, maximum {TOPIC_SIZE_MAX})"
         )
     size = layout.size + body_size + len(name_length) + name_size + 2 + properties_size
     head = layout.pack(
@@ -231,7 +231,7 @@ def record_size(buffer: bytes | bytearray | memoryview, at: int = 0) -> int:
     """
     if len(buffer) - at < RECORD_OVERHEAD:
         raise MalformedRecord(
-            f"only {len(buffer) - at} bytes remain at position {at}, which is too few for a record"
+            f"truncated record at position {at}: only {len(buffer) - at} bytes remain"
         )
     size, magic = _SIZE_AND_MAGIC.unpack_from(buffer, at)
     if magic not in (MAGIC_V1, MAGIC_V2):
@@ -294,7 +294,8 @@ def properties_of(buffer: bytes | bytearray | memoryview, at: int, size: int) ->
         start = topic_at + 3 + (buffer[topic_at] if topic_at < end else size)
     if start > end:
         raise MalformedRecord(
-            f"the record at position {at} ends at {end}, but its topic ends at {start}"
+            f"corrupt record at position {at}: the topic ends at {start}, but the record ends at "
+            f"{end}"
         )
     return str(buffer[start:end], "utf-8", "replace")
 
@@ -350,7 +351,7 @@ def decode_record(buffer: bytes | bytearray | memoryview, at: int = 0) -> Record
         layout = _HEAD[bool(sys_flag & BORN_HOST_IPV6), bool(sys_flag & STORE_HOST_IPV6)]
         if layout.size > size:
             raise MalformedRecord(
-                f"the record at position {at} has {size} bytes, too few for its IPv6 hosts"
+                f"corrupt record at position {at}: size {size} is too small for its IPv6 hosts"
             )
     fields = layout.unpack_from(buffer, at)
     end = at + size
@@ -358,8 +359,7 @@ def decode_record(buffer: bytes | bytearray | memoryview, at: int = 0) -> Record
     topic_at = body_at + fields[14]
     if fields[14] < 0 or topic_at + 2 > end:
         raise MalformedRecord(
-            f"the record at position {at} has {size} bytes, but declares a body of {fields[14]} "
-            "bytes"
+            f"corrupt record at position {at}: invalid body size {fields[14]} (record size {size})"
         )
     if fields[1] == MAGIC_V2:
         (topic_size,) = _LENGTH_2.unpack_from(buffer, topic_at)
@@ -370,14 +370,13 @@ def decode_record(buffer: bytes | bytearray | memoryview, at: int = 0) -> Record
     properties_at = topic_at + topic_size + 2
     if properties_at > end:
         raise MalformedRecord(
-            f"the record at position {at} has {size} bytes, too few for its topic of "
-            f"{topic_size} bytes"
+            f"corrupt record at position {at}: invalid topic size {topic_size} (record size {size})"
         )
     (properties_size,) = _LENGTH_2.unpack_from(buffer, properties_at - 2)
     if properties_at + properties_size > end:
         raise MalformedRecord(
-            f"the record at position {at} has {size} bytes, too few for its properties of "
-            f"{properties_size} bytes"
+            f"corrupt record at position {at}: invalid properties size {properties_size} (record "
+            f"size {size})"
         )
     try:
         return Record(
@@ -460,8 +459,8 @@ def batch_items(body: bytes) -> Iterator[tuple[int, bytes, bytes]]:
         body_end, end = body_at + body_size, at + size
         if body_size < 0 or body_end + 2 > end:
             raise MalformedRecord(
-                f"the batch item at position {at} has {size} bytes, but declares a body of "
-                f"{body_size} bytes"
+                f"the batch item at position {at} has an invalid body size {body_size} (item "
+                f"size {size})"
             )
         (properties_size,) = unpack_size(body, body_end)
         if body_end + 2 + properties_size != end:

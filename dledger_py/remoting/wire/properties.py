@@ -95,9 +95,9 @@ def find(text: str, key: str) -> str | None:
 
     This takes 0.2 µs, whereas decoding five properties takes 1 µs.
     """
-    at = text.rfind(f"{_PAIR_END}{key}{_KEY_END}")
-    if at >= 0:
-        start = at + len(key) + 2
+    position = text.rfind(f"{_PAIR_END}{key}{_KEY_END}")
+    if position >= 0:
+        start = position + len(key) + 2
     elif text.startswith(f"{key}{_KEY_END}"):
         start = len(key) + 1
     else:

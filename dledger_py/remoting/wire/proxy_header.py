@@ -108,7 +108,7 @@ def _parse_v1(data: bytes) -> ProxyHeader | None:
             _endpoint(address_type(destination.decode()), int(destination_port)),
         )
     except ValueError as error:
-        raise _malformed(f"an address or a port is not valid for TCP{family.decode()}") from error
+        raise _malformed(f"invalid address or port for TCP{family.decode()}") from error
     return ProxyHeader(size_bytes, endpoints)
 
 
@@ -118,7 +118,7 @@ def _parse_v2(data: bytes) -> ProxyHeader | None:
     command, protocol, length = _V2_START.unpack_from(data)
     size_bytes = _V2_START.size + length
     if command not in (_V2_LOCAL, _V2_PROXY):
-        raise _malformed(f"the version/command byte is {command:#04x}, but must be 0x20 or 0x21")
+        raise _malformed(f"invalid version/command byte {command:#04x} (expected 0x20 or 0x21)")
     if size_bytes > HEADER_BYTES_MAX:
         raise _malformed(f"the header is longer than {HEADER_BYTES_MAX} bytes")
     if len(data) < size_bytes:
@@ -126,12 +126,12 @@ def _parse_v2(data: bytes) -> ProxyHeader | None:
     if command == _V2_LOCAL:
         return ProxyHeader(size_bytes, None)
     if protocol >> 4 > _V2_FAMILY_MAX or protocol & 0xF > _V2_TRANSPORT_MAX:
-        raise _malformed(f"the address family and transport {protocol:#04x} are unknown")
+        raise _malformed(f"unknown address family or transport {protocol:#04x}")
     layout = _V2_TCP_ADDRESSES.get(protocol)
     if layout is None:  # UDP, a Unix socket, or unspecified
         return ProxyHeader(size_bytes, None)
     if length < layout.size:
-        raise _malformed(f"it has {length} bytes for addresses that need {layout.size}")
+        raise _malformed(f"the address block is too short ({length} bytes, expected {layout.size})")
     source, destination, source_port, destination_port = layout.unpack_from(data, _V2_START.size)
     endpoints = Endpoints(
         _endpoint(ip_address(source), source_port),
@@ -147,8 +147,8 @@ def _endpoint(address: IPv4Address | IPv6Address, port: int) -> tuple[str, int]:
     """
     if port > 0xFFFF:
         raise ValueError(f"port {port} is out of range")
-    mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
-    return str(address if mapped is None else mapped), port
+    ipv4_address = address.ipv4_mapped if isinstance(address, IPv6Address) else None
+    return str(address if ipv4_address is None else ipv4_address), port
 
 
 def _malformed(problem: str) -> ProxyHeaderError:

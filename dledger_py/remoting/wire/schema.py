@@ -191,8 +191,8 @@ def wire_name(field: "attrs.Attribute[Any]") -> str:
 
 def other_wire_name(field: "attrs.Attribute[Any]") -> str:
     """Return the alternative name of a field in a JSON body, or an empty string if it has none."""
-    other: str = field.metadata.get(_OTHER_NAME, "")
-    return other
+    name: str = field.metadata.get(_OTHER_NAME, "")
+    return name
 
 
 def wire_names(header: type[Header]) -> dict[str, str]:
@@ -213,11 +213,11 @@ def _register(request: type[Any]) -> None:
 def _add(
     code: int, request: type[Request[Any]], names: Mapping[str, str], fixed: Mapping[str, Any]
 ) -> None:
-    existing = _VARIANTS.get(code)
-    if existing is not None:
+    existing_variant = _VARIANTS.get(code)
+    if existing_variant is not None:
         raise TypeError(
-            f"code {code} is already registered for {existing.request.__name__}, so "
-            f"{request.__name__} cannot use it"
+            f"cannot register code {code} for {request.__name__}: it is already registered for "
+            f"{existing_variant.request.__name__}"
         )
     all_names = wire_names(request) | dict(names)
     decode, encode = _generate_at_first_call(request, all_names, fixed)
@@ -360,8 +360,8 @@ def _indented(lines: list[str], width: int) -> str:
 
 def _decoding_code(number: int, wire_name: str, kind: Any, required: bool) -> list[str]:
     value = f"v{number}"
-    found = f"fields[{wire_name!r}]" if required else f"get({wire_name!r})"
-    lines = [f"{value} = {found}"]
+    lookup = f"fields[{wire_name!r}]" if required else f"get({wire_name!r})"
+    lines = [f"{value} = {lookup}"]
     if kind is bool:
         # Parse like Java's Boolean.parseBoolean, but also accept "1". The C++ 1.x client sends "1"
         # to mark a batch, and RocketMQ's brokers fail to recognise it.
@@ -378,9 +378,9 @@ def _decoding_code(number: int, wire_name: str, kind: Any, required: bool) -> li
         ]
     if required:
         return lines
-    converted = [f"    {line}" for line in lines[1:]]
+    conversion = [f"    {line}" for line in lines[1:]]
     lines = [lines[0], f"if {value} is None: {value} = default{number}"]
-    return [*lines, "else:", *converted] if converted else lines
+    return [*lines, "else:", *conversion] if conversion else lines
 
 
 def _encoding_code(name: str, wire_name: str, kind: Any, optional: bool) -> str:
