@@ -1,8 +1,8 @@
 """Authenticates a call from its `authorization` header.
 
 Clients sign only a timestamp, so an eavesdropper can reuse the header for any call until the
-timestamp expires. The timestamp must be close to either this machine's time or the brokers' time,
-so a single wrong clock does not cause clients to be rejected.
+timestamp expires. The timestamp must be close to either this machine's time or the brokers' time.
+Accepting both keeps a single wrong clock from locking clients out.
 
 Source: RocketMQ's DefaultAuthenticationContextBuilder.java, which accepts any timestamp.
 """
@@ -34,7 +34,7 @@ _SIGNATURE: Final = re.compile(r"[ ,]Signature=([0-9A-Fa-f]{40})\b")
 
 @define(eq=False)
 class Authenticator:
-    """Identifies the caller of each call. Without user tables, all callers are anonymous."""
+    """Identifies the client behind each call. Without user tables, all clients are anonymous."""
 
     _users: UserTables | None
     _brokers: Brokers
@@ -76,7 +76,7 @@ class Authenticator:
             if account.secret and account.user.enabled
         ]
         if not secrets:
-            _matches(b"", signed_at, signature)  # Take as long as checking a wrong signature.
+            _matches(b"", signed_at, signature)  # Spend the same time as for a wrong signature.
             raise AccessDenied("unknown access key, or the user is disabled")
         secret = next(
             (candidate for candidate in secrets if _matches(candidate, signed_at, signature)), None

@@ -6,7 +6,7 @@ there is a leader, so the proxy does not have to wait for the name servers after
 Invariants:
 - A client's request is either signed with that client's credentials or left unsigned. It is never
   signed with the server's credentials.
-- A request is retried only within the same broker group, which detects duplicate sends.
+- A request is retried only within the same broker group, so that duplicate sends are detected.
 """
 
 import random
@@ -41,10 +41,10 @@ from dledger_py.remoting.wire.codes import (
 from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, Frame, encode_request
 
 DEADLINE_MARGIN_S: Final = 0.15  # Stop retrying this early, to report the error in time.
-POP_TIMEOUT_S: Final = 15.0  # This is long because a timed-out pop uses up delivery attempts.
+POP_TIMEOUT_S: Final = 15.0  # Generous, because a timed-out pop uses up delivery attempts.
 REFRESH_INTERVAL_S: Final = 0.5  # Between refreshes, followers forward to a new leader.
 PROBE_TIMEOUT_S: Final = 0.5  # how long a former leader has to respond to a liveness probe
-CLOCK_READ_INTERVAL_S: Final = 10.0  # A failed time check also rereads the clocks.
+CLOCK_READ_INTERVAL_S: Final = 10.0  # The clocks are also read when a timestamp is rejected.
 _BACK_OFF: Final = BackOff(first_s=0.005, longest_s=0.1)
 
 
@@ -94,8 +94,11 @@ class Brokers:
                 with suppress(Transient):
                     await self._name_servers.refresh()
                 groups = self._name_servers.groups.values()
-                previous, leaders = leaders, {group.leader for group in groups if group.leader}
-                for address in previous - leaders:
+                previous_leaders, leaders = (
+                    leaders,
+                    {group.leader for group in groups if group.leader},
+                )
+                for address in previous_leaders - leaders:
                     for connections in (self._short_requests, self._long_polls, self._pops):
                         if connection := connections.opened(address):
                             nursery.start_soon(_abort_if_unresponsive, connection)
@@ -194,7 +197,7 @@ class Brokers:
         body: bytes,
         wait_s: float = 0.0,
     ) -> Frame:
-        """Like `call`, but use raw header fields, and return error responses instead of raising."""
+        """Like `call`, but with raw header fields. Error responses are returned, not raised."""
         fields = sender.signed(fields, body)
         deadline, failures = sender.deadline, 0
         while True:
@@ -217,11 +220,11 @@ class Brokers:
     ) -> Frame:
         groups = self._name_servers.groups
         if broker not in groups and not await self.exists(broker):
-            raise Transient(f"the name server has no broker named {broker[:127]!r}")
+            raise Transient(f"broker {broker[:127]!r} is not registered with the name server")
         address = self._members.address(groups[broker])
         is_pop = code == RequestCode.POP_MESSAGE
-        # A timeout closes an unresponsive connection. Pops use a separate connection so that
-        # another request's timeout cannot abort them.
+        # When a request times out, its connection is closed if it is unresponsive. Pops use a
+        # separate connection so that another request's timeout cannot abort them.
         connections = self._pops if is_pop else self._long_polls if wait_s else self._short_requests
         timeout_s = POP_TIMEOUT_S if is_pop else ATTEMPT_TIMEOUT_S
         try:
@@ -229,7 +232,7 @@ class Brokers:
             opaque = connection.next_opaque()
             data = encode_request(code, opaque, fields, body)
             if len(data) > FRAME_SIZE_MAX:  # The broker would close this shared connection.
-                raise ProxyError(pb.BAD_REQUEST, f"a request of {len(data)} bytes is too large")
+                raise ProxyError(pb.BAD_REQUEST, f"the request is too large ({len(data)} bytes)")
             response = await connection.exchange(opaque, data, wait_s + timeout_s)
             if not response.code or not _is_transient(response):
                 return response

@@ -1,6 +1,6 @@
 """Caches responses from brokers and name servers.
 
-Invariants: each key is loaded by at most one request at a time, in a separate task. A cached value
+Invariants: at most one load per key is in progress, and it runs in a separate task. A cached value
 is kept if the servers do not respond, but is dropped if they return an error.
 """
 
@@ -18,7 +18,7 @@ REFRESH_AFTER_S: Final = 1.0  # Older values are refreshed in the background.
 STALE_AFTER_S: Final = 3.0  # Above this age, callers wait for the refresh.
 STALE_TIMEOUT_S: Final = 0.5  # how long a caller waits before it uses the stale value
 ENTRIES_MAX: Final = 10_000
-LOADS_MAX: Final = 1_000  # concurrent loads, which continue even if their calls are cancelled
+LOADS_MAX: Final = 1_000  # concurrent loads, including those whose callers were cancelled
 
 KeyT = TypeVar("KeyT")
 ValueT = TypeVar("ValueT")

@@ -21,7 +21,7 @@ from dledger_py.proxy.users import UserTables
 
 @define(eq=False)
 class Caller:
-    """The client that makes a call. The class is not frozen, because one is created per call."""
+    """The client that makes a call. Not frozen, for speed: one instance is created per call."""
 
     client_id: str
     metadata: Mapping[str, str] = field(repr=False)
@@ -52,8 +52,8 @@ class Caller:
     def topic(self, resource: pb.Resource, actions: Actions) -> str:
         """Validate a topic and return its name.
 
-        **Raises** ProxyError if the name is invalid, or if none of the actions is permitted for the
-        caller.
+        **Raises** ProxyError if the name is invalid, or if the caller may not perform any of the
+        actions.
         """
         name = resource.name
         check_topic(name)
@@ -72,10 +72,14 @@ class Caller:
             self._require(self._users, on_group(name, SUB))
         return name
 
-    def may(self, need: Permission, broker: str) -> bool:
+    def may(self, permission: Permission, broker: str) -> bool:
         """Check whether the given broker group would grant the caller this permission."""
         users = self._users
-        return users is None or users.is_open(broker) or self._has(users, need, broker)
+        return (
+            users is None
+            or users.is_open(broker)
+            or self._has_permission(users, permission, broker)
+        )
 
     def signed(self, fields: dict[str, str], body: bytes) -> dict[str, str]:
         """Return the request fields, signed so that a broker attributes them to this client."""
@@ -85,19 +89,22 @@ class Caller:
             fields = self._credentials.signed(fields, body)
         return proxied_fields(fields, client=self.address, keys=self._users.keys)
 
-    def _has(self, users: UserTables, need: Permission, broker: str | None) -> bool:
+    def _has_permission(
+        self, users: UserTables, permission: Permission, broker: str | None
+    ) -> bool:
         if self._credentials is None:
             return False
         secret = self._credentials.secret_key.encode()
         accounts = users.find(self.user, broker)
         return any(
-            account.secret == secret and account.may(need, self.remote[0]) for account in accounts
+            account.secret == secret and account.may(permission, self.remote[0])
+            for account in accounts
         )
 
-    def _require(self, users: UserTables, need: Permission) -> None:
-        if self._has(users, need, None):
+    def _require(self, users: UserTables, permission: Permission) -> None:
+        if self._has_permission(users, permission, None):
             return
-        reason = f"no permission for {' or '.join(need[1])} on {need[0]!r}"
+        reason = f"no permission for {' or '.join(permission[1])} on {permission[0]!r}"
         users.log_refusal(self.user, self.remote[0], reason)
         if users.enforces:
             raise ProxyError(pb.UNAUTHORIZED, f"access denied: user {self.user} has {reason}")

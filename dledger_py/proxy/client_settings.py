@@ -49,14 +49,14 @@ def complete_for_consumer(settings: pb.Settings, group: GroupConfig) -> None:
 def retry_policy(group: GroupConfig) -> pb.RetryPolicy:
     """Return a consumer group's maximum number of delivery attempts and its back-off."""
     policy = pb.RetryPolicy(max_attempts=min(group.retry_max_times + 1, 2**31 - 1))
-    stored = group.group_retry_policy
-    if stored.get("type") == "EXPONENTIAL":
-        options: dict[str, Any] = stored.get("exponentialRetryPolicy") or {}
+    stored_policy = group.group_retry_policy
+    if stored_policy.get("type") == "EXPONENTIAL":
+        options: dict[str, Any] = stored_policy.get("exponentialRetryPolicy") or {}
         policy.exponential_backoff.initial.FromMilliseconds(options.get("initial", 5_000))
         policy.exponential_backoff.max.FromMilliseconds(options.get("max", 7_200_000))
         policy.exponential_backoff.multiplier = options.get("multiplier", 2)
     else:
-        options = stored.get("customizedRetryPolicy") or {}
+        options = stored_policy.get("customizedRetryPolicy") or {}
         delays_ms = options.get("next") or [1000 * pause_s for pause_s in DELAY_LEVELS_S]
         policy.customized_backoff.next.extend(map(_duration, delays_ms))
     return policy
@@ -71,7 +71,7 @@ def to_subscription(topic: str, expression: pb.FilterExpression) -> Subscription
     if expression.type not in (pb.FILTER_TYPE_UNSPECIFIED, pb.TAG, pb.SQL):
         raise ProxyError(
             pb.ILLEGAL_FILTER_EXPRESSION,
-            f"filter type {expression.type} is unknown; use TAG or SQL",
+            f"unknown filter type {expression.type}; use TAG or SQL",
         )
     if len(text) <= EXPRESSION_CHARS_MAX:
         if expression.type == pb.SQL and text:

@@ -27,8 +27,8 @@ class GrpcSettings:
     enabled: bool = setting(True, doc="serve RocketMQ 5's gRPC clients in this process")
     listen: str = setting(
         "",
-        doc="host:port for gRPC clients; defaults to the broker's listen host and port "
-        f"{DEFAULT_PORT}, if that port is free",
+        doc=f"host:port for gRPC clients; by default, port {DEFAULT_PORT} (if free) on the "
+        "broker's listen host",
     )
     memory_bytes: int = setting(0, doc=_MEMORY_DOC)
 

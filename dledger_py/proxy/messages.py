@@ -83,8 +83,8 @@ def _set_optional(system: pb.SystemProperties, properties: Mapping[str, str]) ->
         system.message_group = group
     if trace := get(TRACE_CONTEXT):
         system.trace_context = trace
-    if (due := get(props.TIMER_DELIVER_MS) or get(props.TIMER_OUT_MS)) and _is_number(due):
-        _set_time(system.delivery_timestamp, int(due))
+    if (due_ms := get(props.TIMER_DELIVER_MS) or get(props.TIMER_OUT_MS)) and _is_number(due_ms):
+        _set_time(system.delivery_timestamp, int(due_ms))
     if (priority := get(PRIORITY)) and _is_number(priority):
         system.priority = min(int(priority), 2**31 - 1)
     if (topic := get("DLQ_ORIGIN_TOPIC")) and (origin := get("DLQ_ORIGIN_MESSAGE_ID")):

@@ -116,9 +116,9 @@ class Metadata:
         """Return the consumer group's settings when a consumer starts.
 
         If the consumer group does not exist and all the topics are FIFO topics, create the group
-        with ordered consumption enabled. The group must exist before the consumer receives its
-        settings, because a push consumer decides only once whether to process messages
-        sequentially.
+        with ordered consumption enabled. This must happen before the consumer receives its
+        settings, because a push consumer chooses between sequential and concurrent processing only
+        once.
         """
         config = await self.current_group(name)
         if config != GroupConfig(group_name=name) or await self._find_group(name, None) is not None:
@@ -158,15 +158,17 @@ class Metadata:
         return list(filter(self._brokers.has_leader, brokers)) or brokers
 
     async def _load_topic(self, name: str) -> Topic:
-        cached = self._topics.peek(name)
+        cached_topic = self._topics.peek(name)
         queues = await self._queues(name)
-        if not queues and cached and cached.exists:  # The name server may have restarted.
-            queues = cached.queues
-        found = await _first_found(
+        if (
+            not queues and cached_topic and cached_topic.exists
+        ):  # The name server may have restarted.
+            queues = cached_topic.queues
+        result = await _first_found(
             self._prefer_groups_with_leader(list(queues)), partial(self._topic_config, name)
         )
-        if found:
-            broker, config = found
+        if result:
+            broker, config = result
         else:
             broker, data = await self._initial_queues(name)
             queues, config = {broker: data}, None
@@ -184,8 +186,8 @@ class Metadata:
             if config
             else default_type,
             body_bytes_max=settings.body_bytes_max,
-            round_robin_counter=cached.round_robin_counter
-            if cached
+            round_robin_counter=cached_topic.round_robin_counter
+            if cached_topic
             else count(random.randrange(1024)),
         )
 
@@ -197,8 +199,8 @@ class Metadata:
     async def _initial_queues(self, topic: str) -> tuple[str, QueueData]:
         """Return the queues that will be created when a new topic receives its first message.
 
-        All the queues are in one broker group, so a message group still maps to the same queue once
-        the topic has been created.
+        All the queues are in one broker group, so that a message group maps to the same queue
+        before and after the topic is created.
         """
         templates = (
             {} if topic.startswith(_GROUP_TOPIC_PREFIXES) else await self._queues(DEFAULT_TOPIC)
@@ -227,8 +229,8 @@ class Metadata:
             if broker
             else self._prefer_groups_with_leader(await self._name_servers.group_names())
         )
-        found = await _first_found(brokers, partial(self._group_config, name))
-        return found[1] if found else None
+        result = await _first_found(brokers, partial(self._group_config, name))
+        return result[1] if result else None
 
     async def _group_config(self, name: str, broker: str) -> GroupConfig | None:
         brokers, accept = self._brokers, (0, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
@@ -255,13 +257,13 @@ async def _first_found(
 
     **Raises** ProxyError if no value was found and a broker group failed.
     """
-    found: list[tuple[str, ValueT]] = []
+    results: list[tuple[str, ValueT]] = []
     errors: list[ProxyError] = []
 
     async def query(broker: str, done: trio.Event) -> None:
         try:
             if (value := await find(broker)) is not None:
-                found.append((broker, value))
+                results.append((broker, value))
                 nursery.cancel_scope.cancel()
         except ProxyError as error:
             errors.append(error)
@@ -273,6 +275,6 @@ async def _first_found(
             nursery.start_soon(query, broker, done)
             with trio.move_on_after(STAGGER_DELAY_S):
                 await done.wait()
-    if errors and not found:
+    if errors and not results:
         raise errors[0]
-    return found[0] if found else None
+    return results[0] if results else None

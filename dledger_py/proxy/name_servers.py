@@ -71,7 +71,7 @@ class NameServers:
         return await self._query(GetRoute(topic=topic, accept_standard_json_only=True), TopicRoute)
 
     async def _query(self, request: Request[Any], kind: type[BodyT]) -> BodyT | None:
-        reason = "none is configured"
+        reason = "no name server is configured"
         for address in tuple(self._addresses):
             try:
                 connection = await self._connections.get(address)

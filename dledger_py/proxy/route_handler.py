@@ -32,9 +32,10 @@ _ACCEPTED_TYPES: Final = {
     "TRANSACTION": [pb.TRANSACTION],
     MIXED: [pb.NORMAL, pb.FIFO, pb.DELAY, pb.TRANSACTION],
 }
-"""The message types to advertise for each topic type. Java clients, including consumers, fail to
-start if a route lists a type that they do not support. Clients before 5.2 support only these four,
-and no client supports `MESSAGE_TYPE_UNSPECIFIED`.
+"""The message types to advertise for each topic type.
+
+Java producers and consumers fail to start if a route lists an unsupported type. Clients before 5.2
+support only these four types, and no client supports `MESSAGE_TYPE_UNSPECIFIED`.
 """
 
 
@@ -52,7 +53,7 @@ class RouteHandler:
         name = caller.topic(request.topic, PUB + SUB)
         check_repeated_fields(request.topic, request.endpoints)
         topic = await self.proxy.metadata.current_topic(name)
-        accepted = _ACCEPTED_TYPES.get(topic.message_type, [])
+        accepted_types = _ACCEPTED_TYPES.get(topic.message_type, [])
         response = rpc.QueryRouteResponse(status=OK)
         for broker, data in topic.queues.items():
             for queue_id, permission in enumerate(_permissions(data)):
@@ -61,7 +62,7 @@ class RouteHandler:
                     id=queue_id,
                     permission=permission,
                     broker=pb.Broker(name=broker, endpoints=request.endpoints),
-                    accept_message_types=accepted,
+                    accept_message_types=accepted_types,
                 )
         return response
 
@@ -79,9 +80,13 @@ def check_repeated_fields(topic: pb.Resource, endpoints: pb.Endpoints) -> None:
 
 def _permissions(data: QueueData) -> list[pb.Permission]:
     """Return the permission of each queue, indexed by queue id."""
-    readable = data.read_queue_nums if data.perm & PERM_READ else 0
-    writable = data.write_queue_nums if data.perm & PERM_WRITE else 0
-    if not (readable or writable):
+    read_count = data.read_queue_nums if data.perm & PERM_READ else 0
+    write_count = data.write_queue_nums if data.perm & PERM_WRITE else 0
+    if not (read_count or write_count):
         return [pb.NONE] * max(1, data.read_queue_nums, data.write_queue_nums)
-    both = min(readable, writable)
-    return [pb.READ_WRITE] * both + [pb.READ] * (readable - both) + [pb.WRITE] * (writable - both)
+    shared_count = min(read_count, write_count)
+    return (
+        [pb.READ_WRITE] * shared_count
+        + [pb.READ] * (read_count - shared_count)
+        + [pb.WRITE] * (write_count - shared_count)
+    )

@@ -67,7 +67,7 @@ class Session:
 
 @define(eq=False)
 class Sessions:
-    """Tracks each client's current session, which is the last stream to carry its settings."""
+    """Tracks each client's current session: the stream on which it last sent settings."""
 
     watchers: list[Watcher] = field(factory=list)
     changed: trio.Event = field(factory=trio.Event)
@@ -86,9 +86,9 @@ class Sessions:
     def admit(self, caller: Caller, client_type: int) -> None:
         """Check the type that a client declares.
 
-        The proxy remembers rejected clients, because some clients ignore the error and send receive
-        requests anyway. Those requests do not include the client type. The rejection is also
-        logged, because some clients do not display the reason.
+        The proxy remembers rejected clients, because some of them ignore the error and go on to
+        send receive requests, which do not include the client type. The rejection is also logged,
+        because some clients do not display the reason.
 
         **Raises** ProxyError if the type is not supported.
         """
@@ -166,6 +166,5 @@ def _refusal(client_type: int) -> ProxyError:
         return LiteUnsupported()
     return ProxyError(
         pb.UNRECOGNIZED_CLIENT_TYPE,
-        f"client type {client_type} is unknown; use a producer, a push consumer or a simple "
-        "consumer",
+        f"unknown client type {client_type}; use a producer, a push consumer or a simple consumer",
     )

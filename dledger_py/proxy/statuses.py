@@ -41,8 +41,9 @@ class ProxyError(Exception):
 
 
 class Transient(ProxyError):
-    """Raised when a server did not respond or had no leader. The outcome is unknown, and a retry
-    may succeed.
+    """Raised when a server did not respond or had no leader.
+
+    The outcome is unknown, and a retry may succeed.
     """
 
     def __init__(self, message: str) -> None:

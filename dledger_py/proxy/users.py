@@ -1,9 +1,8 @@
 """Keeps a copy of the users and permissions of every broker group.
 
 Invariants: the proxy enforces access control if its own settings or any broker group require it.
-Clients therefore cannot bypass access control through a proxy that has the cluster key, even if the
-proxy's own mode is more lenient. The proxy serves no calls until it knows whether to enforce access
-control.
+Clients therefore cannot bypass access control through a proxy that has the cluster key but a more
+lenient mode. The proxy serves calls only after it has learned whether to enforce access control.
 """
 
 import time
@@ -111,8 +110,8 @@ class UserTables:
             self._loaded.set()
 
     async def _load(self, broker: str) -> None:
-        cached = self._tables.get(broker)
-        request = GetUserTable(digest=cached.header.digest if cached else "")
+        cached_table = self._tables.get(broker)
+        request = GetUserTable(digest=cached_table.header.digest if cached_table else "")
         try:
             reply = await self._brokers.call(self._brokers.as_server(), broker, request)
         except ProxyError as error:
@@ -122,10 +121,10 @@ class UserTables:
             return
         self._failing.discard(broker)
         header = reply.header
-        if cached and header.version < cached.header.version and not header.leads:
+        if cached_table and header.version < cached_table.header.version and not header.leads:
             return  # A lagging follower's table could restore deleted users.
-        if cached and header.digest == cached.header.digest:
-            accounts = cached.accounts
+        if cached_table and header.digest == cached_table.header.digest:
+            accounts = cached_table.accounts
         else:
             accounts = Accounts(Users(), header.cluster_name, self.keys)
             for user in msgspec.json.decode(reply.body, type=list[User]):

@@ -7,8 +7,8 @@ Invariants:
 - The heartbeats are signed with the server's credentials, so the proxy must check permissions
   itself. A heartbeat lists only the producer and consumer groups that the client may use on that
   broker.
-- The connections that carry the heartbeats are never used for pops. Otherwise, a broker would
-  release every consumer's popped messages as soon as one consumer left.
+- Heartbeats and pops never share a connection. Otherwise, when one consumer left, the broker would
+  release the popped messages of all consumers.
 """
 
 from contextlib import suppress
@@ -78,19 +78,22 @@ class SessionRegistrar:
         """
         with suppress(ClientError):
             connection = await self._connections.get(address)
-            registered: _Memberships = {}
+            registered_memberships: _Memberships = {}
             heartbeat_at = 0.0
             while not connection.closed:
-                changed, current = self._sessions.changed, self._memberships(broker)
-                for removed in registered.keys() - current.keys():
-                    await connection.call(UnregisterClient(**removed._asdict()))
+                change_event, memberships = self._sessions.changed, self._memberships(broker)
+                for old_membership in registered_memberships.keys() - memberships.keys():
+                    await connection.call(UnregisterClient(**old_membership._asdict()))
                 if trio.current_time() >= heartbeat_at:
-                    registered, heartbeat_at = {}, trio.current_time() + HEARTBEAT_INTERVAL_S
-                for membership, details in current.items():
-                    if registered.get(membership) != details:
+                    registered_memberships, heartbeat_at = (
+                        {},
+                        trio.current_time() + HEARTBEAT_INTERVAL_S,
+                    )
+                for membership, details in memberships.items():
+                    if registered_memberships.get(membership) != details:
                         await self._send_heartbeat(connection, membership, *details)
-                registered = current
-                await _wait_change(changed)
+                registered_memberships = memberships
+                await _wait_change(change_event)
         self._active_members.remove((broker, address))
 
     def _memberships(self, broker: str) -> _Memberships:
@@ -135,7 +138,7 @@ class SessionRegistrar:
         )
 
 
-async def _wait_change(changed: trio.Event) -> None:
+async def _wait_change(change_event: trio.Event) -> None:
     with trio.move_on_after(CHECK_INTERVAL_S):
-        await changed.wait()
+        await change_event.wait()
         await trio.sleep(BATCH_DELAY_S)

@@ -99,23 +99,23 @@ class ClientRelays:
     async def _check(self, broker: str, frame: Frame) -> None:
         request = schema.decode(CheckTransactionState, frame.fields)
         record = decode_record(frame.body)
-        topic, need = record.topic, on_topic(record.topic, PUB)
+        topic, permission = record.topic, on_topic(record.topic, PUB)
         producers = [
             session
             for session in self.proxy.sessions
-            if topic in session.topics and session.caller.may(need, broker)
+            if topic in session.topics and session.caller.may(permission, broker)
         ]
         if not (broker and producers) or record.property(props.PRODUCER_GROUP) != topic:
             return
         message = to_grpc_message(record)
         transaction_id = message.system_properties.message_id
         offset, position = request.tran_state_table_offset, request.commit_log_offset
-        half = HalfMessageLocation(broker=broker, offset=offset, position=position)
-        self.transactions.remember(topic, transaction_id, half)
-        check = rpc.RecoverOrphanedTransactionCommand(
+        location = HalfMessageLocation(broker=broker, offset=offset, position=position)
+        self.transactions.remember(topic, transaction_id, location)
+        check_command = rpc.RecoverOrphanedTransactionCommand(
             message=message, transaction_id=transaction_id
         )
-        command = rpc.TelemetryCommand(recover_orphaned_transaction_command=check)
+        command = rpc.TelemetryCommand(recover_orphaned_transaction_command=check_command)
         await secrets.choice(producers).call.send(command.SerializeToString())
 
     async def _running_info(self, broker: str, frame: Frame) -> RunningInfo:
@@ -144,12 +144,12 @@ class ClientRelays:
     async def _verify(self, broker: str, frame: Frame) -> ConsumeResult:
         request = schema.decode(ConsumeDirectly, frame.fields)
         session = self._consumer(broker, request.consumer_group, request.client_id)
-        verify = rpc.VerifyMessageCommand(
+        verify_command = rpc.VerifyMessageCommand(
             nonce=secrets.token_hex(8), message=to_grpc_message(decode_record(frame.body))
         )
         started_at = trio.current_time()
-        command = rpc.TelemetryCommand(verify_message_command=verify)
-        status = (await _send_command(session, verify.nonce, command)).status
+        command = rpc.TelemetryCommand(verify_message_command=verify_command)
+        status = (await _send_command(session, verify_command.nonce, command)).status
         if status.code not in _RESULTS:
             raise _refusal(status)
         return ConsumeResult(

@@ -21,11 +21,12 @@ from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
 
 NODE_DELAY_S: Final = 0.1
-"""The delay before the first settings are sent to a Node.js client. That client hangs at startup if
-it receives the settings before it has received all its routes.
+"""The delay before the first settings are sent to a Node.js client.
+
+That client hangs at startup if the settings arrive before all of its routes.
 """
 
-SETTINGS_BYTES_MAX: Final = 256 * 1024  # This fits `TOPICS_MAX` long topic names with filters.
+SETTINGS_BYTES_MAX: Final = 256 * 1024  # Enough for `TOPICS_MAX` long topic names with filters.
 
 _IN_BAND_ERROR_CODES: Final = frozenset(
     {pb.UNAUTHORIZED, pb.TOO_MANY_REQUESTS, pb.NOT_IMPLEMENTED, pb.UNRECOGNIZED_CLIENT_TYPE}
@@ -109,8 +110,8 @@ class Telemetry:
         if settings.HasField("publishing"):
             topics = {caller.topic(topic, PUB) for topic in settings.publishing.topics}
             client_settings.complete_for_producer(settings, await metadata.body_bytes_max())
-            combined = session.topics | topics
-            session.topics = combined if len(combined) <= TOPICS_MAX else topics
+            all_topics = session.topics | topics
+            session.topics = all_topics if len(all_topics) <= TOPICS_MAX else topics
         elif settings.HasField("subscription"):
             consumer = _to_consumer_data(caller, settings)
             subscribed_topics = [
@@ -151,5 +152,5 @@ def _with_version(consumer: ConsumerData, now_ms: int) -> ConsumerData:
 
     Brokers keep the subscription with the highest version, regardless of which proxy sent it.
     """
-    versioned = (evolve(entry, sub_version=now_ms) for entry in consumer.subscription_data_set)
-    return evolve(consumer, subscription_data_set=tuple(versioned))
+    subscriptions = (evolve(entry, sub_version=now_ms) for entry in consumer.subscription_data_set)
+    return evolve(consumer, subscription_data_set=tuple(subscriptions))

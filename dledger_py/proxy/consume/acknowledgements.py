@@ -36,17 +36,17 @@ class AckMessageHandler:
         if not request.entries:
             raise ProxyError(pb.INTERNAL_SERVER_ERROR, "ack message result is empty")
         if len(request.entries) > ENTRIES_MAX:
-            raise ProxyError(pb.BAD_REQUEST, f"at most {ENTRIES_MAX} entries are allowed")
+            raise ProxyError(pb.BAD_REQUEST, f"too many entries; the limit is {ENTRIES_MAX}")
         results = [
             rpc.AckMessageResultEntry(
                 message_id=entry.message_id, receipt_handle=entry.receipt_handle, status=OK
             )
             for entry in request.entries
         ]
-        remaining = iter(results)
+        pending_results = iter(results)
 
         async def work() -> None:
-            for result in remaining:
+            for result in pending_results:
                 try:
                     receipt = await self._claim_receipt(caller, group, topic, result.receipt_handle)
                     await receipt.check_time(self.brokers)
@@ -73,8 +73,8 @@ class AckMessageHandler:
             invisible_ms = checked_invisible_ms(request.invisible_duration, least_ms=0)
             receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
             await receipt.check_time(self.brokers)
-            # Use the renewable form of the handle. If an attempt succeeded but its response was
-            # lost, the original handle would no longer be valid for the retry.
+            # Use the renewable form of the handle, so that a retry works. The original handle
+            # becomes invalid once an attempt succeeds, even if the response is lost.
             receipt = await receipt.renewable().change(
                 self.brokers, caller, invisible_ms, suspend=request.suspend
             )

@@ -5,9 +5,8 @@ A *receive* is one ReceiveMessage call.
 Invariants:
 - The proxy waits for messages with notification requests, never with pops. A notification request
   does not pop messages, so cancelling the wait does not use up a delivery attempt.
-- All receives that are waiting for the same messages share one wait list. A wait list has at most
-  one outstanding notification request per broker group, regardless of how many receives are on the
-  list.
+- Receives that are waiting for the same messages share one wait list. Regardless of its length, a
+  wait list has at most one outstanding notification request per broker group.
 
 See also: docs/decisions/grpc-receive-notifications.md.
 """
@@ -115,7 +114,7 @@ class ReceivePolls:
         """Do nothing, because waiting does not depend on the Telemetry stream."""
 
     def terminated(self, caller: Caller) -> None:
-        """Cancel a terminating client's receive calls, because it would discard the messages."""
+        """Cancel a terminating client's receive calls, as the client would discard any messages."""
         for scope in self._waits.get(caller.key, ()):
             scope.cancel()
 
@@ -160,7 +159,8 @@ class ReceivePolls:
         while wait_list.receives or wait_list.watched_brokers:
             await trio.sleep(ROUTE_REFRESH_S)
             if wait_list.receives and key.assigned_broker is None:
-                with suppress(ProxyError):  # The pops report a deleted or unreadable topic.
+                # If the topic is deleted or unreadable, the next pop fails.
+                with suppress(ProxyError):
                     topic = await self.proxy.metadata.topic(key.topic)
                     self._watch_all(wait_list, readable_queues(topic))
         del self._wait_lists[key]

@@ -42,7 +42,7 @@ class Poll:
     batch_size: int
     invisible_ms: int
     attempt_id: str
-    """Identifies an ordered pop. If the response is lost, a retry with this id gets the same
+    """Identifies an ordered pop. After a lost response, a retry with this id gets the same
     messages.
     """
     until: float
@@ -52,7 +52,7 @@ class Poll:
         return self.queue_id if config.consume_message_orderly else ANY_QUEUE
 
     def request_for(self, config: GroupConfig) -> PopMessage:
-        """Build the pop request, using the target broker group's settings for the consumer group.
+        """Build the pop request. `config` must come from the broker group that will receive it.
 
         **Raises** ProxyError if the attempt id is too long.
         """
@@ -102,8 +102,7 @@ class Receive:
     due: deque[str] = field(factory=deque)
     """The broker groups whose pops have been scheduled but not started."""
     unfinished: dict[str, trio.Event] = field(factory=dict)
-    """The pops that are scheduled, in flight or being retried. Each event is set when its pop ends.
-    """
+    """The pops that are scheduled, in flight or being retried, each with a completion event."""
     in_flight: set[str] = field(factory=set)
     """The unfinished pops that have been sent and have not failed."""
     errors: dict[str, ProxyError] = field(factory=dict)
@@ -125,8 +124,9 @@ class Receive:
         self._changed.unpark()
 
     def accept(self, broker: str, batch: ReceivedBatch) -> bool:
-        """Record a broker group's response, which may be empty. Return False if the response
-        arrived too late.
+        """Record a broker group's response, which may be empty.
+
+        Return False if the response arrived too late.
         """
         if self.is_closed:
             return False
@@ -172,7 +172,8 @@ class Receive:
         """Check whether a call that found no messages must report an error.
 
         An unavailable or unreadable broker group is reported only if no other group has responded.
-        Other errors are always reported, because messages would otherwise silently go unconsumed.
+        Other errors are always reported, because the client would otherwise miss messages without
+        noticing.
 
         **Raises** ProxyError if there is an error to report.
         """
@@ -191,6 +192,8 @@ class Receive:
 
 
 def _is_tolerable(error: ProxyError) -> bool:
-    """Check whether the broker group is unavailable, or an operator removed the topic from it."""
-    is_closed = error.broker_code == ResponseCode.NO_PERMISSION and error.code != pb.UNAUTHORIZED
-    return is_closed or error.code in (pb.PROXY_TIMEOUT, pb.TOPIC_NOT_FOUND)
+    """Check whether the error means that the broker group or the topic is unavailable."""
+    is_unreadable = (
+        error.broker_code == ResponseCode.NO_PERMISSION and error.code != pb.UNAUTHORIZED
+    )
+    return is_unreadable or error.code in (pb.PROXY_TIMEOUT, pb.TOPIC_NOT_FOUND)

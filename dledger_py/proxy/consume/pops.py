@@ -39,9 +39,10 @@ class _Health:
     """The recent responsiveness of one broker group."""
 
     hedge_delay_s: float = HEDGE_DELAY_S_MIN
-    """How long a call waits for a pop before trying the next broker group. The delay adapts to the
-    duration of recent pops. With a fixed delay, messages in a group with a slow disk would never be
-    consumed, because the other groups would always respond first.
+    """How long a call waits for a pop before trying the next broker group.
+
+    The delay adapts to the duration of recent pops. With a fixed delay, a broker group with a slow
+    disk would never be consumed from, because the other groups would always respond first.
     """
     is_suspect: bool = False
     """Whether a request has failed or taken too long since the broker group last responded."""
@@ -61,9 +62,9 @@ class PopSender:
         """Schedule a pop from each broker group for a new receive call.
 
         The order is random, so that all backlogs shrink evenly. A broker group that seems
-        unavailable gets only one pop at a time, as a probe to detect its recovery. In the common
-        case of a single broker group, this method makes the first attempt itself to avoid starting
-        a task.
+        unavailable gets only one pop at a time, which detects when the group recovers. In the
+        common case of a single broker group, this method makes the first attempt itself to avoid
+        starting a task.
         """
         brokers = list(receive.poll.brokers)
         if len(brokers) == 1 and await self._pop(receive, brokers[0]):
@@ -74,7 +75,7 @@ class PopSender:
                 receive.schedule(broker)
 
     def suspect(self, broker: str) -> None:
-        """Mark a broker group as suspect, so that calls do not wait for it until a pop succeeds."""
+        """Mark a broker group as suspect. Calls stop waiting for it until a pop succeeds."""
         self._health[broker].is_suspect = True
 
     async def send_next(self, receive: Receive) -> None:
@@ -149,7 +150,7 @@ class PopSender:
                 raise ProxyError(pb.TOO_MANY_REQUESTS, "polling full")
             deliveries = list(parse_deliveries(broker, request, reply))
         except (Malformed, ValueError) as error:
-            reason = f"{broker} sent a malformed response to a pop: {error}"
+            reason = f"malformed pop response from {broker}: {error}"
             raise ProxyError(pb.INTERNAL_SERVER_ERROR, reason) from error
         except ProxyError as error:
             if error.code != pb.TOPIC_NOT_FOUND or poll.topic_exists:

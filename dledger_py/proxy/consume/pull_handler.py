@@ -78,9 +78,9 @@ class PullMessageHandler:
             if not tags or record.property(TAGS) in tags
         ]
         empty_status = _OFFSET_MOVED if reply.code == ResponseCode.PULL_OFFSET_MOVED else _NOT_FOUND
-        first = rpc.PullMessageResponse(status=OK if messages else empty_status)
-        last = rpc.PullMessageResponse(next_offset=reply.header.next_begin_offset)
-        for response in (first, *messages, last):
+        status_response = rpc.PullMessageResponse(status=OK if messages else empty_status)
+        offset_response = rpc.PullMessageResponse(next_offset=reply.header.next_begin_offset)
+        for response in (status_response, *messages, offset_response):
             await call.send(response.SerializeToString())
 
     async def commit(
@@ -106,7 +106,9 @@ class PullMessageHandler:
             reply = await self.proxy.brokers.call(caller, broker, query)
         except ProxyError as error:
             if error.broker_code == ResponseCode.QUERY_NOT_FOUND:
-                raise ProxyError(pb.OFFSET_NOT_FOUND, f"{group} has no committed offset") from error
+                raise ProxyError(
+                    pb.OFFSET_NOT_FOUND, f"consumer group {group} has no committed offset"
+                ) from error
             raise
         return rpc.GetOffsetResponse(status=OK, offset=reply.header.offset)
 
@@ -171,5 +173,5 @@ class PullMessageHandler:
 
 def _checked_offset(offset: int) -> int:
     if offset < 0:
-        raise ProxyError(pb.ILLEGAL_OFFSET, f"the offset must not be negative, but is {offset}")
+        raise ProxyError(pb.ILLEGAL_OFFSET, f"the offset must not be negative, got {offset}")
     return offset

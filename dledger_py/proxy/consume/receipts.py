@@ -87,7 +87,9 @@ class ReceiptHandle:
         if brokers.clocks.now_ms(broker) < until_ms:
             return
         if not await brokers.read_clock(broker):
-            raise Transient(f"timed out while confirming with {broker} that the handle has expired")
+            raise Transient(
+                f"timed out checking with {broker} whether the receipt handle has expired"
+            )
         if until_ms <= brokers.clocks.now_ms(broker):
             raise Expired
 
@@ -163,8 +165,8 @@ class Delivery:
     record: Record
     receipt: ReceiptHandle
     earlier_pops: int
-    """For an ordered pop, how many times the message was delivered before. Unordered retries are
-    stored as new records instead.
+    """For an ordered pop, the number of previous deliveries. Unordered pops do not use this field,
+    because their retries are stored as new records.
     """
 
 
@@ -206,7 +208,7 @@ def decode_receipt(text: str, *, group: str, topic: str) -> ReceiptHandle:
     except MalformedHandle:
         handle = None
     if handle is None or handle.queue_id >= 2**31:
-        raise ProxyError(pb.INVALID_RECEIPT_HANDLE, f"{text[:100]!r} is not a valid receipt handle")
+        raise ProxyError(pb.INVALID_RECEIPT_HANDLE, f"invalid receipt handle {text[:100]!r}")
     rest = " ".join(text.split(" ")[8:])
     position = int(rest) if rest.isdecimal() and len(rest) <= 18 else None
     return ReceiptHandle(group=group, topic=topic, handle=handle, position=position)

@@ -1,8 +1,8 @@
 """Handles ReceiveMessage, which streams a status, the messages and the delivery time.
 
-Invariants: the proxy itself acknowledges a message only if the consumer group's filter excludes it,
-or after moving it to the dead-letter topic. Messages that cannot be sent to the client are released
-for redelivery.
+Invariants: the proxy acknowledges a message on its own only if the filter excludes the message, or
+if the message has been moved to the dead-letter topic. Messages that cannot be sent to the client
+are released for redelivery.
 
 Source: RocketMQ's ReceiveMessageActivity.java, ReceiveMessageResponseStreamWriter.java.
 """
@@ -48,21 +48,23 @@ class ReceiveMessageHandler:
         self, caller: Caller, request: rpc.ReceiveMessageRequest, call: GrpcCall
     ) -> None:
         """Wait until messages are available or the polling time elapses, and send the result."""
-        popped: list[Delivery] = []
+        deliveries: list[Delivery] = []
         try:
-            await self._pop_into(caller, request, popped)
+            await self._pop_into(caller, request, deliveries)
             if request.auto_renew:
-                self.renewals.begin(caller, (delivery.receipt for delivery in popped))
+                self.renewals.begin(caller, (delivery.receipt for delivery in deliveries))
             await call.send(_OK_RESPONSE)
-            for delivery in popped:
+            for delivery in deliveries:
                 await call.send(_encode(delivery, is_renewed=request.auto_renew))
             await call.send(self._delivery_time())
-            popped.clear()
+            deliveries.clear()
         except ProxyError as error:
             await call.send(rpc.ReceiveMessageResponse(status=error.status).SerializeToString())
             await call.send(self._delivery_time())
         finally:  # Clients discard all the messages of a failed call.
-            self.renewals.release(caller, [delivery.receipt for delivery in popped], suspend=True)
+            self.renewals.release(
+                caller, [delivery.receipt for delivery in deliveries], suspend=True
+            )
 
     def _delivery_time(self) -> bytes:
         response = rpc.ReceiveMessageResponse()
@@ -70,21 +72,21 @@ class ReceiveMessageHandler:
         return response.SerializeToString()
 
     async def _pop_into(
-        self, caller: Caller, request: rpc.ReceiveMessageRequest, popped: list[Delivery]
+        self, caller: Caller, request: rpc.ReceiveMessageRequest, deliveries: list[Delivery]
     ) -> None:
-        """Pop messages and add them to `popped`, so the caller can release them after an error."""
+        """Pop messages into `deliveries`, so that the caller can release them after an error."""
         poll = await self._build_poll(caller, request)
         while batch := await self.polls.take(poll):
-            popped += batch.deliveries
+            deliveries += batch.deliveries
             retries_max = max(0, batch.config.retry_max_times)
             for delivery in batch.deliveries:
                 if _is_excluded(delivery, poll.subscription.tags_set):
                     await delivery.receipt.ack(self.proxy.brokers, caller)
-                    popped.remove(delivery)
+                    deliveries.remove(delivery)
                 elif delivery.earlier_pops > retries_max:  # Brokers never dead-letter ordered pops.
                     await delivery.receipt.dead_letter(self.proxy.brokers, caller)
-                    popped.remove(delivery)
-            if popped:
+                    deliveries.remove(delivery)
+            if deliveries:
                 return
             if trio.current_time() >= poll.until:
                 raise ProxyError(pb.MESSAGE_NOT_FOUND, "no match message")
@@ -109,16 +111,16 @@ class ReceiveMessageHandler:
         # A push consumer makes one receive call per assignment. A simple consumer makes one call at
         # a time, and cycles through the queues. Ignore the simple consumer's choice of queue, so
         # that it does not wait on an empty queue while other queues have messages.
-        assigned = queues.get(queue.broker.name) if request.auto_renew else None
-        has_queue = assigned is not None and 0 <= queue.id < assigned.read_queue_nums
+        assigned_queues = queues.get(queue.broker.name) if request.auto_renew else None
+        has_queue = assigned_queues is not None and 0 <= queue.id < assigned_queues.read_queue_nums
         return Poll(
             caller=caller,
             consumer_group=group,
             topic=name,
             topic_exists=topic.exists,
             subscription=subscription,
-            brokers=queues if assigned is None else (queue.broker.name,),
-            is_assigned=assigned is not None,
+            brokers=queues if assigned_queues is None else (queue.broker.name,),
+            is_assigned=assigned_queues is not None,
             queue_id=queue.id if has_queue else ANY_QUEUE,
             batch_size=min(max(1, request.batch_size), RECEIVE_BATCH),
             invisible_ms=invisible_ms,

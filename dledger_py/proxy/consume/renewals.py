@@ -4,8 +4,7 @@ The proxy keeps a *lease* for each message that is being processed, and *renews*
 extending the message's invisible time.
 
 Invariants:
-- If the leases are lost, no messages are lost, because a message is redelivered when its lease is
-  not renewed.
+- Losing the leases never loses messages, because a message is redelivered when its lease expires.
 - The client's handle stays valid across renewals, so the client can use it through any proxy. The
   renewals themselves use the broker's latest handle. If the client acknowledges the message or
   changes its invisible time through another proxy, this proxy's next renewal fails and the lease
@@ -78,7 +77,7 @@ class Renewals:
         self.count += len(leases) - count_before
 
     def end(self, caller: Caller, receipt: ReceiptHandle) -> ReceiptHandle:
-        """End a message's lease and return its latest handle, which is faster to look up."""
+        """End a message's lease and return its latest handle, which the broker can find faster."""
         consumer = self._consumers.get(caller.key)
         lease = consumer.leases.pop(receipt, None) if consumer else None
         if lease is None:
@@ -98,10 +97,10 @@ class Renewals:
 
         If a release fails, the message is redelivered once its invisible time has elapsed.
         """
-        remaining = iter([self.end(caller, receipt.renewable()) for receipt in receipts])
+        pending_receipts = iter([self.end(caller, receipt.renewable()) for receipt in receipts])
 
         async def work() -> None:
-            for receipt in remaining:
+            for receipt in pending_receipts:
                 with suppress(ProxyError):
                     await receipt.change(
                         self.proxy.brokers, caller.detached(), after_ms, suspend=suspend
@@ -140,26 +139,28 @@ class Renewals:
         for consumer in list(self._consumers.values()):
             if not consumer.leases or now - consumer.last_heartbeat_at > HEARTBEAT_TIMEOUT_S:
                 self.disconnected(consumer.caller)
-            due: dict[str, list[ReceiptHandle]] = {}
+            due_receipts: dict[str, list[ReceiptHandle]] = {}
             for receipt, lease in list(consumer.leases.items()):
                 if lease.ends_at <= now:
                     self.end(consumer.caller, receipt)
                 elif lease.renew_at <= now:
-                    due.setdefault(receipt.handle.broker_name, []).append(receipt)
-            for broker, receipts in due.items():
+                    due_receipts.setdefault(receipt.handle.broker_name, []).append(receipt)
+            for broker, receipts in due_receipts.items():
                 if (consumer, broker) not in self._in_progress:
                     self._in_progress.add((consumer, broker))
                     nursery.start_soon(self._renew_all, consumer, broker, receipts)
 
-    async def _renew_all(self, consumer: _Consumer, broker: str, due: list[ReceiptHandle]) -> None:
-        remaining = iter(due)
+    async def _renew_all(
+        self, consumer: _Consumer, broker: str, receipts: list[ReceiptHandle]
+    ) -> None:
+        pending_receipts = iter(receipts)
         async with trio.open_nursery() as nursery:
-            for _ in due[:CONCURRENT_REQUESTS_MAX]:
-                nursery.start_soon(self._renew, consumer, remaining)
+            for _ in receipts[:CONCURRENT_REQUESTS_MAX]:
+                nursery.start_soon(self._renew, consumer, pending_receipts)
         self._in_progress.remove((consumer, broker))
 
-    async def _renew(self, consumer: _Consumer, remaining: Iterator[ReceiptHandle]) -> None:
-        for receipt in remaining:
+    async def _renew(self, consumer: _Consumer, pending_receipts: Iterator[ReceiptHandle]) -> None:
+        for receipt in pending_receipts:
             lease = consumer.leases.get(receipt)
             if lease is None:
                 continue

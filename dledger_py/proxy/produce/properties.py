@@ -106,9 +106,9 @@ def _check_supported(system: pb.SystemProperties, user_properties: dict[str, str
     if message_type == pb.LITE or system.lite_topic or "__LITE_TOPIC" in user_properties:
         raise LiteUnsupported
     if message_type not in _TYPES:
-        reason = f"message type {message_type} is unknown; use NORMAL, FIFO, DELAY or TRANSACTION"
+        reason = f"unknown message type {message_type}; use NORMAL, FIFO, DELAY or TRANSACTION"
     elif system.body_encoding not in _ENCODINGS:
-        reason = f"body encoding {system.body_encoding} is unknown; use IDENTITY or GZIP"
+        reason = f"unknown body encoding {system.body_encoding}; use IDENTITY or GZIP"
     elif user_properties.get("INNER_MULTI_DISPATCH"):
         reason = "INNER_MULTI_DISPATCH is not supported; send the message to each topic"
     else:
@@ -163,7 +163,7 @@ def _message_group(group: str) -> str:
 
 def _checked_bounded_text(text: str, label: str, code: pb.Code, chars_max: int) -> str:
     if len(text) > chars_max:
-        raise ProxyError(code, f"{label} exceed the max size {chars_max}")
+        raise ProxyError(code, f"{label} exceeds {chars_max} characters")
     return _checked_text(text, label, code)
 
 

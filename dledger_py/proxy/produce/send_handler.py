@@ -3,8 +3,8 @@
 Invariants:
 - All messages in a request are validated before the first one is sent. Each message then succeeds
   or fails individually.
-- Messages in the same message group are stored in order. If one of them fails, the rest of that
-  group's messages in the request are not stored.
+- Messages in the same message group are stored in order. If one of them fails, the later ones in
+  the same request are not stored.
 - A message group maps to the same queue as in RocketMQ's proxy.
 
 Source: RocketMQ's SendMessageActivity.java, ProducerProcessor.java.
@@ -70,12 +70,12 @@ class SendMessageHandler:
         messages = request.messages
         if not messages:
             raise ProxyError(pb.MESSAGE_CORRUPTED, "no message to send")
-        first = messages[0]
-        topic = await self.proxy.metadata.topic(caller.topic(first.topic, PUB))
+        first_message = messages[0]
+        topic = await self.proxy.metadata.topic(caller.topic(first_message.topic, PUB))
         if len(messages) > 1:
             return await self._send_all(caller, topic, messages)
         response = rpc.SendMessageResponse.FromString(_SINGLE_OK_RESPONSE)
-        send = self._validate(caller, topic, first, response.entries[0])
+        send = self._validate(caller, topic, first_message, response.entries[0])
         await self._store(caller, topic, send)
         return response
 
@@ -115,8 +115,8 @@ class SendMessageHandler:
             try:
                 await self._store(caller, topic, send)
             except ProxyError as error:
-                for failed in sends[number:]:
-                    failed.entry.status.CopyFrom(error.status)
+                for failed_send in sends[number:]:
+                    failed_send.entry.status.CopyFrom(error.status)
                 return
 
     async def _store(self, caller: Caller, topic: Topic, send: _Send) -> None:
@@ -145,8 +145,8 @@ class SendMessageHandler:
             entry.recall_handle = handle
         if is_half:
             _host, _port, position = records.parse_offset_message_id(response.fields["msgId"])
-            half = HalfMessageLocation(broker=broker, offset=entry.offset, position=position)
-            self.transactions.remember(topic.name, entry.transaction_id, half)
+            location = HalfMessageLocation(broker=broker, offset=entry.offset, position=position)
+            self.transactions.remember(topic.name, entry.transaction_id, location)
 
     def _validate(
         self, caller: Caller, topic: Topic, message: pb.Message, entry: rpc.SendResultEntry

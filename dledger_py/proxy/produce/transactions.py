@@ -46,9 +46,9 @@ class TransactionHandler:
     proxy: ProxyContext
     _half_locations: dict[tuple[str, str], HalfMessageLocation] = field(factory=dict, init=False)
 
-    def remember(self, topic: str, transaction_id: str, half: HalfMessageLocation) -> None:
+    def remember(self, topic: str, transaction_id: str, location: HalfMessageLocation) -> None:
         if len(transaction_id) <= ID_CHARS_MAX:
-            self._half_locations[topic, transaction_id] = half
+            self._half_locations[topic, transaction_id] = location
         if len(self._half_locations) > CACHED_LOCATIONS_MAX:
             del self._half_locations[next(iter(self._half_locations))]
 
@@ -62,31 +62,31 @@ class TransactionHandler:
         topic, transaction_id = caller.topic(request.topic, PUB), request.transaction_id
         if not transaction_id.strip():
             raise ProxyError(pb.INVALID_TRANSACTION_ID, "transaction id cannot be empty")
-        half = self._half_locations.get((topic, transaction_id)) or await self._find(
+        location = self._half_locations.get((topic, transaction_id)) or await self._find(
             topic, transaction_id
         )
         if outcome := _OUTCOMES.get(request.resolution):
-            await self._end(caller, topic, half, outcome)
+            await self._end(caller, topic, location, outcome)
             self._half_locations.pop((topic, transaction_id), None)
         return rpc.EndTransactionResponse(status=OK)
 
     async def _end(
-        self, caller: Caller, topic: str, half: HalfMessageLocation, outcome: int
+        self, caller: Caller, topic: str, location: HalfMessageLocation, outcome: int
     ) -> None:
         request = EndTransaction(
             topic=topic,
             producer_group=topic,
-            tran_state_table_offset=half.offset,
-            commit_log_offset=half.position,
+            tran_state_table_offset=location.offset,
+            commit_log_offset=location.position,
             commit_or_rollback=outcome,
             from_transaction_check=True,  # Clients do not expect a late outcome to be rejected.
         )
         try:
-            await self.proxy.brokers.call(caller, half.broker, request)
+            await self.proxy.brokers.call(caller, location.broker, request)
         except ProxyError as error:
-            # Ignore the error if the transaction has ended but a new leader does not know its
-            # outcome. Usually, an earlier attempt of this request ended the transaction.
-            if str(error) != f"{NOT_PENDING} {half.position}":
+            # Ignore the error if the transaction has already ended and the new leader does not know
+            # the outcome. Usually, an earlier attempt of this request ended it.
+            if str(error) != f"{NOT_PENDING} {location.position}":
                 raise
 
     async def _find(self, topic: str, transaction_id: str) -> HalfMessageLocation:
@@ -102,8 +102,8 @@ class TransactionHandler:
         for broker in (await self.proxy.metadata.topic(topic)).queues:
             reply = await brokers.call(brokers.as_server(), broker, query, accept=accept)
             for record in decode_records(reply.body):
-                found = record.property(props.REAL_TOPIC), record.property(props.UNIQ_KEY)
-                if found == (topic, transaction_id):
+                record_key = record.property(props.REAL_TOPIC), record.property(props.UNIQ_KEY)
+                if record_key == (topic, transaction_id):
                     position = record.physical_offset
                     return HalfMessageLocation(
                         broker=broker, offset=record.queue_offset, position=position
