@@ -1,13 +1,14 @@
 """The server side of an HTTP/2 connection. It converts between bytes and calls, and does no I/O.
 
 Invariants:
-- Streams that have data to send take turns, one frame at a time. A stream whose window is exhausted
-  does not block the others.
-- The connection's receive window is replenished without waiting for the service, because the
-  streams' windows already bound the memory.
-- A GOAWAY from the client is ignored, because grpc-js completes its streams after sending one.
-- Frames that do not carry a request count against an allowance. The allowance is replenished over
-  time, and whenever the server sends a response.
+- Streams with data to send take turns, one frame at a time. A stream whose window is exhausted does
+  not block the others.
+- The connection's receive window is replenished without waiting for the service, because the stream
+  windows already bound memory use.
+- A GOAWAY from the client is ignored, because grpc-js keeps using its open streams after sending
+  one.
+- Frames that carry no request are charged to a control frame allowance. The allowance is
+  replenished over time, and whenever the server sends a response.
 """
 
 from __future__ import annotations
@@ -24,24 +25,24 @@ if TYPE_CHECKING:
     from dledger_py.grpc.server import GrpcServer
 
 RECEIVE_WINDOW_BYTES: Final = 8 << 20
-"""The connection's receive window. Half of this size is enough for 1 Gbit/s at a round-trip time of
-30 ms.
-"""
+"""The connection's receive window. Half of it is enough for 1 Gbit/s at a 30 ms round trip."""
 
 OUTPUT_BUFFER_BYTES: Final = 256 << 10
 """Outgoing messages are split into frames only while the output buffer is smaller than this."""
 
 LARGE_MESSAGES_BYTES_MAX: Final = 32 << 20
-"""The maximum total size of the large messages in transit from one connection. A single message is
-always admitted, regardless of its size.
+"""The maximum total size of the large messages in transit from one connection. One message at a
+time is always admitted, regardless of its size.
 """
 
 CONTROL_FRAMES_PER_RESPONSE: Final = 4
-"""A client may react to one response frame with two WINDOW_UPDATEs, a PING and a reset."""
+"""The allowance per response frame. A client may react with two WINDOW_UPDATEs, a PING and a reset.
+"""
 
 RAPID_RESET_S: Final = 1.0
-"""A reset counts towards the control frame allowance only if it arrives within this many seconds of
-the call's start. Older calls are exempt, because clients cancel many calls when brokers are slow.
+"""A reset is charged to the control frame allowance only if the call is younger than this.
+
+Older calls are exempt, because clients cancel many calls when brokers are slow.
 """
 
 
@@ -177,7 +178,7 @@ class Http2Connection:
             self._on_window_changed(stream)
 
     def _on_settings(self, payload: bytes) -> None:
-        self._charge((len(payload) + len(self.streams)) // 64)  # The work grows with both.
+        self._charge((len(payload) + len(self.streams)) // 64)  # The cost depends on both numbers.
         values = frames.decode_settings(payload)
         if Setting.HEADER_TABLE_SIZE in values:
             self._block_prefix = headers.NO_TABLE
@@ -193,7 +194,7 @@ class Http2Connection:
             self._senders[stream] = None
 
     def _find(self, stream_id: int) -> Stream | None:
-        """Return the stream, or None if it is closed. The client may still consider it open."""
+        """Return the stream, or None if the server has closed it (the client may not know yet)."""
         if stream_id > self._last_stream_id or not stream_id & 1:
             raise Http2Error("received a frame for a stream that was never opened")
         return self.streams.get(stream_id)

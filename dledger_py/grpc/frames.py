@@ -36,8 +36,7 @@ HEADER_BYTES_MAX: Final = 64 << 10
 """The size limit for a request's headers, both before and after decompression."""
 
 CONTINUATIONS_MAX: Final = 16
-"""The maximum number of CONTINUATION frames per header block. The largest valid block needs three.
-"""
+"""The maximum number of CONTINUATION frames per header block. A valid block needs at most three."""
 
 FRAMES_MAX: Final = 256
 """The maximum number of frames that are processed per read. This keeps thousands of tiny calls from
@@ -135,14 +134,14 @@ class Http2FrameReader:
             length, kind = word >> 8, word & 0xFF
             if length not in _SIZES.get(kind, _ANY_SIZE):
                 raise Http2Error(
-                    "a frame has the wrong size for its type", ErrorCode.FRAME_SIZE_ERROR
+                    "invalid frame size for the frame type", ErrorCode.FRAME_SIZE_ERROR
                 )
             if start + length > size:
                 break
             position = start + length
             stream_id &= UINT31_MAX
             if kind in (_CONNECTION_FRAMES if stream_id else _STREAM_FRAMES):
-                raise Http2Error("a frame has an invalid stream id for its type")
+                raise Http2Error("invalid stream id for the frame type")
             if not self.has_settings:
                 if kind != SETTINGS or flags & ACK:
                     raise Http2Error("the first frame is not SETTINGS")
@@ -190,7 +189,7 @@ def decode_settings(payload: bytes) -> dict[int, int]:
     """
     values: dict[int, int] = dict(_SETTING.iter_unpack(payload))
     if values.get(Setting.ENABLE_PUSH, 0) > 1:
-        raise Http2Error("ENABLE_PUSH is neither 0 nor 1")
+        raise Http2Error("ENABLE_PUSH must be 0 or 1")
     if not PAYLOAD_BYTES_MAX <= values.get(Setting.MAX_FRAME_SIZE, PAYLOAD_BYTES_MAX) < 1 << 24:
         raise Http2Error("MAX_FRAME_SIZE is out of range")
     check_window(values.get(Setting.INITIAL_WINDOW_SIZE, 0))
@@ -222,5 +221,5 @@ def _header_fragment(flags: int, payload: bytes) -> bytes:
     if not flags & HAS_PRIORITY:
         return payload
     if len(payload) < _PRIORITY_BYTES:
-        raise Http2Error("a frame has the wrong size for its type", ErrorCode.FRAME_SIZE_ERROR)
+        raise Http2Error("invalid frame size for the frame type", ErrorCode.FRAME_SIZE_ERROR)
     return payload[_PRIORITY_BYTES:]

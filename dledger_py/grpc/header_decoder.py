@@ -43,11 +43,11 @@ class HeaderDecoder:
         position = total = 0
         try:
             while position < end and total <= HEADER_BYTES_MAX:
-                first = block[position]
-                if 0x80 < first < 0xFF:  # a one-byte index
-                    name, value, size = table[first - 0x81]
+                first_byte = block[position]
+                if 0x80 < first_byte < 0xFF:  # a one-byte index
+                    name, value, size = table[first_byte - 0x81]
                     position += 1
-                elif first & 0xE0 != 0x20:
+                elif first_byte & 0xE0 != 0x20:
                     (name, value, size), position = self._read_field(block, position)
                 elif fields:
                     raise ValueError("a table size update follows a field")
@@ -65,11 +65,11 @@ class HeaderDecoder:
         return fields, total
 
     def _read_field(self, block: bytes, position: int) -> tuple[tuple[str, str, int], int]:
-        indexed, added = block[position] & 0x80, block[position] & 0x40
+        is_indexed, adds_to_table = block[position] & 0x80, block[position] & 0x40
         index, position = _read_integer(
-            block, position, 0x7F if indexed else 0x3F if added else 0x0F
+            block, position, 0x7F if is_indexed else 0x3F if adds_to_table else 0x0F
         )
-        if indexed:
+        if is_indexed:
             if not index:
                 raise ValueError("index 0 is invalid")
             return self._table[index - 1], position
@@ -80,7 +80,7 @@ class HeaderDecoder:
             name = raw.decode("latin-1")  # Latin-1 preserves the length.
         raw, position = _read_string(block, position)
         field = name, raw.decode("utf-8", "replace"), FIELD_BYTES + len(name) + len(raw)
-        if added:
+        if adds_to_table:
             self._table.insert(len(_STATIC), field)
             self._table_bytes += field[2]
             self._evict()
@@ -139,8 +139,8 @@ def _deflate_header() -> bytes:
         "000" * 3 + "001" * 16,  # no repeat codes, and four bits per length
         *(f"{length:04b}" for length in (*_CODE_BITS, 15, 1, 1)),
     ]
-    joined = "".join(bits)
-    return int(joined, 2).to_bytes(len(joined) // 8).translate(_REVERSED_BITS)
+    bit_string = "".join(bits)
+    return int(bit_string, 2).to_bytes(len(bit_string) // 8).translate(_REVERSED_BITS)
 
 
 _CODE_BITS: Final = bytes(bits if bits <= 15 else 0 for bits in REQUEST_CODES_LENGTH[:256])

@@ -42,7 +42,7 @@ def parse_timeout_s(text: str) -> float:
     match = _TIMEOUT.fullmatch(text)
     if match is None:
         raise GrpcError(
-            GrpcStatus.INTERNAL, f"grpc-timeout {text!r} is invalid; expected a value such as '3S'"
+            GrpcStatus.INTERNAL, f"invalid grpc-timeout {text!r} (expected a value such as '3S')"
         )
     return int(match[1]) * _UNITS_S[match[2]]
 
@@ -58,8 +58,9 @@ def _encode(fields: dict[str, str]) -> bytes:
 
 
 NO_TABLE: Final = b"\x20"
-"""The prefix of the first header block after a client sets HEADER_TABLE_SIZE (RFC 7541, section
-4.2).
+"""The prefix for the next header block after a client sets HEADER_TABLE_SIZE.
+
+See RFC 7541, section 4.2.
 """
 
 RESPONSE: Final = _encode(

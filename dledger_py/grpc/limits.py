@@ -35,6 +35,5 @@ class GrpcLimits:
     # If a client with open calls sends nothing for this long, the server pings it. The client then
     # has the same amount of time to respond.
     keepalive_s: float = 60.0
-    # How long open calls may continue at shutdown. Streams and long polls always use up this entire
-    # period.
+    # How long open calls may continue at shutdown. Streams and long polls always take this long.
     drain_s: float = 1.0

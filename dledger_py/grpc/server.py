@@ -45,7 +45,8 @@ log = structlog.get_logger()
 
 RECEIVE_BYTES: Final = 96 << 10  # per read from one connection
 READ_SLICE_S: Final = 0.005
-UNREAD_BYTES_MAX: Final = 4 * OUTPUT_BUFFER_BYTES  # Reading pauses above this much unread output.
+# Reading pauses when more output than this is unsent.
+UNREAD_BYTES_MAX: Final = 4 * OUTPUT_BUFFER_BYTES
 ACCEPTS_MAX: Final = 64  # per event-loop iteration
 ACCEPT_PAUSE_S: Final = 0.1  # the pause when the process is out of file descriptors
 SWEEP_INTERVAL_S: Final = 1.0
@@ -230,8 +231,8 @@ class GrpcServer:
     async def _read_proxy_header(self, connection: Http2Connection, sock: socket.socket) -> bytes:
         """Read an optional PROXY protocol header, and return any client data that was consumed.
 
-        The reader may consume client data by mistake, because the HTTP/2 preface and a PROXY
-        protocol header both start with "PR".
+        The HTTP/2 preface and a PROXY protocol header both start with "PR", so the reader may
+        consume the first bytes of the preface.
 
         **Raises** ProxyHeaderError if the header is malformed, and OSError if the connection fails.
         """
@@ -252,8 +253,8 @@ class GrpcServer:
             await trio.lowlevel.wait_readable(self._epoll.fileno())
             until_s = time.monotonic() + READ_SLICE_S
             # Check the clock after each socket. Epoll returns the ready sockets in rotation.
-            while time.monotonic() < until_s and (ready := self._epoll.poll(0, 1)):
-                ((descriptor, events),) = ready
+            while time.monotonic() < until_s and (ready_sockets := self._epoll.poll(0, 1)):
+                ((descriptor, events),) = ready_sockets
                 connection = self._by_descriptor[descriptor]
                 if events & ~WRITABLE or connection.reader.has_backlog:
                     self._read(connection)
@@ -282,8 +283,8 @@ class GrpcServer:
                 await trio.lowlevel.checkpoint()
             else:
                 await self._flusher.park()
-            dirty, self._dirty = self._dirty, set()
-            for connection in dirty:
+            dirty_connections, self._dirty = self._dirty, set()
+            for connection in dirty_connections:
                 self._flush(connection)
 
     def _flush(self, connection: Http2Connection) -> None:
@@ -294,8 +295,8 @@ class GrpcServer:
         except OSError as error:
             self._fail(connection, error)
             return
-        # The WRITABLE event also resumes a backlog of frames. It fires immediately unless the
-        # client has stopped reading.
+        # Request WRITABLE for a backlog of frames too. The event fires immediately, and so resumes
+        # processing, unless the client has stopped reading.
         events = WRITABLE if transport.unsent or connection.reader.has_backlog else 0
         if connection.out_bytes <= UNREAD_BYTES_MAX:
             events |= READABLE
@@ -366,8 +367,8 @@ class GrpcServer:
         """Close the connection immediately, sending a GOAWAY first if that does not block."""
         if (transport := self._transports.pop(connection, None)) is None:
             return
-        level = log.warning if code and self.may_log(connection, reason) else log.debug
-        level("grpc.connection_closed", peer="{}:{}".format(*connection.remote), reason=reason)
+        log_method = log.warning if code and self.may_log(connection, reason) else log.debug
+        log_method("grpc.connection_closed", peer="{}:{}".format(*connection.remote), reason=reason)
         for stream in list(connection.streams.values()):
             stream.close()
         transport.handshake.cancel()
@@ -394,8 +395,8 @@ def _send(connection: Http2Connection, transport: _Transport) -> None:
     if not unsent:
         return
     try:
-        sent = transport.socket.send(unsent)
+        sent_bytes = transport.socket.send(unsent)
     except BlockingIOError:
-        sent = 0
-    connection.out_bytes -= sent
-    transport.unsent = unsent[sent:] or memoryview(connection.take_output())
+        sent_bytes = 0
+    connection.out_bytes -= sent_bytes
+    transport.unsent = unsent[sent_bytes:] or memoryview(connection.take_output())

@@ -136,11 +136,11 @@ class Stream:
         """Return the size of the next message with its prefix, or the prefix size if unknown."""
         if len(self._received) < _PREFIX.size:
             return _PREFIX.size
-        compressed, length = _PREFIX.unpack_from(self._received)
-        if compressed:
+        is_compressed, length = _PREFIX.unpack_from(self._received)
+        if is_compressed:
             raise GrpcError(GrpcStatus.UNIMPLEMENTED, "compressed messages are not supported")
         if length > (size_max := self._connection.server.message_bytes_max):
-            text = f"the message has {length} bytes, but at most {size_max} are allowed"
+            text = f"the message is too large ({length} bytes, maximum {size_max})"
             raise GrpcError(GrpcStatus.RESOURCE_EXHAUSTED, text)
         return _PREFIX.size + int(length)
 

@@ -38,14 +38,14 @@ _TLS_FIRST_BYTE: Final = b"\x16"
 class TlsAcceptor:
     """Performs the TLS handshakes for one port, one step at a time in a worker thread."""
 
-    def __init__(self, configured: ClientTls | None, self_signed_file: Path) -> None:
-        """Create an acceptor. The caller is responsible for reloading `configured`.
+    def __init__(self, client_tls: ClientTls | None, self_signed_file: Path) -> None:
+        """Create an acceptor. The caller is responsible for reloading `client_tls`.
 
-        `configured` must not be shared with another port, because the acceptor enables ALPN on its
-        TLS contexts.
+        `client_tls` must not be shared with another port, because the acceptor enables ALPN on its
+        contexts.
         """
-        self._mode = configured.settings.mode if configured else "disabled"
-        self._configured = None if self._mode == "disabled" else configured
+        self._mode = client_tls.settings.mode if client_tls else "disabled"
+        self._configured = None if self._mode == "disabled" else client_tls
         self._self_signed_file = self_signed_file
         self._context: ssl.SSLContext | None = None
         self._thread = trio.CapacityLimiter(1)
@@ -59,12 +59,12 @@ class TlsAcceptor:
         an unexpected PROXY protocol header, and OSError if the connection fails.
         """
         await trio.lowlevel.wait_readable(sock)
-        first = sock.recv(DETECTION_BYTES, socket.MSG_PEEK)
-        if not first:
+        first_bytes = sock.recv(DETECTION_BYTES, socket.MSG_PEEK)
+        if not first_bytes:
             raise ConnectionAbortedError
-        if starts_header(first):
+        if starts_header(first_bytes):
             raise ProxyHeaderError(UNEXPECTED_HEADER)
-        if not first.startswith(_TLS_FIRST_BYTE):
+        if not first_bytes.startswith(_TLS_FIRST_BYTE):
             if self._mode == "enforcing":
                 raise TlsError("the client did not use TLS, but tls.mode is enforcing")
             return None
@@ -142,7 +142,7 @@ def _make_self_signed() -> bytes:
         .sign(key, hashes.SHA256())
     )
     pem = serialization.Encoding.PEM
-    private = key.private_bytes(
+    private_pem = key.private_bytes(
         pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    return certificate.public_bytes(pem) + private
+    return certificate.public_bytes(pem) + private_pem
