@@ -35,24 +35,26 @@ class Account:
     policies: Policies
     _allowed: set[tuple[Permission, str]] = field(factory=set, init=False)
 
-    def may(self, need: Permission, source: str) -> bool:
-        if (need, source) in self._allowed:
+    def may(self, permission: Permission, source: str) -> bool:
+        if (permission, source) in self._allowed:
             return True
         user = self.user
-        allowed = user.enabled and (user.is_super or self.policies.allows_any(*need, source))
-        if allowed and len(need[0]) <= RESOURCE_CHARS_MAX:
+        is_allowed = user.enabled and (
+            user.is_super or self.policies.allows_any(*permission, source)
+        )
+        if is_allowed and len(permission[0]) <= RESOURCE_CHARS_MAX:
             if len(self._allowed) >= DECISIONS_CACHED_MAX:
                 self._allowed.clear()
-            self._allowed.add((need, source))
-        return allowed
+            self._allowed.add((permission, source))
+        return is_allowed
 
 
 def is_signed_with(secret: bytes, frame: Frame) -> bool:
     """Check the request's signature, using a constant-time comparison."""
     signature = frame.fields.get(SIGNATURE, "").encode()
-    for unsigned in _unsigned_fields(frame):
-        expected = compute_signature(secret, frame.fields, frame.body, unsigned)
-        if hmac.compare_digest(expected.encode(), signature):
+    for unsigned_fields in _unsigned_fields(frame):
+        expected_signature = compute_signature(secret, frame.fields, frame.body, unsigned_fields)
+        if hmac.compare_digest(expected_signature.encode(), signature):
             return True
     return False
 

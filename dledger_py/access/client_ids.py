@@ -1,7 +1,7 @@
 """Tracks which users have announced a producer's client id.
 
-Replies are addressed to a client id, which each client chooses for itself. A user who claims the id
-of another user's producer must not receive that producer's replies.
+Replies are addressed to a client id, and clients choose their own ids. A user who claims the id of
+another user's producer must not receive that producer's replies.
 """
 
 from functools import partial
@@ -28,9 +28,9 @@ class ClientIds:
     """The user names, keyed by client id and then by connection id."""
 
     def announce(self, client_id: str, connection: Connection, user: str) -> None:
-        announced: set[str] = connection.attributes.setdefault(_ANNOUNCED, set())
-        if client_id not in announced and len(announced) < IDS_MAX:
-            announced.add(client_id)
+        announced_ids: set[str] = connection.attributes.setdefault(_ANNOUNCED, set())
+        if client_id not in announced_ids and len(announced_ids) < IDS_MAX:
+            announced_ids.add(client_id)
             self._users.setdefault(client_id, {})[connection.id] = user
             connection.on_close(partial(self._forget, client_id, connection.id))
 

@@ -19,8 +19,8 @@ from attrs import field, frozen
 from dledger_py.remoting.secret_files import create_secret_file, read_secret_file
 
 SERVER_USER: Final = "dledger:server"
-"""The access key that servers use. It grants all permissions. It contains a colon, so it cannot
-clash with a user name.
+"""The access key that servers use, which grants all permissions. The colon keeps it from clashing
+with a user name.
 """
 
 KEY_CHARS_MIN: Final = 32
@@ -40,12 +40,12 @@ class ClusterKeys:
         for number, line in enumerate(text.splitlines(), 1):
             if any(len(key) < KEY_CHARS_MIN for key in line.split()):
                 raise ValueError(
-                    f"{path} is not a key file: line {number} is not a key of at least "
+                    f"invalid key file {path}: the key on line {number} is shorter than "
                     f"{KEY_CHARS_MIN} characters; create a key with `dledger access keygen`"
                 )
         keys = text.split()
         if not keys:
-            raise ValueError(f"{path} is not a key file: it is empty; run `dledger access keygen`")
+            raise ValueError(f"key file {path} is empty; run `dledger access keygen`")
         return cls(tuple(key.encode() for key in keys))
 
     @classmethod
@@ -57,12 +57,12 @@ class ClusterKeys:
     @property
     def server_secrets(self) -> list[str]:
         """The secret keys of `SERVER_USER`. Servers sign with the first one."""
-        return [key.hex() for key in self._derived(b"requests")]
+        return [key.hex() for key in self._derive_keys(b"requests")]
 
     @property
     def forwarding_secrets(self) -> list[bytes]:
         """The keys for signing a forwarded request's origin. Members sign with the first key."""
-        return self._derived(b"forwarding")
+        return self._derive_keys(b"forwarding")
 
     def encrypt(self, user: str, secret: str) -> str:
         """Encrypt a user's secret for storage.
@@ -73,21 +73,21 @@ class ClusterKeys:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         nonce = secrets.token_bytes(_NONCE_BYTES)
-        cipher = AESGCM(self._derived(b"secrets")[0])
+        cipher = AESGCM(self._derive_keys(b"secrets")[0])
         return b64encode(nonce + cipher.encrypt(nonce, secret.encode(), user.encode())).decode()
 
-    def decrypt(self, user: str, encrypted: str) -> bytes | None:
+    def decrypt(self, user: str, encrypted_secret: str) -> bytes | None:
         """Decrypt a user's secret, or return None if it was encrypted with an unknown key."""
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        raw = b64decode(encrypted)
-        for key in self._derived(b"secrets"):
+        raw = b64decode(encrypted_secret)
+        for key in self._derive_keys(b"secrets"):
             try:
                 return AESGCM(key).decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], user.encode())
             except InvalidTag:
                 continue
         return None
 
-    def _derived(self, purpose: bytes) -> list[bytes]:
+    def _derive_keys(self, purpose: bytes) -> list[bytes]:
         return [hmac.digest(key, purpose, "sha256") for key in self._keys]

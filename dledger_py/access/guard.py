@@ -5,8 +5,8 @@ Invariants:
 - Each request is checked against the current users. A connection does not retain permissions.
 - A client is never told why its authentication failed, or whether it was denied because of its
   address. These details appear only in the server's log.
-- User management requests are checked in every mode. Otherwise, a client of an unprotected cluster
-  could create a user that would remain valid once enforcing mode is enabled.
+- User management requests are checked in every mode. Otherwise, anyone could create a user on an
+  unprotected cluster, and keep access after enforcing mode is enabled.
 """
 
 from collections.abc import Callable, Container, Sequence
@@ -80,7 +80,7 @@ class Guard:
     ) -> None:
         """Create the guard.
 
-        `is_current` reports whether the server has loaded its users. Until it returns True,
+        `is_current` reports whether the server has loaded its users. While they are loading,
         rejected clients are asked to retry.
         """
         self._is_current = is_current
@@ -100,7 +100,7 @@ class Guard:
         return evolve(routes, admit=self.admit) if self.checks else routes
 
     def admit(self, connection: Connection, frame: Frame, need: Permission | None = None) -> None:
-        """Check the permissions that the request requires, or `need` if it is given.
+        """Check the permissions that the request requires, or only `permission` if it is given.
 
         **Raises** Refused or Malformed if the check fails and access control is enforced.
         """
@@ -113,7 +113,7 @@ class Guard:
                 raise
 
     def require(self, context: RequestContext, need: Permission) -> None:
-        """Check a permission that is not known until the handler runs.
+        """Check a permission that depends on data that only the handler has.
 
         **Raises** the same errors as `admit`.
         """
@@ -156,7 +156,7 @@ class Guard:
         return self._secret_for(connection, access_key, on_topic(topic, PUB))
 
     def connection_may(self, connection: Connection, need: Permission) -> bool:
-        """Check whether any user that has signed a request on this connection has the permission.
+        """Check whether any of the connection's authenticated users has the permission.
 
         This determines which data the server may push to the client.
         """
@@ -193,7 +193,7 @@ class Guard:
             self._client_ids.announce(client_id, connection, user)
 
     def signers_of(self, connection: Connection) -> tuple[str, ...]:
-        """Return the users that signed requests on this connection with a still-valid secret."""
+        """Return the connection's authenticated users whose secrets are still valid."""
         signers: dict[str, bytes] = connection.attributes.get(_SIGNERS, {})
         return tuple(
             user
@@ -244,7 +244,7 @@ class Guard:
         assert self.keys is not None
         source = forwarding.verified_client_address(frame.fields, self.keys)
         if source is None:
-            raise AccessDenied("the request was forwarded by a sender without the cluster key")
+            raise AccessDenied("the request was forwarded by a server that lacks the cluster key")
         connection.mark_authenticated()
         return source
 
@@ -296,12 +296,16 @@ def _authorize(
     for account in accounts:
         if account.user.is_super and account.user.enabled:
             return account
-        for required in (need,) if need else required_permissions(frame, account.cluster):
-            if not account.may(required, source):
+        for required_permission in (
+            (need,) if need else required_permissions(frame, account.cluster)
+        ):
+            if not account.may(required_permission, source):
                 break
         else:
             return account
-    resource, actions = required
-    missing = f"no permission for {' or '.join(actions)} on {resource[:RESOURCE_CHARS_MAX]!r}"
-    where = " from this address" if account.policies.allows_any(resource, actions, None) else ""
-    raise AccessDenied(missing + where, f"user {account.user.name} has {missing}")
+    resource, actions = required_permission
+    reason = f"no permission for {' or '.join(actions)} on {resource[:RESOURCE_CHARS_MAX]!r}"
+    address_note = (
+        " from this address" if account.policies.allows_any(resource, actions, None) else ""
+    )
+    raise AccessDenied(reason + address_note, f"user {account.user.name} has {reason}")

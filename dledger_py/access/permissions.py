@@ -60,10 +60,10 @@ def required_permissions(frame: Frame, cluster: str) -> list[Permission]:
 
     **Raises** MalformedBody if the body is too large or cannot be decoded.
     """
-    needs: list[Permission] = []
+    permissions: list[Permission] = []
     for clause in RULES.get(frame.code, _UPDATES_CLUSTER):
-        needs += clause.needs(frame, cluster)
-    return needs
+        permissions += clause.needs(frame, cluster)
+    return permissions
 
 
 def on_topic(topic: str, actions: Actions) -> Permission:
@@ -116,8 +116,8 @@ class _Named:
                 yield self.on(name.strip(), self.actions)
 
     def __str__(self) -> str:
-        which = "each named" if self.separator else "a named" if self.optional else "the"
-        return f"{' or '.join(self.actions)} on {which} {self.on.__name__.removeprefix('on_')}"
+        determiner = "each named" if self.separator else "a named" if self.optional else "the"
+        return f"{' or '.join(self.actions)} on {determiner} {self.on.__name__.removeprefix('on_')}"
 
 
 @frozen
@@ -145,7 +145,7 @@ class _Computed:
     def needs(self, frame: Frame, cluster: str) -> Iterable[Permission]:
         if len(frame.body) > BODY_BYTES_MAX:
             raise MalformedBody(
-                f"the request body has {len(frame.body)} bytes, but the limit is {BODY_BYTES_MAX}"
+                f"the request body is too large ({len(frame.body)} bytes, maximum {BODY_BYTES_MAX})"
             )
         return self.function(frame)
 
@@ -461,8 +461,8 @@ def permissions_page() -> str:
         for code, rule in sorted(RULES.items())
     )
     message_rows = (
-        f"| {code} | {Code(code).name} | {needs} | {otherwise} |\n"
-        for code, (needs, otherwise) in sorted(MESSAGE_RULES.items())
+        f"| {code} | {Code(code).name} | {actions} | {denial_result} |\n"
+        for code, (actions, denial_result) in sorted(MESSAGE_RULES.items())
     )
     return "".join((_PREAMBLE, *rows, _MESSAGES_PREAMBLE, *message_rows))
 

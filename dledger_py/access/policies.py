@@ -1,11 +1,11 @@
-"""Decides whether a user's entries allow an action on a resource, as RocketMQ's ACL 2.0 does.
+"""Decides whether a user's policy entries allow an action, following RocketMQ's ACL 2.0.
 
 Among the entries that match the resource, action and source address, the most specific one wins:
 first the exact name, then the longest prefix, then `*`. Default entries apply only if no Custom
 entry matches. If nothing matches, the action is denied. Unlike RocketMQ, `allows_any` evaluates
 alternative actions separately, so denying one of them does not deny the others.
 
-Invariants: a user has at most one entry per policy type and resource, so entries never tie.
+Invariant: a user has at most one entry per policy type and resource, so entries never tie.
 """
 
 import re
@@ -96,12 +96,12 @@ class Policies:
 def _applies(entry: PolicyRule, actions: Collection[str], source: str | None) -> bool:
     for action in entry.actions:
         if action in actions or action == "All":
-            return not entry.sources or source is None or _is_among(source, entry.sources)
+            return not entry.sources or source is None or _is_in_networks(source, entry.sources)
     return False
 
 
 @lru_cache(maxsize=4096)
-def _is_among(source: str, networks: tuple[str, ...]) -> bool:
+def _is_in_networks(source: str, networks: tuple[str, ...]) -> bool:
     address = ip_address(source)
     address = getattr(address, "ipv4_mapped", None) or address
     return any(address in _network(network) for network in networks)
@@ -133,7 +133,7 @@ def parse_acl(acl: AclInfo) -> tuple[PolicyRule, ...]:
             entry = _parse_entry(parse_policy_type(policy.policy_type), info)
             if entries.setdefault(entry.key, entry) != entry:
                 raise ValueError(
-                    f"{entry.resource!r} has two entries, but a policy allows only one per resource"
+                    f"duplicate entry for {entry.resource!r}; a policy allows only one per resource"
                 )
     if not entries:
         raise ValueError("the ACL must contain at least one policy entry")
@@ -146,7 +146,7 @@ def _parse_entry(policy_type: str, info: PolicyEntryInfo) -> PolicyRule:
         raise ValueError(f"the entry for {resource!r} has no actions")
     if len(info.source_ips) > SOURCES_MAX:
         raise ValueError(
-            f"the entry has {len(info.source_ips)} sources, but the limit is {SOURCES_MAX}"
+            f"too many sources in one entry ({len(info.source_ips)}, maximum {SOURCES_MAX})"
         )
     sources = (
         () if "*" in info.source_ips else tuple(address.strip() for address in info.source_ips)

@@ -32,8 +32,9 @@ class AccessSettings:
             )
         if self.mode != "disabled" and not self.key_file:
             raise ValueError(
-                f"access.mode = {self.mode!r} needs access.key_file: run `dledger access keygen"
-                " cluster.key`, and start every server with --set access.key_file=cluster.key"
+                f"access.mode = {self.mode!r} requires access.key_file; run `dledger access "
+                "keygen cluster.key`, and start every server with --set "
+                "access.key_file=cluster.key"
             )
 
     @property

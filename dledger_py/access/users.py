@@ -11,8 +11,8 @@ from dledger_py.access.policies import PolicyRule
 TABLE_BYTES_MAX: Final = 4 << 20
 """The maximum size of the user table, which is sent to a name server in one request.
 
-The limit allows about 4,000 users with seven entries each. It affects the results of replicated
-commands, so any change to it must be rolled out as an upgrade.
+The limit allows about 4,000 users with seven entries each. Replicated commands depend on the limit,
+so a change must be rolled out as an upgrade.
 """
 
 _RECORD_BYTES: Final = 100  # The size of a user or entry in JSON, excluding its names.
@@ -54,9 +54,10 @@ class Users:
 
     def has_room(self, user: User) -> bool:
         """Check whether the table has room to add or update this user."""
-        old = self._users.get(user.name)
+        old_user = self._users.get(user.name)
         return (
-            self._size_bytes + user.size_bytes - (old.size_bytes if old else 0) <= TABLE_BYTES_MAX
+            self._size_bytes + user.size_bytes - (old_user.size_bytes if old_user else 0)
+            <= TABLE_BYTES_MAX
         )
 
     def put(self, user: User) -> None:
