@@ -28,7 +28,7 @@ from dledger_py.runtime.port_checks import NameWaiter
 log = structlog.get_logger()
 
 RESTART_DELAY_S: Final = 1.0
-EARLY_PROBES_DELAY_S: Final = 0.5  # Probes are served once startup has waited this long for DNS.
+EARLY_PROBES_DELAY_S: Final = 0.5  # how long startup waits for DNS before serving probes
 
 
 class Source(Protocol):
@@ -56,9 +56,7 @@ class Endpoint:
 
     sources: Sequence[Source] = ()
     groups: Mapping[str, Callable[[], bool]] = field(factory=dict)
-    """Maps each local broker group's name to a function that checks whether the local member is the
-    leader.
-    """
+    """Maps each local broker group's name to a function that checks for leadership."""
     _scrape: _Scrape | None = field(default=None, init=False)
 
     async def serve(self, listener: socket.socket) -> None:
@@ -111,10 +109,10 @@ class Endpoint:
         return 200, [b"ok\n"]
 
     async def _shared_scrape(self) -> list[bytes]:
-        while (other := self._scrape) is not None:
-            await other.ended.wait()
-            if other.text is not None:
-                return other.text
+        while (running_scrape := self._scrape) is not None:
+            await running_scrape.ended.wait()
+            if running_scrape.text is not None:
+                return running_scrape.text
         scrape = self._scrape = _Scrape()
         try:
             scrape.text = await self._collect()
@@ -152,7 +150,7 @@ class _StartingServer:
 async def open_name_waiter(
     open_port: Callable[[], socket.socket | None],
 ) -> AsyncIterator[NameWaiter]:
-    """Serve probes while startup waits for DNS, so that the server is not considered dead."""
+    """Serve probes while startup waits for DNS, so that liveness checks do not fail."""
     names = NameWaiter()
 
     async def serve_probes() -> None:

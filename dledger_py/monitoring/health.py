@@ -16,9 +16,10 @@ from typing import Final
 from attrs import frozen
 
 LAG_ENTRIES_MAX: Final = 256
-"""A member that lags by at most this many entries counts as caught up, because a busy leader is
-always a little ahead. The same threshold applies when leadership is transferred to a preferred
-leader.
+"""The maximum lag at which a member counts as caught up.
+
+Some lag is normal, because a busy leader is always a little ahead. The same threshold applies when
+leadership is transferred to a preferred leader.
 """
 
 
@@ -50,7 +51,7 @@ class Finding:
 
 @frozen(kw_only=True)
 class MemberReport:
-    """The facts about one member that the health check uses."""
+    """The member's state, as needed by the health check."""
 
     broker_name: str
     node: str
@@ -91,9 +92,11 @@ def evaluate_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Fin
 
 def voting_members(members: Sequence[MemberReport]) -> list[MemberReport]:
     """Return the members that count towards a majority. Without Raft, all members count."""
-    replicated = any(member.membership for member in members)
+    is_replicated = any(member.membership for member in members)
     return [
-        member for member in members if member.membership not in ("", "learner") or not replicated
+        member
+        for member in members
+        if member.membership not in ("", "learner") or not is_replicated
     ]
 
 
@@ -102,18 +105,18 @@ def _check_quorum_and_leader(
 ) -> Finding | None:
     """Return a finding if the group cannot store messages because it lacks a quorum or a leader."""
     is_active = any(voter.is_active for voter in voters)
-    old = [voter for voter in voters if voter.membership != "joining"]
-    new = [voter for voter in voters if voter.membership != "leaving"]
-    for voter_set in (old, new):  # A membership change needs a majority of both sets.
+    old_voters = [voter for voter in voters if voter.membership != "joining"]
+    new_voters = [voter for voter in voters if voter.membership != "leaving"]
+    for voter_set in (old_voters, new_voters):  # A membership change needs a majority of both sets.
         majority = len(voter_set) // 2 + 1
-        active = sum(voter.is_active for voter in voter_set)
-        if active < majority and any(voter.membership for voter in voters):
-            verb = "is active" if active == 1 else "are active"
+        active_count = sum(voter.is_active for voter in voter_set)
+        if active_count < majority and any(voter.membership for voter in voters):
+            verb = "is active" if active_count == 1 else "are active"
             return Finding(
                 severity=Severity.UNAVAILABLE,
                 about="quorum",
-                text=f"{name} has lost its quorum: {active} of {len(voter_set)} voters {verb}, but "
-                f"{majority} are needed",
+                text=f"{name} has lost its quorum: {active_count} of {len(voter_set)} voters "
+                f"{verb}, but {majority} are needed",
                 broker_name=name,
             )
     if leader is None:
@@ -143,12 +146,12 @@ def _check_member(
         text = f"is {member.lag} entries behind its leader and is catching up"
     else:
         return None
-    learner = member.membership == "learner"
+    is_learner = member.membership == "learner"
     subject = f"{member.node or member.address} of {member.broker_name}"
     return Finding(
         severity=Severity.DEGRADED if is_voter else Severity.NOTE,
         about="member",
-        text=f"{subject}{', a learner,' if learner else ''} {text}",
+        text=f"{subject}{', a learner,' if is_learner else ''} {text}",
         broker_name=member.broker_name,
         node=member.node,
         address=member.address,
@@ -158,15 +161,15 @@ def _check_member(
 def _check_disk(member: MemberReport, leader: MemberReport | None) -> Finding | None:
     if not member.disk_low:
         return None
-    free, floor = member.disk_free_bytes, member.disk_floor_bytes
+    free_bytes, floor_bytes = member.disk_free_bytes, member.disk_floor_bytes
     consequence = (
         "it rejects messages" if member is leader else "it would reject messages as the leader"
     )
     return Finding(
         severity=Severity.UNAVAILABLE if member is leader else Severity.DEGRADED,
         about="disk",
-        text=f"{member.node} of {member.broker_name} has {free >> 20} MiB of disk space left and "
-        f"must keep {floor >> 20} MiB free, so {consequence}",
+        text=f"{member.node} of {member.broker_name} has {free_bytes >> 20} MiB of disk space "
+        f"left and must keep {floor_bytes >> 20} MiB free, so {consequence}",
         broker_name=member.broker_name,
         node=member.node,
         address=member.address,

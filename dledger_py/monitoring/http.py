@@ -46,19 +46,19 @@ class HttpServer:
         async with trio.open_nursery() as nursery:
             while True:
                 try:
-                    accepted, _address = await trio_listener.accept()
+                    connection, _address = await trio_listener.accept()
                 except OSError:  # For example, the process is out of file descriptors.
                     await trio.sleep(ACCEPT_PAUSE_S)
                 else:
-                    nursery.start_soon(self._serve, accepted)
+                    nursery.start_soon(self._serve, connection)
 
-    async def _serve(self, accepted: trio.socket.SocketType) -> None:
+    async def _serve(self, connection: trio.socket.SocketType) -> None:
         if len(self._connections) >= CONNECTIONS_MAX:
             self._connections.pop(0).cancel()
-        with accepted, trio.move_on_after(CONNECTION_TIMEOUT_S) as scope:
+        with connection, trio.move_on_after(CONNECTION_TIMEOUT_S) as scope:
             self._connections.append(scope)
             with suppress(trio.BrokenResourceError):
-                await self._exchange(trio.SocketStream(accepted))
+                await self._exchange(trio.SocketStream(connection))
         if scope in self._connections:
             self._connections.remove(scope)
 
@@ -66,8 +66,8 @@ class HttpServer:
         parser = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
         method = b""
         try:
-            if received := await _skip_proxy_header(stream):
-                parser.receive_data(received)
+            if data := await _skip_proxy_header(stream):
+                parser.receive_data(data)
             while (request := parser.next_event()) is h11.NEED_DATA:
                 parser.receive_data(await stream.receive_some(REQUEST_BYTES_MAX))
             if not isinstance(request, h11.Request):
@@ -108,9 +108,9 @@ async def _skip_proxy_header(stream: trio.SocketStream) -> bytes:
 
     **Raises** ProxyHeaderError if the header is malformed.
     """
-    received = b""
-    while (header := parse_header(received)) is None:
+    data = b""
+    while (header := parse_header(data)) is None:
         if not (chunk := await stream.receive_some(REQUEST_BYTES_MAX)):
             return b""
-        received += chunk
-    return received[header.size_bytes :]
+        data += chunk
+    return data[header.size_bytes :]

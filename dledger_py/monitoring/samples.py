@@ -27,7 +27,7 @@ class Family:
 
 @frozen
 class Samples:
-    """Collects metric values, adding a common set of labels to each of them."""
+    """Collects metric values, and applies a common set of labels to them."""
 
     families: dict[str, Family] = field(factory=dict)
     labels: Mapping[str, str] = field(factory=dict)
