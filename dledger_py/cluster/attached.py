@@ -1,8 +1,8 @@
 """Controls a cluster that was started by another process.
 
-This module can inspect the cluster, kill its members and stop it. The state file lists the
-cluster's processes. A process is signalled only if its start time matches the one in the file. The
-functions are meant for the command line and block the calling thread.
+This module can inspect the cluster, kill its members and stop it. It reads the process ids from the
+state file, and signals a process only if the start time also matches. The functions are meant for
+the command line and block the calling thread.
 """
 
 import signal
@@ -54,7 +54,7 @@ class AttachedCluster:
         return self.state.keeper.alive
 
     def servers(self) -> tuple[ServerStatus, ...]:
-        """Return the status of the name server, followed by that of each broker."""
+        """Return the status of each server, starting with the name server."""
         return tuple(_status(server) for server in self.state.servers)
 
     def check_running(self) -> None:

@@ -31,16 +31,16 @@ def main() -> None:
 
 
 def die_with_parent(parent: int) -> None:
-    """Have this process killed when the parent's thread exits. Exit if the parent is dead."""
+    """Arrange for this process to die with its parent. Exit now if the parent is already dead."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
-        _give_up(f"prctl: {os.strerror(ctypes.get_errno())}")
+        _abort_startup(f"prctl: {os.strerror(ctypes.get_errno())}")
     if os.getppid() != parent:
-        _give_up(f"process {parent} has exited")
+        _abort_startup(f"process {parent} has exited")
 
 
-def _give_up(reason: str) -> NoReturn:
-    sys.exit(f"the server was not started, because it could outlive its parent: {reason}")
+def _abort_startup(reason: str) -> NoReturn:
+    sys.exit(f"cannot tie the server's lifetime to its parent process: {reason}")
 
 
 if __name__ == "__main__":

@@ -4,11 +4,11 @@
     DIRECTORY/namesrv.toml      The name server's configuration file.
     DIRECTORY/namesrv/          The name server's configuration entries.
     DIRECTORY/n0.toml           A broker's configuration file.
-    DIRECTORY/n0/               Its log and derived data; one subdirectory per group if several.
-    DIRECTORY/logs/n0.log       The output of its process.
+    DIRECTORY/n0/               The broker's data (in per-group subdirectories if needed).
+    DIRECTORY/logs/n0.log       The broker's log output.
 
 The configuration files are rewritten at every startup. They are ordinary configuration files, so
-`dledger broker --config n0.toml` starts the same member manually.
+you can start a member manually with `dledger broker --config n0.toml`.
 """
 
 import json
@@ -29,14 +29,14 @@ GRPC_BASE_PORT = 8081
 METRICS_BASE_PORT = 5557
 NAMESRV_METRICS_PORT = 5558
 PORT_STEP = 10
-"""The difference between the port numbers of consecutive members.
+"""The port offset between consecutive members.
 
 Each member also needs a VIP channel port below its client port and a peer port above it. The first
 member uses 10909, 10911 and 10912, and the second starts at 10919.
 """
 
 GROUP_STEP = 100
-"""The difference between the port numbers of consecutive broker groups.
+"""The port offset between consecutive broker groups.
 
 For example, the first node uses 10911, 11011 and 11111 for three groups.
 """
@@ -98,7 +98,7 @@ Its arguments are the source node, the target node and the target's listening ad
 """
 
 
-def direct_address(dialler: str, owner: str, address: str) -> str:
+def direct_address(source_node: str, target_node: str, address: str) -> str:
     """Return *address* unchanged, so that members connect to each other directly."""
     return address
 
@@ -132,7 +132,7 @@ class Layout:
             if member.node == node:
                 return member
         node_list = ", ".join(member.node for member in self.members)
-        raise ClusterError(f"the cluster has no member {node!r} (it has {node_list})")
+        raise ClusterError(f"the cluster has no member {node!r} (members: {node_list})")
 
     def config_path(self, name: str) -> Path:
         return self.directory / f"{name}.toml"
@@ -177,7 +177,7 @@ class Layout:
         return {member.node: member.addresses[number] for member in self.members}
 
     def with_joined(self, member: MemberPorts) -> "Layout":
-        """Return a copy of the layout with a new member that has yet to join its broker groups."""
+        """Return a copy of the layout with a new member, which has not yet joined its groups."""
         return evolve(self, members=(*self.members, member), joined=(*self.joined, member.node))
 
     def broker_toml(self, member: MemberPorts) -> str:
@@ -186,7 +186,7 @@ class Layout:
         }
         if member.node in self.joined:
             ledger["join"] = True
-        common = {
+        common_settings = {
             "cluster_name": self.cluster_name,
             "node": member.node,
             "data_dir": str(self.data_path(member.node)),
@@ -200,8 +200,8 @@ class Layout:
         groups = [self._group_of(member, number) for number in range(len(self.broker_names))]
         if len(groups) == 1:
             cluster_id = f"{self.cluster_name}/{self.broker_names[0]}"
-            return _toml({**common, "cluster_id": cluster_id, **groups[0]})
-        return _toml({**common, "cluster_id": self.cluster_name, "groups": groups})
+            return _toml({**common_settings, "cluster_id": cluster_id, **groups[0]})
+        return _toml({**common_settings, "cluster_id": self.cluster_name, "groups": groups})
 
     def _group_of(self, member: MemberPorts, number: int) -> dict[str, object]:
         broker_name = self.broker_names[number]
@@ -210,8 +210,8 @@ class Layout:
             "listen": member.addresses[number],
             "members": self._addresses_seen_by(member, lambda peer: peer.addresses[number]),
         }
-        if (preferred := self.preferred(broker_name)) is not None:
-            group["preferred_leader"] = preferred
+        if (preferred_node := self.preferred(broker_name)) is not None:
+            group["preferred_leader"] = preferred_node
         if broker_name in self.stable_addresses:
             group["stable_address"] = self.stable_addresses[broker_name]
         return group
@@ -240,13 +240,13 @@ def node_names(count: int) -> tuple[str, ...]:
     return tuple(f"n{number}" for number in range(count))
 
 
-def group_names(first: str, count: int) -> tuple[str, ...]:
-    """Return the names broker-a, broker-b and so on. A single group keeps the name *first*."""
+def group_names(first_name: str, count: int) -> tuple[str, ...]:
+    """Return the names broker-a, broker-b and so on. A single group is named *first_name*."""
     if not 1 <= count <= GROUPS_MAX:
         raise ClusterError(f"the number of groups must be between 1 and {GROUPS_MAX}, got {count}")
     if count == 1:
-        return (first,)
-    stem = first.removesuffix("-a")
+        return (first_name,)
+    stem = first_name.removesuffix("-a")
     return tuple(f"{stem}-{letter}" for letter in ascii_lowercase[:count])
 
 
@@ -262,12 +262,12 @@ def reserve_fixed(
     reservations.take(namesrv_port, what="the name server")
     members = []
     for number, node in enumerate(nodes):
-        first = base_port + number * PORT_STEP
-        ports = tuple(first + group * GROUP_STEP for group in range(groups))
+        first_port = base_port + number * PORT_STEP
+        ports = tuple(first_port + group * GROUP_STEP for group in range(groups))
         for port in ports:
             reservations.take(port, what=f"broker {node}")
             reservations.take(port - VIP_PORT_OFFSET, what=f"the VIP channel of broker {node}")
-        peer_port = reservations.take(first + 1, what=f"peer connections to broker {node}")
+        peer_port = reservations.take(first_port + 1, what=f"peer connections to broker {node}")
         members.append(
             MemberPorts(node=node, host=reservations.host, ports=ports, peer_port=peer_port)
         )
@@ -411,6 +411,6 @@ def _toml(document: Mapping[str, object]) -> str:
 
 def _toml_value(value: object) -> str:
     if isinstance(value, Mapping):
-        inner = ", ".join(f"{key} = {_toml_value(item)}" for key, item in value.items())
-        return f"{{ {inner} }}"
+        entries = ", ".join(f"{key} = {_toml_value(item)}" for key, item in value.items())
+        return f"{{ {entries} }}"
     return json.dumps(value, ensure_ascii=False)

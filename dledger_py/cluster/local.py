@@ -6,8 +6,8 @@
         await cluster.wait_leader(other_than=leader)
         await cluster.start(leader)
 
-With `groups=3`, each node runs one member of each of three broker groups. While all nodes are
-running, each group has a different node as its leader. A node is a single process, so its members
+With `groups=3`, there are three broker groups, and each node runs one member of each. While all
+nodes are running, each group is led by a different node. A node is a single process, so its members
 are started, killed and paused together.
 
 Invariants:
@@ -15,9 +15,9 @@ Invariants:
 - Only one cluster runs in a directory at a time. The kernel releases the directory's lock when the
   process exits.
 - Ports stay reserved while a server is down, so that the server can restart at the same address.
-- Every wait has a deadline, and the resulting error includes the end of the relevant log.
+- Every wait has a timeout. A timeout error includes the last lines of the relevant log.
 
-The data remains in the directory, and the next cluster in that directory uses it.
+The data is kept after the cluster stops, and is reused by the next cluster in that directory.
 """
 
 import fcntl
@@ -79,7 +79,7 @@ An election takes a few hundred milliseconds.
 class FixedPorts:
     """Selects RocketMQ's default ports, or other fixed ports with the same spacing.
 
-    If a port is in use, startup fails with an error that identifies the process using the port.
+    If a port is in use, startup fails with an error that names the process holding it.
     """
 
     namesrv: int = NAMESRV_PORT
@@ -127,7 +127,7 @@ class LocalCluster:
     ports: FixedPorts | FreePorts = field(factory=FreePorts, kw_only=True)
     """How ports are chosen. The default is `FreePorts()`."""
     host: str = field(default="127.0.0.1", kw_only=True)
-    """The host on which the servers listen, and to which clients connect."""
+    """The host that the servers listen on and clients connect to."""
     cluster_name: str = field(default="DefaultCluster", kw_only=True)
     """The name of the cluster."""
     broker_name: str = field(default="broker-a", kw_only=True)
@@ -210,7 +210,7 @@ class LocalCluster:
 
     @property
     def namesrv_address(self) -> str:
-        """The name server address, which clients connect to."""
+        """The name server address for clients."""
         return self.layout.namesrv_address
 
     @property
@@ -224,7 +224,7 @@ class LocalCluster:
         return {member.node: self._member(member) for member in self.layout.members}
 
     def admin(self) -> Admin:
-        """Return an `Admin` that has all permissions and uses the servers' key and certificate."""
+        """Return an `Admin` with all permissions, using the servers' key and certificate."""
         return self._security().admin(self.namesrv_address, TIMEOUT_S)
 
     async def leaders(self) -> Mapping[str, str | None]:
@@ -278,10 +278,10 @@ class LocalCluster:
         case the method returns True immediately.
         """
         names = self.layout.broker_names
-        preferred = {group: self.layout.preferred(group) for group in names}
+        preferred_leaders = {group: self.layout.preferred(group) for group in names}
         with trio.move_on_after(timeout_s):
             while True:
-                if len(names) == 1 or await self.leaders() == preferred:
+                if len(names) == 1 or await self.leaders() == preferred_leaders:
                     return True
                 await trio.sleep(LEADER_POLL_S)
         return False
@@ -486,7 +486,7 @@ class LocalCluster:
 
         A directory that this method created is removed on exit if it is still empty.
         """
-        created = not self.directory.exists()
+        is_new_directory = not self.directory.exists()
         self.directory.mkdir(parents=True, exist_ok=True)
         path = self.directory / LOCK_FILE
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -504,7 +504,7 @@ class LocalCluster:
             finally:
                 if [LOCK_FILE] == os.listdir(self.directory):
                     path.unlink()
-                    if created:
+                    if is_new_directory:
                         self.directory.rmdir()
         finally:
             os.close(fd)
@@ -512,23 +512,23 @@ class LocalCluster:
     def _check_same_members(self, layout: Layout) -> None:
         """Check that the directory's data belongs to the same nodes and broker groups.
 
-        A group of a different size would compute different majorities over the same logs, and could
-        lose messages.
+        Changing the number of members would change what counts as a majority for the existing logs,
+        and could lose messages.
         """
         try:
-            previous = read_state(self.directory)
+            previous_state = read_state(self.directory)
         except NotRunning:
             return
-        previous_nodes = [server.name for server in previous.brokers]
+        previous_nodes = [server.name for server in previous_state.brokers]
         if previous_nodes != [member.node for member in layout.members]:
             raise ClusterError(
                 f"the data in {self.directory} belongs to {len(previous_nodes)} brokers "
                 f"({', '.join(previous_nodes)}), not {len(layout.members)}",
                 hint="start the same number of brokers, or choose another directory.",
             )
-        if previous.broker_names != layout.broker_names:
+        if previous_state.broker_names != layout.broker_names:
             raise ClusterError(
-                f"the data in {self.directory} belongs to {_groups(previous.broker_names)}, not "
+                f"the data in {self.directory} belongs to {_groups(previous_state.broker_names)}, not "
                 f"to {_groups(layout.broker_names)}",
                 hint="start the same broker groups, or choose another directory.",
             )
@@ -556,7 +556,7 @@ class LocalCluster:
         group_names = self.layout.broker_names
         if name is not None and name not in group_names:
             raise ClusterError(
-                f"the cluster has no broker group {name!r} (it has {', '.join(group_names)})"
+                f"the cluster has no broker group {name!r} (groups: {', '.join(group_names)})"
             )
         return group_names[0] if name is None else name
 

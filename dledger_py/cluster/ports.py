@@ -1,14 +1,14 @@
 """Reserves ports, so that they stay available while a server restarts.
 
 A port is reserved by a bound socket that never listens. If both sockets set SO_REUSEADDR, the
-server can still bind to the port and listen on it. While the port is reserved, the kernel does not
-use it as an ephemeral port, either for a bind to port 0 or for an outgoing connection. SO_REUSEPORT
-would have the same effect, but it would also let two servers share a port without an error.
+server can still bind to the port and listen on it. The kernel does not hand out a reserved port as
+an ephemeral port, either for a bind to port 0 or for an outgoing connection. SO_REUSEPORT would
+have the same effect, but would also let two servers share a port without an error.
 
-Setting SO_REUSEADDR before binding would also let two reservations share a port while no process is
-listening on it. When this module chooses a port, it therefore binds first and sets the option
-afterwards, so that the bind fails if the port is in use. For a port that the user chose, it sets
-the option first, because connections from the previous run may still be in TIME_WAIT.
+If SO_REUSEADDR is set before binding, two reservations can share a port as long as nothing is
+listening on it. For a port that this module chooses, the socket is therefore bound before the
+option is set, so that binding fails if the port is in use. For a port that the user chose, the
+option is set first, because connections from the previous run may still be in TIME_WAIT.
 """
 
 import errno
@@ -45,8 +45,8 @@ class PortReservations:
         """Reserve *port*. Error messages use *what* to describe the port's purpose.
 
         **Raises** PortTaken if the port is out of range, is already reserved by this cluster, or is
-        in use by another process. The message identifies that process if the current user can see
-        it.
+        in use by another process. The message names the process if it is visible to the current
+        user.
         """
         if not 1 <= port <= PORT_MAX:
             raise PortTaken(
@@ -91,7 +91,7 @@ class PortReservations:
                 continue
             return port
         raise PortTaken(
-            f"could not find a pair of free ports on {self.host} in {ATTEMPTS_MAX} attempts",
+            f"cannot find a pair of free ports on {self.host} after {ATTEMPTS_MAX} attempts",
             hint="nearly all ports may be in use; specify fixed ports instead.",
         )
 
@@ -102,8 +102,8 @@ class PortReservations:
             try:
                 self._sockets[port] = self._bind(port)
             except OSError:
-                for reserved in reserved_ports:
-                    self.release(reserved)
+                for reserved_port in reserved_ports:
+                    self.release(reserved_port)
                 return False
             reserved_ports.append(port)
         return True
@@ -115,10 +115,10 @@ class PortReservations:
         sockets are added to `listeners`.
         """
         pair = (preferred_port, preferred_port - VIP_PORT_OFFSET)
-        usable = VIP_PORT_OFFSET < preferred_port <= PORT_MAX and self._sockets.keys().isdisjoint(
-            pair
+        is_usable = (
+            VIP_PORT_OFFSET < preferred_port <= PORT_MAX and self._sockets.keys().isdisjoint(pair)
         )
-        port = preferred_port if usable and self.take_if_free(pair) else self.take_any_with_vip()
+        port = preferred_port if is_usable and self.take_if_free(pair) else self.take_any_with_vip()
         for number in (port, port - VIP_PORT_OFFSET):
             self._sockets[number].listen(BACKLOG)
             self.listeners.append(self._sockets[number])
@@ -155,4 +155,4 @@ def _port_error(host: str, port: int, purpose: str, error: OSError) -> PortTaken
             f"port {port} for {purpose} requires elevated privileges",
             hint="choose a port above 1023.",
         )
-    return PortTaken(f"port {port} for {purpose} on {host} cannot be used: {error.strerror}")
+    return PortTaken(f"cannot use port {port} on {host} for {purpose}: {error.strerror}")

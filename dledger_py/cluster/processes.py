@@ -2,8 +2,8 @@
 
 A process is identified by its id *and* its start time, because ids are reused and
 `dledger cluster down` must not kill an unrelated process. Signals are sent through a pidfd. The
-pidfd is opened before the start time is checked, so the signal always reaches the process that was
-checked.
+pidfd is opened before the start time is checked, so the id cannot be reused between the check and
+the signal.
 """
 
 import os

@@ -152,7 +152,7 @@ class ServerProcess:
         # imported.
         command = [sys.executable, "-P", "-m", child.__name__, str(os.getpid()), self.module]
         descriptors = [listener.fileno() for listener in self.listeners]
-        inherited = {READY_FD: str(ready_fd), LISTENER_FDS: ",".join(map(str, descriptors))}
+        extra_environment = {READY_FD: str(ready_fd), LISTENER_FDS: ",".join(map(str, descriptors))}
         with self.log_path.open("ab") as log:
             return subprocess.Popen(
                 [*command, *self.arguments],
@@ -160,7 +160,7 @@ class ServerProcess:
                 stdout=log,
                 stderr=log,
                 pass_fds=(ready_fd, *descriptors),
-                env=os.environ | inherited,
+                env=os.environ | extra_environment,
                 process_group=0,
             )
 
@@ -168,10 +168,10 @@ class ServerProcess:
         line = b""
         with trio.move_on_after(timeout_s):
             while b"\n" not in line and len(line) <= READY_LINE_MAX_BYTES:
-                received = await pipe.receive_some(READY_LINE_MAX_BYTES)
-                if not received:
+                chunk = await pipe.receive_some(READY_LINE_MAX_BYTES)
+                if not chunk:
                     break
-                line += received
+                line += chunk
         if b"\n" in line:
             return
         with trio.move_on_after(1):  # The pipe may close shortly before the process exits.

@@ -73,7 +73,7 @@ class ClusterState:
             if server.name == node:
                 return server
         node_list = ", ".join(server.name for server in self.brokers)
-        raise ClusterError(f"the cluster has no member {node!r} (it has {node_list})")
+        raise ClusterError(f"the cluster has no member {node!r} (members: {node_list})")
 
 
 def write_state(directory: Path, state: ClusterState) -> None:
@@ -82,9 +82,9 @@ def write_state(directory: Path, state: ClusterState) -> None:
     The file is not fsynced, because the processes that it lists would not survive a power failure.
     """
     document = {"version": _VERSION, **asdict(state)}
-    new = directory / f"{STATE_FILE}.new"
-    new.write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")
-    os.replace(new, directory / STATE_FILE)
+    temporary_file = directory / f"{STATE_FILE}.new"
+    temporary_file.write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")
+    os.replace(temporary_file, directory / STATE_FILE)
 
 
 def read_state(directory: Path) -> ClusterState:
@@ -97,7 +97,7 @@ def read_state(directory: Path) -> ClusterState:
         document = json.loads(read_text(path))
         if document.get("version") != _VERSION:
             raise ValueError(
-                f"its version is {document.get('version')!r}, but {_VERSION} is required"
+                f"unsupported version {document.get('version')!r} (expected {_VERSION})"
             )
         return ClusterState(
             keeper=_process(document["keeper"]),
@@ -116,7 +116,7 @@ def read_state(directory: Path) -> ClusterState:
             hint=f"to start one, run: dledger cluster up --data {directory}",
         ) from error
     except (OSError, ValueError, KeyError, TypeError) as error:
-        raise ClusterError(f"{path} cannot be read: {error}") from error
+        raise ClusterError(f"cannot read {path}: {error}") from error
 
 
 def running_state(directory: Path) -> ClusterState:
@@ -127,8 +127,8 @@ def running_state(directory: Path) -> ClusterState:
     state = read_state(directory)
     if not state.keeper.alive or _is_locked(directory):
         return state
-    stopped = tuple(evolve(server, process=None) for server in state.servers)
-    return evolve(state, keeper=evolve(state.keeper, start_ticks=-1), servers=stopped)
+    stopped_servers = tuple(evolve(server, process=None) for server in state.servers)
+    return evolve(state, keeper=evolve(state.keeper, start_ticks=-1), servers=stopped_servers)
 
 
 def _is_locked(directory: Path) -> bool:
@@ -148,8 +148,8 @@ def _is_locked(directory: Path) -> bool:
 
 def _is_copy(directory: Path, state: ClusterState) -> bool:
     """Check whether the state file was written for another directory that still exists."""
-    original = Path(state.namesrv.log_path).parent.parent
-    return (original / STATE_FILE).exists() and not original.samefile(directory)
+    original_directory = Path(state.namesrv.log_path).parent.parent
+    return (original_directory / STATE_FILE).exists() and not original_directory.samefile(directory)
 
 
 @frozen(kw_only=True)
