@@ -33,19 +33,19 @@ class Account:
     secret: bytes | None = field(repr=False)
     """The user's secret, or None if this server's key cannot decrypt it."""
     policies: Policies
-    _allowed: set[tuple[Permission, str]] = field(factory=set, init=False)
+    _granted_permissions: set[tuple[Permission, str]] = field(factory=set, init=False)
 
     def may(self, permission: Permission, source: str) -> bool:
-        if (permission, source) in self._allowed:
+        if (permission, source) in self._granted_permissions:
             return True
         user = self.user
         is_allowed = user.enabled and (
             user.is_super or self.policies.allows_any(*permission, source)
         )
         if is_allowed and len(permission[0]) <= RESOURCE_CHARS_MAX:
-            if len(self._allowed) >= DECISIONS_CACHED_MAX:
-                self._allowed.clear()
-            self._allowed.add((permission, source))
+            if len(self._granted_permissions) >= DECISIONS_CACHED_MAX:
+                self._granted_permissions.clear()
+            self._granted_permissions.add((permission, source))
         return is_allowed
 
 

@@ -61,8 +61,8 @@ class RequestIdentity:
     account: Account
     source: str
 
-    def may(self, need: Permission) -> bool:
-        return self.account.may(need, self.source)
+    def may(self, permission: Permission) -> bool:
+        return self.account.may(permission, self.source)
 
 
 class Guard:
@@ -99,7 +99,9 @@ class Guard:
         """Return the routes with this guard's checks applied."""
         return evolve(routes, admit=self.admit) if self.checks else routes
 
-    def admit(self, connection: Connection, frame: Frame, need: Permission | None = None) -> None:
+    def admit(
+        self, connection: Connection, frame: Frame, permission: Permission | None = None
+    ) -> None:
         """Check the permissions that the request requires, or only `permission` if it is given.
 
         **Raises** Refused or Malformed if the check fails and access control is enforced.
@@ -107,18 +109,18 @@ class Guard:
         if frame.code in self._public_codes:
             return
         try:
-            self._check(connection, frame, need, enforced=self.enforces)
+            self._check(connection, frame, permission, enforced=self.enforces)
         except (Refused, Malformed):
             if self.enforces:
                 raise
 
-    def require(self, context: RequestContext, need: Permission) -> None:
+    def require(self, context: RequestContext, permission: Permission) -> None:
         """Check a permission that depends on data that only the handler has.
 
         **Raises** the same errors as `admit`.
         """
         if self.checks:
-            self.admit(context.connection, context.frame, need)
+            self.admit(context.connection, context.frame, permission)
 
     def restricted_requester(self, context: RequestContext) -> RequestIdentity | None:
         """Check the request again and return its signer, or None if the client is unrestricted.
@@ -155,22 +157,22 @@ class Guard:
         """
         return self._secret_for(connection, access_key, on_topic(topic, PUB))
 
-    def connection_may(self, connection: Connection, need: Permission) -> bool:
+    def connection_may(self, connection: Connection, permission: Permission) -> bool:
         """Check whether any of the connection's authenticated users has the permission.
 
         This determines which data the server may push to the client.
         """
         signers = connection.attributes.get(_SIGNERS, ())
         return not self.enforces or any(
-            self._secret_for(connection, user, need) for user in signers
+            self._secret_for(connection, user, permission) for user in signers
         )
 
     def _secret_for(
-        self, connection: Connection, access_key: str, need: Permission
+        self, connection: Connection, access_key: str, permission: Permission
     ) -> bytes | None:
         secret: bytes | None = connection.attributes.get(_SIGNERS, {}).get(access_key)
         for account in self._accounts(access_key) if secret else ():
-            if account.secret == secret and account.may(need, connection.remote[0]):
+            if account.secret == secret and account.may(permission, connection.remote[0]):
                 return secret
         return None
 
@@ -220,7 +222,7 @@ class Guard:
         )
 
     def _check(
-        self, connection: Connection, frame: Frame, need: Permission | None, *, enforced: bool
+        self, connection: Connection, frame: Frame, permission: Permission | None, *, enforced: bool
     ) -> tuple[Account, str]:
         """Return the account that has the required permissions, and the client's address."""
         name, source = frame.fields.get(ACCESS_KEY, ""), connection.remote[0]
@@ -228,7 +230,7 @@ class Guard:
             if not forwarding.FIELDS.isdisjoint(frame.fields):
                 source = self._forwarded_from(connection, frame)
             accounts = self._authenticate(name, connection, frame, source)
-            return _authorize(accounts, frame, need, source), source
+            return _authorize(accounts, frame, permission, source), source
         except AccessDenied as denied:
             if name not in ("", SERVER_USER) and not self._is_current():
                 raise Refused(
@@ -287,7 +289,7 @@ class Guard:
 
 
 def _authorize(
-    accounts: Sequence[Account], frame: Frame, need: Permission | None, source: str
+    accounts: Sequence[Account], frame: Frame, permission: Permission | None, source: str
 ) -> Account:
     """Return the first account that has all the required permissions.
 
@@ -297,7 +299,7 @@ def _authorize(
         if account.user.is_super and account.user.enabled:
             return account
         for required_permission in (
-            (need,) if need else required_permissions(frame, account.cluster)
+            (permission,) if permission else required_permissions(frame, account.cluster)
         ):
             if not account.may(required_permission, source):
                 break

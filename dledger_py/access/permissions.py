@@ -62,7 +62,7 @@ def required_permissions(frame: Frame, cluster: str) -> list[Permission]:
     """
     permissions: list[Permission] = []
     for clause in RULES.get(frame.code, _UPDATES_CLUSTER):
-        permissions += clause.needs(frame, cluster)
+        permissions += clause.permissions_for(frame, cluster)
     return permissions
 
 
@@ -96,28 +96,29 @@ def on_group(group: str, actions: Actions) -> Permission:
 class Clause(Protocol):
     """One part of a rule. `str()` returns its description for the manual."""
 
-    def needs(self, frame: Frame, cluster: str) -> Iterable[Permission]: ...
+    def permissions_for(self, frame: Frame, cluster: str) -> Iterable[Permission]: ...
 
 
 @frozen
 class _Named:
     """A clause that requires actions on the topic or group named in a header field."""
 
-    on: Callable[[str, Actions], Permission]
+    make_permission: Callable[[str, Actions], Permission]
     actions: Actions
     field: str
     optional: bool = False
     separator: str = ""
 
-    def needs(self, frame: Frame, cluster: str) -> Iterator[Permission]:
+    def permissions_for(self, frame: Frame, cluster: str) -> Iterator[Permission]:
         value = frame.fields.get(self.field, "")
         for name in value.split(self.separator) if self.separator else (value,):
             if name or not self.optional:
-                yield self.on(name.strip(), self.actions)
+                yield self.make_permission(name.strip(), self.actions)
 
     def __str__(self) -> str:
         determiner = "each named" if self.separator else "a named" if self.optional else "the"
-        return f"{' or '.join(self.actions)} on {determiner} {self.on.__name__.removeprefix('on_')}"
+        resource_type = self.make_permission.__name__.removeprefix("on_")
+        return f"{' or '.join(self.actions)} on {determiner} {resource_type}"
 
 
 @frozen
@@ -126,7 +127,7 @@ class _Cluster:
 
     actions: Actions
 
-    def needs(self, frame: Frame, cluster: str) -> Iterator[Permission]:
+    def permissions_for(self, frame: Frame, cluster: str) -> Iterator[Permission]:
         yield f"Cluster:{cluster}", self.actions
 
     def __str__(self) -> str:
@@ -142,7 +143,7 @@ class _Computed:
 
     function: Callable[[Frame], Iterable[Permission]]
 
-    def needs(self, frame: Frame, cluster: str) -> Iterable[Permission]:
+    def permissions_for(self, frame: Frame, cluster: str) -> Iterable[Permission]:
         if len(frame.body) > BODY_BYTES_MAX:
             raise MalformedBody(
                 f"the request body is too large ({len(frame.body)} bytes, maximum {BODY_BYTES_MAX})"

@@ -25,7 +25,7 @@ class Refusals:
     _monotonic_ns: Callable[[], int]
     _until_ns: int = 0
     _failures: Counter[tuple[str, str]] = field(factory=Counter)
-    _logged: set[tuple[str, str, str]] = field(factory=set)
+    _logged_refusals: set[tuple[str, str, str]] = field(factory=set)
 
     def count_failure(self, user: str, source: str) -> None:
         self._failures[self._key(user, source)] += 1
@@ -38,9 +38,12 @@ class Refusals:
         """Log a rejection, unless an identical one was logged in the current minute."""
         self._expire()
         user = user[:LOGGED_KEY_CHARS_MAX]
-        if len(self._logged) >= LOG_LINES_MAX or (user, source, reason) in self._logged:
+        if (
+            len(self._logged_refusals) >= LOG_LINES_MAX
+            or (user, source, reason) in self._logged_refusals
+        ):
             return
-        self._logged.add((user, source, reason))
+        self._logged_refusals.add((user, source, reason))
         log_fields = {
             "user": user if user.isprintable() else repr(user),
             "source": source,
@@ -61,4 +64,4 @@ class Refusals:
         if now_ns >= self._until_ns:
             self._until_ns = now_ns + _MINUTE_NS
             self._failures.clear()
-            self._logged.clear()
+            self._logged_refusals.clear()

@@ -528,8 +528,8 @@ class LocalCluster:
             )
         if previous_state.broker_names != layout.broker_names:
             raise ClusterError(
-                f"the data in {self.directory} belongs to {_groups(previous_state.broker_names)}, not "
-                f"to {_groups(layout.broker_names)}",
+                f"the data in {self.directory} belongs to {_groups(previous_state.broker_names)}, "
+                f"not to {_groups(layout.broker_names)}",
                 hint="start the same broker groups, or choose another directory.",
             )
 

@@ -61,8 +61,8 @@ class ServerProcess:
     listeners: Sequence[socket.socket] = ()
     """The listening sockets that the process inherits."""
     _popen: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
-    _ended: trio.Event = field(factory=trio.Event, init=False)
-    _expected: bool = field(default=False, init=False)
+    _exit_event: trio.Event = field(factory=trio.Event, init=False)
+    _exit_is_expected: bool = field(default=False, init=False)
     paused: bool = field(default=False, init=False)
     process: ProcessId | None = field(default=None, init=False)
     exit_code: int | None = field(default=None, init=False)
@@ -86,14 +86,14 @@ class ServerProcess:
             finally:
                 os.close(write_end)
             self._popen = popen
-            self._ended = trio.Event()
-            self._expected = True  # Until the server is ready, `start` reports any exit.
+            self._exit_event = trio.Event()
+            self._exit_is_expected = True  # Until the server is ready, `start` reports any exit.
             self.paused = False
             self.exit_code = None
             self.process = ProcessId.of(popen.pid)
             nursery.start_soon(self._watch, popen, system.open_pidfd(popen.pid))
             await self._wait_ready(pipe, timeout_s)
-            self._expected = False
+            self._exit_is_expected = False
 
     async def stop(self, *, grace_s: float) -> None:
         """Ask the server to exit, and kill it if it is still running after `grace_s`.
@@ -102,20 +102,20 @@ class ServerProcess:
         """
         if not self.running:
             return
-        self._expected = True
+        self._exit_is_expected = True
         self._signal(signal.SIGTERM)
         self._signal(signal.SIGCONT)
         with trio.move_on_after(grace_s):
-            await self._ended.wait()
+            await self._exit_event.wait()
             return
         await self.kill()
 
     async def kill(self) -> None:
         """Send SIGKILL. This resembles a power failure, except that the page cache survives."""
-        self._expected = True
+        self._exit_is_expected = True
         self._signal(signal.SIGKILL)
         with trio.move_on_after(KILL_WAIT_S):
-            await self._ended.wait()
+            await self._exit_event.wait()
             return
         raise ServerFailed(f"{self.name} (pid {self.pid}) was killed but has not exited")
 
@@ -130,19 +130,21 @@ class ServerProcess:
 
     @property
     def pid(self) -> int:
-        return self._running().pid
+        return self._require_popen().pid
 
     def tail(self) -> str:
         """Return the last lines of the server's log."""
         return log_tail(self.log_path)
 
-    def _running(self) -> "subprocess.Popen[bytes]":
+    def _require_popen(self) -> "subprocess.Popen[bytes]":
         if self._popen is None:
             raise NotRunning(f"{self.name} is not running")
         return self._popen
 
     def _signal(self, number: signal.Signals) -> None:
-        self._running().send_signal(number)  # Popen never signals a process that it has reaped.
+        self._require_popen().send_signal(
+            number
+        )  # Popen never signals a process that it has reaped.
 
     def _spawn(self, ready_fd: int) -> "subprocess.Popen[bytes]":
         # This must not run in a worker thread, because the child dies with the thread that started
@@ -175,13 +177,13 @@ class ServerProcess:
         if b"\n" in line:
             return
         with trio.move_on_after(1):  # The pipe may close shortly before the process exits.
-            await self._ended.wait()
+            await self._exit_event.wait()
         if self.running:
             await self.kill()
-            raise self._failed(f"{self.name} did not become ready within {timeout_s:g} s")
-        raise self._failed(f"{self.name} terminated with {describe_exit(self.exit_code)}")
+            raise self._startup_error(f"{self.name} did not become ready within {timeout_s:g} s")
+        raise self._startup_error(f"{self.name} terminated with {describe_exit(self.exit_code)}")
 
-    def _failed(self, message: str) -> ServerFailed:
+    def _startup_error(self, message: str) -> ServerFailed:
         return ServerFailed(message, hint=f"last lines of {self.log_path}:\n{self.tail()}")
 
     async def _watch(self, popen: "subprocess.Popen[bytes]", pidfd: int) -> None:
@@ -196,8 +198,8 @@ class ServerProcess:
         self._popen = None
         self.process = None
         self.paused = False
-        self._ended.set()
-        self.on_exit(self, self._expected)
+        self._exit_event.set()
+        self.on_exit(self, self._exit_is_expected)
 
 
 def log_tail(path: Path) -> str:

@@ -45,7 +45,7 @@ class TlsAcceptor:
         contexts.
         """
         self._mode = client_tls.settings.mode if client_tls else "disabled"
-        self._configured = None if self._mode == "disabled" else client_tls
+        self._client_tls = None if self._mode == "disabled" else client_tls
         self._self_signed_file = self_signed_file
         self._context: ssl.SSLContext | None = None
         self._thread = trio.CapacityLimiter(1)
@@ -85,8 +85,8 @@ class TlsAcceptor:
         return tls
 
     def _current_context(self) -> ssl.SSLContext:
-        if self._configured is not None:
-            context = self._configured.listening
+        if self._client_tls is not None:
+            context = self._client_tls.listening
         else:
             context = self._context or _self_signed_context(self._self_signed_file)
         if context is not self._context:

@@ -43,7 +43,7 @@ class Source(Protocol):
 
 @define(eq=False)
 class _Scrape:
-    ended: trio.Event = field(factory=trio.Event)
+    finished_event: trio.Event = field(factory=trio.Event)
     text: list[bytes] | None = None
 
 
@@ -110,7 +110,7 @@ class Endpoint:
 
     async def _shared_scrape(self) -> list[bytes]:
         while (running_scrape := self._scrape) is not None:
-            await running_scrape.ended.wait()
+            await running_scrape.finished_event.wait()
             if running_scrape.text is not None:
                 return running_scrape.text
         scrape = self._scrape = _Scrape()
@@ -119,7 +119,7 @@ class Endpoint:
             return scrape.text
         finally:
             self._scrape = None
-            scrape.ended.set()
+            scrape.finished_event.set()
 
     async def _collect(self) -> list[bytes]:
         await trio.to_thread.run_sync(importlib.import_module, "prometheus_client")
@@ -165,14 +165,14 @@ async def open_name_waiter(
         nursery.cancel_scope.cancel()
 
 
-def _collect_connection_budget(out: Samples) -> None:
+def _collect_connection_budget(samples: Samples) -> None:
     budget = connection_budget()
     if budget.limit is None:
         return
-    out.gauge(
+    samples.gauge(
         "dledger_client_connections", "Open connections on all client ports.", budget.connections
     )
-    out.gauge(
+    samples.gauge(
         "dledger_client_connections_limit",
         "The maximum number of client connections that the open-file limit allows.",
         budget.limit,
@@ -182,25 +182,27 @@ def _collect_connection_budget(out: Samples) -> None:
             "dledger_client_connections_refused_total",
             "Client connections closed because of the connection limit.",
         )
-        out.counter(name, help_text, budget.refused[port], port=port)
+        samples.counter(name, help_text, budget.refused[port], port=port)
 
 
-def collect_server(out: Samples, server: ServerStatistics, *, ready: bool) -> None:
+def collect_server(samples: Samples, server: ServerStatistics, *, ready: bool) -> None:
     """Add the metrics that brokers and name servers have in common."""
-    out.gauge("dledger_ready", "1 if /readyz reports that the server is ready.", ready)
-    out.gauge("dledger_connections", "Open remoting connections.", server.connections)
-    out.gauge("dledger_connections_paused", "Connections paused by back-pressure.", server.paused)
-    out.counter(
-        "dledger_connections_refused_total", "Remoting connections rejected.", server.turned_away
+    samples.gauge("dledger_ready", "1 if /readyz reports that the server is ready.", ready)
+    samples.gauge("dledger_connections", "Open remoting connections.", server.connections)
+    samples.gauge(
+        "dledger_connections_paused", "Connections paused by back-pressure.", server.paused
     )
-    out.counter("dledger_requests_total", "Remoting requests received.", server.requests)
-    out.counter(
+    samples.counter(
+        "dledger_connections_refused_total", "Remoting connections rejected.", server.rejected
+    )
+    samples.counter("dledger_requests_total", "Remoting requests received.", server.requests)
+    samples.counter(
         "dledger_received_bytes_total", "Bytes received from clients.", server.received_bytes
     )
-    out.counter("dledger_sent_bytes_total", "Bytes sent to clients.", server.sent_bytes)
+    samples.counter("dledger_sent_bytes_total", "Bytes sent to clients.", server.sent_bytes)
 
 
-def collect_expiry(out: Samples, used_for: str, at_s: float) -> None:
+def collect_expiry(samples: Samples, used_for: str, at_s: float) -> None:
     """Add the expiry time of the certificate for client connections or peer connections."""
     name = "dledger_certificate_expiry_timestamp_seconds"
-    out.gauge(name, "When the certificate or its issuer expires.", at_s, used_for=used_for)
+    samples.gauge(name, "When the certificate or its issuer expires.", at_s, used_for=used_for)

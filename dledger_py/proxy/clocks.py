@@ -26,7 +26,7 @@ class BrokerClocks:
     """The estimated clock of each broker group. `Brokers` supplies the readings."""
 
     _offsets_ms: dict[str, int] = field(factory=dict, init=False)
-    _skewed: set[str] = field(factory=set, init=False)
+    _skewed_brokers: set[str] = field(factory=set, init=False)
 
     def now_ms(self, broker: str | None = None) -> int:
         """Return the given broker group's time, or the median across all groups by default.
@@ -46,9 +46,9 @@ class BrokerClocks:
         self._offsets_ms[broker] = now_ms - _monotonic_ms()
         ahead_ms = wall_ms() - now_ms
         if abs(ahead_ms) <= SKEW_MS_MAX:
-            self._skewed.discard(broker)
-        elif broker not in self._skewed:
-            self._skewed.add(broker)
+            self._skewed_brokers.discard(broker)
+        elif broker not in self._skewed_brokers:
+            self._skewed_brokers.add(broker)
             log.warning(
                 "proxy.clock_skewed",
                 broker=broker,

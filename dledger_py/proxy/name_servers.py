@@ -32,7 +32,7 @@ class NameServers:
         self._addresses = list(addresses)
         self._connections = connections
         self._listed_at: dict[str, float] = {}
-        self._failing = False
+        self._is_failing = False
 
     async def refresh(self) -> None:
         """Reload the members of all broker groups.
@@ -78,13 +78,13 @@ class NameServers:
                 reply = await connection.call(
                     request, timeout_s=RESPONSE_TIMEOUT_S, accept=(0, ResponseCode.TOPIC_NOT_EXIST)
                 )
-                self._failing = False
+                self._is_failing = False
                 return None if reply.code else decode_body(kind, reply.body)
             except (ClientError, MalformedBody) as error:
                 reason = str(error.args[0])
                 self._addresses.remove(address)
                 self._addresses.append(address)
-        if not self._failing:
-            self._failing = True
+        if not self._is_failing:
+            self._is_failing = True
             log.warning("proxy.name_servers_failed", reason=reason)
         raise Transient(f"no name server responded to the proxy: {reason}")

@@ -72,16 +72,16 @@ class Sessions:
     watchers: list[Watcher] = field(factory=list)
     changed: trio.Event = field(factory=trio.Event)
     """An event that is set and replaced whenever the sessions change."""
-    _current: dict[tuple[str, str], Session] = field(factory=dict)
+    _sessions: dict[tuple[str, str], Session] = field(factory=dict)
     _size_bytes: int = 0
-    _refused: dict[tuple[str, str], int] = field(factory=dict)
+    _rejected_clients: dict[tuple[str, str], int] = field(factory=dict)
     """The type of each unsupported client, least recently seen first."""
 
     def __iter__(self) -> Iterator[Session]:
-        return iter(self._current.values())
+        return iter(self._sessions.values())
 
     def get(self, caller: Caller) -> Session | None:
-        return self._current.get(caller.key)
+        return self._sessions.get(caller.key)
 
     def admit(self, caller: Caller, client_type: int) -> None:
         """Check the type that a client declares.
@@ -92,7 +92,7 @@ class Sessions:
 
         **Raises** ProxyError if the type is not supported.
         """
-        if client_type not in _SUPPORTED_CLIENT_TYPES and caller.key not in self._refused:
+        if client_type not in _SUPPORTED_CLIENT_TYPES and caller.key not in self._rejected_clients:
             log.warning(
                 "proxy.client_refused",
                 client_id=caller.client_id,
@@ -100,11 +100,11 @@ class Sessions:
                 reason=str(_refusal(client_type)),
             )
         if client_type != pb.CLIENT_TYPE_UNSPECIFIED:
-            self._refused.pop(caller.key, None)
+            self._rejected_clients.pop(caller.key, None)
         if client_type not in _SUPPORTED_CLIENT_TYPES:
-            self._refused[caller.key] = client_type
-            if len(self._refused) > REJECTED_CLIENTS_MAX:
-                del self._refused[next(iter(self._refused))]
+            self._rejected_clients[caller.key] = client_type
+            if len(self._rejected_clients) > REJECTED_CLIENTS_MAX:
+                del self._rejected_clients[next(iter(self._rejected_clients))]
             raise _refusal(client_type)
 
     def check_supported(self, caller: Caller) -> None:
@@ -112,8 +112,8 @@ class Sessions:
 
         **Raises** ProxyError if the client was rejected.
         """
-        if caller.key in self._refused:
-            raise _refusal(self._refused[caller.key])
+        if caller.key in self._rejected_clients:
+            raise _refusal(self._rejected_clients[caller.key])
 
     def put(self, session: Session, settings: pb.Settings) -> None:
         """Store a session's new settings. The caller must call `close` when the stream ends.
@@ -126,7 +126,7 @@ class Sessions:
         self._size_bytes += growth
         session.size_bytes += growth
         session.settings = settings
-        self._current[session.caller.key] = session
+        self._sessions[session.caller.key] = session
         self._notify_changed()
 
     def add_topic(self, caller: Caller, topic: str) -> None:
@@ -145,13 +145,13 @@ class Sessions:
         """Remove a session whose stream has ended."""
         self._size_bytes -= session.size_bytes
         if self.get(session.caller) is session:
-            del self._current[session.caller.key]
+            del self._sessions[session.caller.key]
             self._notify_changed()
             for watcher in self.watchers:
                 watcher.disconnected(session.caller)
 
     def terminate(self, caller: Caller) -> None:
-        if self._current.pop(caller.key, None):
+        if self._sessions.pop(caller.key, None):
             self._notify_changed()
         for watcher in self.watchers:
             watcher.terminated(caller)

@@ -55,7 +55,7 @@ class UserTables:
         self._name_servers = name_servers
         self._brokers = brokers
         self._tables: dict[str, _Table] = {}
-        self._failing: set[str] = set()
+        self._failing_brokers: set[str] = set()
         self._loaded = trio.Event()
 
     def find(self, name: str, broker: str | None = None) -> Iterator[Account]:
@@ -115,11 +115,11 @@ class UserTables:
         try:
             reply = await self._brokers.call(self._brokers.as_server(), broker, request)
         except ProxyError as error:
-            if broker not in self._failing:
-                self._failing.add(broker)
+            if broker not in self._failing_brokers:
+                self._failing_brokers.add(broker)
                 log.warning("proxy.users_not_loaded", broker=broker, reason=str(error))
             return
-        self._failing.discard(broker)
+        self._failing_brokers.discard(broker)
         header = reply.header
         if cached_table and header.version < cached_table.header.version and not header.leads:
             return  # A lagging follower's table could restore deleted users.

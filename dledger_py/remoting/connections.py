@@ -75,7 +75,7 @@ class ConnectionTable(ABC):
     ) -> None:
         self.limits = limits
         self.budget = budget
-        self.allowed = ConnectionQuota(0, 0, 0)
+        self.quota = ConnectionQuota(0, 0, 0)
         self.addresses: tuple[tuple[str, int], ...] = ()
         self.closes_after_responses = False
         """Whether to close each connection once its last outstanding response has been sent."""
@@ -98,7 +98,7 @@ class ConnectionTable(ABC):
         self._queue: FairQueue[InboundConnection] = FairQueue()
         self._drain_waiters = trio.lowlevel.ParkingLot()
         self._tick = 0
-        self._accepted = self._rejected = 0
+        self._accepted_count = self._rejected_count = 0
 
     @abstractmethod
     def mark_dirty(self, connection: InboundConnection, *, wake: bool = True) -> None:
@@ -163,30 +163,30 @@ class ConnectionTable(ABC):
 
     def _admit(self, sock: Socket, peer: Any) -> None:
         if len(self._connections) >= self.limits.connections_max and not self._close_one_pending():
-            self._rejected += 1
+            self._rejected_count += 1
             sock.close()
             # Log only one rejection in a hundred, because rejected clients retry immediately.
-            if self._rejected % 100 == 1:
+            if self._rejected_count % 100 == 1:
                 log.warning(
                     "remoting.connection_refused",
                     peer=f"{peer[0]}:{peer[1]}",
                     connections_max=self.limits.connections_max,
-                    turned_away=self._rejected,
+                    turned_away=self._rejected_count,
                 )
             return
         try:
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
-            connection = InboundConnection(self._accepted + 1, sock, peer, self)
+            connection = InboundConnection(self._accepted_count + 1, sock, peer, self)
         except OSError:  # The client has already closed the connection.
             sock.close()
             return
         if not self._acquire_slot(connection):
-            self._rejected += 1
+            self._rejected_count += 1
             sock.close()
             return
-        self._accepted += 1
+        self._accepted_count += 1
         connection.last_active_tick = self._tick
         self._queue.admit(connection)
         self._connections[sock.fileno()] = connection
@@ -255,7 +255,7 @@ class ConnectionTable(ABC):
             self._close_if_idle(connection)
 
     def _close_if_idle(self, connection: InboundConnection) -> None:
-        if connection.closed or connection.unanswered or connection.held_bytes():
+        if connection.closed or connection.outstanding_requests or connection.held_bytes():
             return
         assert self._epoll is not None
         if connection.socket.fileno() not in dict(self._epoll.poll(0, UNREAD_SOCKETS_MAX)):
@@ -302,7 +302,7 @@ class ConnectionTable(ABC):
             with suppress(OSError):
                 connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ORDERLY_CLOSE)
         # A health check connects and then disconnects without any outstanding requests.
-        is_routine = reason.endswith("by peer") and not connection.unanswered
+        is_routine = reason.endswith("by peer") and not connection.outstanding_requests
         log_method = log.warning if broken else log.debug if is_routine else log.info
         is_rate_limited = broken or (connection.unauthenticated and not is_routine)
         address = connection.remote[0]
@@ -312,7 +312,7 @@ class ConnectionTable(ABC):
                 peer=connection.peer,
                 conn=connection.id,
                 reason=reason,
-                unanswered=connection.unanswered,
+                unanswered=connection.outstanding_requests,
             )
         for callback in connection.end():
             try:

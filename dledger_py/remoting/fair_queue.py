@@ -61,7 +61,7 @@ class FairQueue(Generic[ConnectionT]):
         self._service_time_ns = INITIAL_SERVICE_TIME_NS
 
     def admit(self, connection: ConnectionT) -> None:
-        """Initialise a new connection's tag so that existing, lightly loaded connections go first."""
+        """Initialise a new connection's tag so that lightly loaded connections precede it."""
         connection.tag_ns = self._virtual_ns + 1
 
     def reset_tag(self, connection: ConnectionT) -> None:

@@ -98,7 +98,7 @@ class Handshakes:
         while True:
             while not self._steps:
                 await self._wakeups.park()
-            batch = self._take_steps()
+            batch = self._next_batch()
             await self._host.run_in_thread(_compute_steps, list(batch.values()))
             for connection, handshake in batch.items():
                 if not connection.closed:
@@ -212,7 +212,7 @@ class Handshakes:
         steps.move_to_end(connection, last=not handshake.has_responded)
         self._wakeups.unpark()
 
-    def _take_steps(self) -> dict[InboundConnection, _Handshake]:
+    def _next_batch(self) -> dict[InboundConnection, _Handshake]:
         batch: dict[InboundConnection, _Handshake] = {}
         while self._steps and len(batch) < STEPS_MAX:
             address = next(iter(self._steps))

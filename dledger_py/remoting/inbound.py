@@ -84,7 +84,7 @@ class ServerStatistics:
     connections: int
     paused: int
     accepted: int
-    turned_away: int
+    rejected: int
     requests: int
     received_bytes: int
     sent_bytes: int
@@ -94,20 +94,20 @@ class ServerStatistics:
 class ConnectionQuota:
     """The current per-connection limits, capped at a connection's share of the free memory."""
 
-    unanswered: int
-    unanswered_bytes: int
+    outstanding_requests: int
+    outstanding_bytes: int
     out_bytes: int
 
     def update(self, limits: ServerLimits, share_bytes: int) -> None:
-        self.unanswered = min(limits.unanswered_max, share_bytes // REQUEST_BYTES)
-        self.unanswered_bytes = min(limits.unanswered_bytes_max, share_bytes)
+        self.outstanding_requests = min(limits.unanswered_max, share_bytes // REQUEST_BYTES)
+        self.outstanding_bytes = min(limits.unanswered_bytes_max, share_bytes)
         self.out_bytes = min(limits.out_bytes_max, share_bytes)
 
 
 class ServerView(Protocol):
     """The part of the server's interface that a connection uses."""
 
-    allowed: "ConnectionQuota"
+    quota: "ConnectionQuota"
 
     def mark_dirty(self, connection: "InboundConnection", *, wake: bool = True) -> None:
         """Schedule the connection for the next flush."""
@@ -138,6 +138,8 @@ class InboundConnection:
         "local",
         "out",
         "out_bytes",
+        "outstanding_bytes",
+        "outstanding_requests",
         "packed_remote",
         "paused",
         "queued",
@@ -147,8 +149,6 @@ class InboundConnection:
         "socket",
         "tag_ns",
         "tls",
-        "unanswered",
-        "unanswered_bytes",
         "unauthenticated",
         "uses_bulk",
     )
@@ -184,8 +184,8 @@ class InboundConnection:
         self.out_bytes = 0
         self.blocked = False
         self.dirty = False
-        self.unanswered = 0
-        self.unanswered_bytes = 0
+        self.outstanding_requests = 0
+        self.outstanding_bytes = 0
         self._server = server
         self._reply_callbacks: dict[int, Callable[[Frame | None], None]] = {}
         self._next_opaque = 1
@@ -202,8 +202,8 @@ class InboundConnection:
         """Queue a response, and mark its request as complete."""
         if self.closed:
             return
-        self.unanswered -= 1
-        self.unanswered_bytes -= request_size
+        self.outstanding_requests -= 1
+        self.outstanding_bytes -= request_size
         if head:
             self._put(head, body)
         elif self.paused and not self.dirty:
@@ -216,8 +216,8 @@ class InboundConnection:
         """
         if self.closed:
             return
-        self.unanswered -= requests
-        self.unanswered_bytes -= request_bytes
+        self.outstanding_requests -= requests
+        self.outstanding_bytes -= request_bytes
         self.out.append(responses)
         self.out_bytes += len(responses)
         if not self.dirty:
@@ -275,19 +275,19 @@ class InboundConnection:
         self.slot.peer = self.peer
 
     def is_full(self) -> bool:
-        quota = self._server.allowed
+        quota = self._server.quota
         return (
-            self.unanswered >= quota.unanswered
-            or self.unanswered_bytes >= quota.unanswered_bytes
+            self.outstanding_requests >= quota.outstanding_requests
+            or self.outstanding_bytes >= quota.outstanding_bytes
             or self.out_bytes >= quota.out_bytes
         )
 
     def can_resume(self) -> bool:
         """Check whether usage is below half of every limit, so that reading can resume."""
-        quota = self._server.allowed
+        quota = self._server.quota
         return (
-            self.unanswered * 2 <= quota.unanswered
-            and self.unanswered_bytes * 2 <= quota.unanswered_bytes
+            self.outstanding_requests * 2 <= quota.outstanding_requests
+            and self.outstanding_bytes * 2 <= quota.outstanding_bytes
             and self.out_bytes * 2 <= quota.out_bytes
         )
 
@@ -295,8 +295,8 @@ class InboundConnection:
         """Return the number of bytes that the connection keeps in memory."""
         return (
             self.out_bytes
-            + self.unanswered_bytes
-            + REQUEST_BYTES * self.unanswered
+            + self.outstanding_bytes
+            + REQUEST_BYTES * self.outstanding_requests
             + self.backlog_bytes
             + self.framer.pending_bytes
             + (0 if self.tls is None else self.tls.unsent_bytes)
@@ -308,8 +308,8 @@ class InboundConnection:
         This is false for most connections, which have only one small request outstanding.
         """
         return (
-            self.unanswered > 1
-            or self.unanswered_bytes + self.out_bytes > COUNTED_MIN_BYTES // 2
+            self.outstanding_requests > 1
+            or self.outstanding_bytes + self.out_bytes > COUNTED_MIN_BYTES // 2
             or bool(self.backlog)
             or self.framer.pending_bytes > 0
         )
@@ -325,7 +325,9 @@ class InboundConnection:
 
         Requests in progress are excluded, because they continue after the connection is closed.
         """
-        return self.held_bytes() - self.unanswered_bytes - REQUEST_BYTES * self.unanswered
+        return (
+            self.held_bytes() - self.outstanding_bytes - REQUEST_BYTES * self.outstanding_requests
+        )
 
     def defer_frames(self, frames: Iterable[Frame]) -> None:
         """Append frames to the backlog, to be served on the connection's next turn."""
@@ -380,7 +382,7 @@ class InboundConnection:
         """Check whether the client has too much unread data or too many outstanding requests."""
         return (
             len(self._reply_callbacks) >= OUTSTANDING_REQUESTS_MAX
-            or self.out_bytes >= self._server.allowed.out_bytes
+            or self.out_bytes >= self._server.quota.out_bytes
         )
 
     def _put(self, head: bytes, body: bytes) -> None:

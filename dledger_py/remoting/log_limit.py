@@ -21,7 +21,7 @@ class LogRateLimiter:
 
     def __init__(self) -> None:
         self._addresses_by_reason: dict[str, Counter[str]] = {}
-        self._lines = self._omitted = 0
+        self._lines = self._omitted_lines = 0
         self._until_s = 0.0
 
     def allows(self, address: str, reason: str, now_s: float) -> bool:
@@ -34,14 +34,14 @@ class LogRateLimiter:
                 lines[address] += 1
                 self._lines += 1
                 return True
-        self._omitted += 1
+        self._omitted_lines += 1
         return False
 
     def advance(self, now_s: float) -> None:
         """End the current period if it has elapsed. The next log line starts a new period."""
         if now_s < self._until_s:
             return
-        if self._omitted:
-            log.warning("remoting.lines_omitted", closed_connections=self._omitted)
+        if self._omitted_lines:
+            log.warning("remoting.lines_omitted", closed_connections=self._omitted_lines)
         self._addresses_by_reason.clear()
-        self._lines = self._omitted = 0
+        self._lines = self._omitted_lines = 0

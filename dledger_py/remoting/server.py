@@ -106,7 +106,7 @@ class Server(ConnectionTable):
         self._tls = tls
         self._share_bytes = self.budget.share_bytes
         self._overloaded = False
-        self.allowed.update(self.limits, self._share_bytes)
+        self.quota.update(self.limits, self._share_bytes)
         self._routes = routes
         self._bulk_codes = routes.bulk.bulk_codes if routes.bulk else frozenset()
         self._on_iteration_end = on_iteration_end or _do_nothing
@@ -215,8 +215,8 @@ class Server(ConnectionTable):
                 connection.paused and not connection.queued
                 for connection in self._established.values()
             ),
-            accepted=self._accepted,
-            turned_away=self._rejected,
+            accepted=self._accepted_count,
+            rejected=self._rejected_count,
             requests=self._requests,
             received_bytes=self._received_bytes,
             sent_bytes=self._sent_bytes,
@@ -421,14 +421,14 @@ class Server(ConnectionTable):
 
         Return the number of bytes that the handler consumed.
         """
-        bulk, quota = self._routes.bulk, self.allowed
+        bulk, quota = self._routes.bulk, self.quota
         if bulk is None or self._overloaded or connection.backlog or connection.is_full():
             return 0
         try:
             requests, consumed_bytes = bulk.try_handle_bulk(
                 connection,
-                received[: quota.unanswered_bytes - connection.unanswered_bytes],
-                quota.unanswered - connection.unanswered,
+                received[: quota.outstanding_bytes - connection.outstanding_bytes],
+                quota.outstanding_requests - connection.outstanding_requests,
             )
         except Exception:  # It is unknown which frames were consumed, so the stream is unusable.
             log.exception("remoting.bulk_handler_failed", conn=connection.id, peer=connection.peer)
@@ -437,8 +437,8 @@ class Server(ConnectionTable):
         if requests:
             self._requests += requests
             connection.serialization = JSON
-            connection.unanswered += requests
-            connection.unanswered_bytes += consumed_bytes
+            connection.outstanding_requests += requests
+            connection.outstanding_bytes += consumed_bytes
         return consumed_bytes
 
     def _frame_and_dispatch(
@@ -508,8 +508,8 @@ class Server(ConnectionTable):
             if frame.flag & 1:
                 connection.deliver_response(frame)
                 return
-            connection.unanswered += 1
-            connection.unanswered_bytes += frame.size
+            connection.outstanding_requests += 1
+            connection.outstanding_bytes += frame.size
             if self._overloaded and frame.size > COUNTED_MIN_BYTES:
                 raise Overloaded(self.budget)
             pending_response = self._routes.respond(connection, frame)
@@ -540,7 +540,7 @@ class Server(ConnectionTable):
         self._overloaded = budget.exceeded
         if budget.share_bytes != self._share_bytes:
             self._share_bytes = budget.share_bytes
-            self.allowed.update(self.limits, budget.share_bytes)
+            self.quota.update(self.limits, budget.share_bytes)
 
     def _evict_for_memory(self) -> None:
         """Close the connections that have used the most memory for the longest time."""

@@ -64,7 +64,9 @@ class WatchedFiles(Generic[LoadedT]):
         self._used_for = used_for
         self._versions: list[tuple[int, int, int] | None] = []
         self._failure = ""
-        self._warned: tuple[Expiry, int] | None = None  # The last warning: expiry and days left.
+        self._last_warning: tuple[Expiry, int] | None = (
+            None  # The last warning: expiry and days left.
+        )
         self._check_lock = Lock()
 
     async def watch(self, host: Host) -> None:
@@ -107,9 +109,9 @@ class WatchedFiles(Generic[LoadedT]):
         if expiry is None:
             return
         days_left = int((expiry.at.timestamp() - now_s) // DAY_S)
-        if days_left >= WARNING_DAYS or self._warned == (expiry, days_left):
+        if days_left >= WARNING_DAYS or self._last_warning == (expiry, days_left):
             return
-        self._warned = (expiry, days_left)
+        self._last_warning = (expiry, days_left)
         details = {
             "used_for": self._used_for,
             "file": expiry.file,

@@ -62,7 +62,7 @@ class ConnectionBudget:
     _slots: set[ConnectionSlot] = field(factory=set, init=False)
     # The oldest slot comes first. Slots that have since been used are dropped when they reach the
     # front.
-    _unused: OrderedDict[ConnectionSlot, None] = field(factory=OrderedDict, init=False)
+    _unused_slots: OrderedDict[ConnectionSlot, None] = field(factory=OrderedDict, init=False)
     _logged_s: dict[str, float] = field(factory=dict, init=False)
 
     @property
@@ -76,19 +76,19 @@ class ConnectionBudget:
             return None
         slot = ConnectionSlot(port, peer, trio.current_time(), close)
         self._slots.add(slot)
-        self._unused[slot] = None
+        self._unused_slots[slot] = None
         return slot
 
     def release(self, slot: ConnectionSlot) -> None:
         """Free the slot of a closed connection. A second call has no effect."""
         self._slots.discard(slot)
-        self._unused.pop(slot, None)
+        self._unused_slots.pop(slot, None)
 
     def _close_unused(self) -> bool:
-        while self._unused:
-            slot = next(iter(self._unused))
+        while self._unused_slots:
+            slot = next(iter(self._unused_slots))
             if slot.used:
-                del self._unused[slot]
+                del self._unused_slots[slot]
                 continue
             if trio.current_time() < slot.opened_s + FIRST_REQUEST_TIMEOUT_S:
                 break
@@ -134,14 +134,14 @@ def file_limit() -> int:
 
 def reserve(descriptors: int = 0) -> None:
     """Reserve `descriptors` plus `PROCESS_DESCRIPTORS` descriptors for the server's own use."""
-    limit, reserved = file_limit(), PROCESS_DESCRIPTORS + descriptors
+    limit, reserved_count = file_limit(), PROCESS_DESCRIPTORS + descriptors
     budget = connection_budget()
-    budget.limit = max(limit - reserved, limit // CLIENT_SHARE_DIVISOR)
-    if budget.limit + reserved > limit:
+    budget.limit = max(limit - reserved_count, limit // CLIENT_SHARE_DIVISOR)
+    if budget.limit + reserved_count > limit:
         log.warning(
             "process.file_limit_low",
             open_files_max=limit,
-            needed_without_clients=reserved,
+            needed_without_clients=reserved_count,
             connections_max=budget.limit,
             advice="the server may run out of open files; raise the limit (LimitNOFILE, ulimit -n)",
         )

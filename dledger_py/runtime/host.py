@@ -177,8 +177,8 @@ class Host(Protocol):
 class RealHost:
     """The `Host` implementation for the real machine."""
 
-    def __init__(self, seeded: random.Random | None = None) -> None:
-        self.random = seeded or random.Random()
+    def __init__(self, generator: random.Random | None = None) -> None:
+        self.random = generator or random.Random()
 
     # These functions are not wrapped, so a call on a hot path costs only an attribute lookup.
     now_ns = staticmethod(time.time_ns)
@@ -229,22 +229,22 @@ class RealWorker(Generic[T]):
         # This lock is free only while the loop waits in `put_and_wait`. If the worker thread
         # acquires the lock before the wait times out, the thread passes its callback directly to
         # the loop.
-        self._awaited = threading.Lock()
-        self._awaited.acquire()
-        self._awaited_calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self._handoff_lock = threading.Lock()
+        self._handoff_lock.acquire()
+        self._handoff_calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
 
     def put(self, item: T) -> None:
         self._queue.put(item)
 
     def put_and_wait(self, item: T, timeout_s: float) -> None:
-        self._awaited.release()
+        self._handoff_lock.release()
         self._queue.put(item)
         try:
-            call = self._awaited_calls.get(timeout=timeout_s)
+            call = self._handoff_calls.get(timeout=timeout_s)
         except Empty:
-            if self._awaited.acquire(blocking=False):
+            if self._handoff_lock.acquire(blocking=False):
                 return
-            call = self._awaited_calls.get()
+            call = self._handoff_calls.get()
         call()
 
     def start(self, work: Work[T]) -> None:
@@ -259,8 +259,8 @@ class RealWorker(Generic[T]):
 
     def call_soon(self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
         assert self._token is not None
-        if self._awaited.acquire(blocking=False):
-            self._awaited_calls.put(partial(fn, *args))
+        if self._handoff_lock.acquire(blocking=False):
+            self._handoff_calls.put(partial(fn, *args))
         else:
             self._token.run_sync_soon(fn, *args)
 

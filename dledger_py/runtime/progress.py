@@ -64,7 +64,7 @@ class TimedProgress(ProgressReporter, ABC):
 
     def __init__(self, clock: Callable[[], float], *, after_s: float, every_s: float) -> None:
         self._clock, self._after_s, self._every_s = clock, after_s, every_s
-        self._shown = False
+        self._is_shown = False
 
     @abstractmethod
     def show(self, step: StepState) -> None:
@@ -72,7 +72,7 @@ class TimedProgress(ProgressReporter, ABC):
 
     def begin(self, what: str, total: int, unit: str = BYTES, *, done: int = 0) -> None:
         self.finish()
-        self._what, self._unit, self._total, self._done = what, unit, total, done
+        self._description, self._unit, self._total, self._done = what, unit, total, done
         self._initial_remaining = total - done
         self._started_s = self._clock()
         self._due_s = self._started_s + self._after_s
@@ -82,7 +82,7 @@ class TimedProgress(ProgressReporter, ABC):
         now_s, remaining = self._clock(), self._total - done
         if now_s < self._due_s or not remaining:
             return
-        self._due_s, self._shown = now_s + self._every_s, True
+        self._due_s, self._is_shown = now_s + self._every_s, True
         completed_amount = self._initial_remaining - remaining
         self._show(
             done,
@@ -95,11 +95,13 @@ class TimedProgress(ProgressReporter, ABC):
         self.update(self._done + amount)
 
     def finish(self) -> None:
-        if self._shown:
-            self._shown = False
+        if self._is_shown:
+            self._is_shown = False
             self._show(self._total, 0)
 
     def _show(self, done: int, left_s: int | None) -> None:
         self.show(
-            StepState(what=self._what, unit=self._unit, done=done, total=self._total, left_s=left_s)
+            StepState(
+                what=self._description, unit=self._unit, done=done, total=self._total, left_s=left_s
+            )
         )

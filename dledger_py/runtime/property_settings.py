@@ -64,7 +64,7 @@ class Properties:
     """The entries of a property file, used to derive settings that depend on several keys."""
 
     entries: Mapping[str, Property]
-    given: list[FileSetting] = Factory(list)
+    file_settings: list[FileSetting] = Factory(list)
     notes: list[str] = Factory(list)
 
     def text(self, key: str, default: str = "") -> str:
@@ -89,7 +89,7 @@ class Properties:
         """Set `setting` to `value`, and record `keys` as its source."""
         key: Key = tuple(setting.split("."))
         source = ", ".join(name for name in keys if name in self.entries) or "RocketMQ's default"
-        self.given.append(FileSetting(key=key, value=value, source=source))
+        self.file_settings.append(FileSetting(key=key, value=value, source=source))
 
 
 @frozen(kw_only=True)
@@ -128,7 +128,9 @@ class PropertyFormat:
         properties = Properties(entries={entry.key: entry for entry in entries})
         properties.notes += _duplicate_key_notes(entries)
         self._translate(properties)
-        return TranslatedFile(given=tuple(properties.given), notes=tuple(properties.notes))
+        return TranslatedFile(
+            file_settings=tuple(properties.file_settings), notes=tuple(properties.notes)
+        )
 
     def hint(self, name: str) -> str:
         """Return a hint that names the TOML equivalent of a RocketMQ key."""
@@ -155,11 +157,7 @@ class PropertyFormat:
                 properties.set_value(mapping.setting, properties.read(key, mapping.read, None), key)
             elif key not in self.combined:
                 ignored_keys = next(
-                    (
-                        unsupported
-                        for unsupported in self.ignored_keys
-                        if unsupported.keys.fullmatch(key)
-                    ),
+                    (key_set for key_set in self.ignored_keys if key_set.keys.fullmatch(key)),
                     None,
                 )
                 if ignored_keys is None:

@@ -25,7 +25,7 @@ _Query = tuple[bytes | None, bytes | str | int | None, int, int, int, int]
 @define(eq=False)
 class _Lookup:
     done: trio.Event = field(factory=trio.Event)
-    found: list[Any] | None = None
+    addresses: list[Any] | None = None
     """The resolved addresses, or the previous result while this lookup is in progress."""
     error: OSError | None = None
     delivered: bool = False
@@ -52,16 +52,16 @@ class SharedResolver(trio.abc.HostnameResolver):
         query = (host, port, family, type, proto, flags)
         lookup = self._lookups.get(query)
         if lookup is None or lookup.delivered:
-            lookup = self._lookups[query] = _Lookup(found=lookup.found if lookup else None)
+            lookup = self._lookups[query] = _Lookup(addresses=lookup.addresses if lookup else None)
             trio.lowlevel.spawn_system_task(_look_up, query, lookup)
             if len(self._lookups) > NAMES_MAX:
                 self._lookups.popitem(last=False)
         await lookup.done.wait()
         lookup.delivered = True
-        if lookup.found is None:
+        if lookup.addresses is None:
             assert lookup.error is not None
             raise copy(lookup.error)
-        return list(lookup.found)  # Trio reorders the list, so return a copy.
+        return list(lookup.addresses)  # Trio reorders the list, so return a copy.
 
     async def getnameinfo(self, sockaddr: Any, flags: int) -> tuple[str, str]:
         return await trio.to_thread.run_sync(
@@ -71,11 +71,11 @@ class SharedResolver(trio.abc.HostnameResolver):
 
 async def _look_up(query: _Query, lookup: _Lookup) -> None:
     try:
-        lookup.found = await trio.to_thread.run_sync(
+        lookup.addresses = await trio.to_thread.run_sync(
             socket.getaddrinfo, *query, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
         )
     except (OSError, RuntimeError) as error:  # RuntimeError means that no thread could be started.
         lookup.error = error if isinstance(error, OSError) else OSError(str(error))
         if lookup.error.errno != socket.EAI_AGAIN:
-            lookup.found = None
+            lookup.addresses = None
     lookup.done.set()

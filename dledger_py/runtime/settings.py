@@ -124,7 +124,7 @@ class FileSetting:
 class TranslatedFile:
     """The settings read from a file that is not TOML."""
 
-    given: tuple[FileSetting, ...]
+    file_settings: tuple[FileSetting, ...]
     notes: tuple[str, ...] = ()
 
 
@@ -226,7 +226,7 @@ class _Merge(Generic[T]):
             raise
         except ValueError as error:  # This covers `NotText` and invalid TOML.
             raise SettingsError(f"{source}: {error}") from error
-        for file_setting in translated_file.given:
+        for file_setting in translated_file.file_settings:
             self._put(file_setting.key, file_setting.value, f"{source}: {file_setting.source}")
         return tuple(f"{source}: {note}" for note in translated_file.notes)
 

@@ -30,13 +30,13 @@ _RELOAD: Final = trio.lowlevel.RunVar[trio.lowlevel.ParkingLot]("tasks that wait
 class Signals:
     """The signals that this process receives."""
 
-    _received: AsyncIterator[int]
+    _receiver: AsyncIterator[int]
     _stops_with_terminal: bool
 
     async def wait_stop(self) -> signal.Signals:
         """Handle signals until one requests a shutdown, and return that signal."""
         while True:
-            number = signal.Signals(await anext(self._received))
+            number = signal.Signals(await anext(self._receiver))
             if number in STOP_SIGNALS:
                 return number
             if number != signal.SIGHUP:

@@ -102,13 +102,13 @@ class TlsFiles:
         **Raises** ValueError, naming the missing settings, if only some are set.
         """
         files = {"tls_certificate": certificate, "tls_key": key, "tls_ca": ca}
-        missing_settings = [name for name, file in files.items() if not file]
-        if len(missing_settings) == len(files):
+        unset_names = [name for name, file in files.items() if not file]
+        if len(unset_names) == len(files):
             return None
-        if missing_settings:
+        if unset_names:
             raise ValueError(
-                f"{' and '.join(missing_settings)} must also be set; TLS requires tls_certificate, tls_key "
-                "and tls_ca"
+                f"{' and '.join(unset_names)} must also be set; TLS requires tls_certificate, "
+                "tls_key and tls_ca"
             )
         return cls(certificate=certificate, key=key, ca=ca)
 
@@ -154,14 +154,14 @@ class TlsFiles:
         except ssl.SSLError as error:
             raise ValueError(
                 f"{self._label('certificate')} and {self._label('key')} are not a matching "
-                f"certificate and key in PEM format: {_text(error)}"
+                f"certificate and key in PEM format: {_error_text(error)}"
             ) from error
         try:
             if self.ca:
                 context.load_verify_locations(cafile=self.ca)
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._label('ca')} contains no certificates in PEM format: {_text(error)}"
+                f"{self._label('ca')} contains no certificates in PEM format: {_error_text(error)}"
             ) from error
 
     def do_tls_handshake(
@@ -182,7 +182,7 @@ class TlsFiles:
         except ssl.SSLError as error:
             raise ValueError(
                 f"{self._label('certificate')} failed verification against {self._label('ca')}: "
-                f"{_text(error)}"
+                f"{_error_text(error)}"
             ) from error
         return _names(client)
 
@@ -425,10 +425,10 @@ def _as_tls_error(error: ssl.SSLError) -> TlsError:
     if "ALERT_" in reason:
         alert = reason.partition("ALERT_")[2].replace("_", " ").lower()
         return TlsError(f"the peer rejected the connection: {alert}")
-    return TlsError(f"the peer violated the TLS protocol: {_text(error)}")
+    return TlsError(f"the peer violated the TLS protocol: {_error_text(error)}")
 
 
-def _text(error: ssl.SSLError) -> str:
+def _error_text(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message
     return (error.reason or str(error)).replace("_", " ").lower()

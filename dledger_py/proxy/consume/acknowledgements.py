@@ -70,7 +70,7 @@ class AckMessageHandler:
         """
         try:
             topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
-            invisible_ms = checked_invisible_ms(request.invisible_duration, least_ms=0)
+            invisible_ms = checked_invisible_ms(request.invisible_duration, min_ms=0)
             receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
             await receipt.check_time(self.brokers)
             # Use the renewable form of the handle, so that a retry works. The original handle

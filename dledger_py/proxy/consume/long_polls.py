@@ -128,7 +128,7 @@ class ReceivePolls:
                 ends_at = receive.ends_at()
                 if trio.current_time() >= ends_at:
                     return receive.check_errors()
-                if receive.due:
+                if receive.scheduled_brokers:
                     await self.pops.send_next(receive)
                 else:
                     wait_list = wait_list or self._join(receive)

@@ -99,9 +99,9 @@ class Receive:
     """
     is_busy: bool = False
     """Whether the call is waiting for a pop response before it sends the next pop."""
-    due: deque[str] = field(factory=deque)
+    scheduled_brokers: deque[str] = field(factory=deque)
     """The broker groups whose pops have been scheduled but not started."""
-    unfinished: dict[str, trio.Event] = field(factory=dict)
+    unfinished_pops: dict[str, trio.Event] = field(factory=dict)
     """The pops that are scheduled, in flight or being retried, each with a completion event."""
     in_flight: set[str] = field(factory=set)
     """The unfinished pops that have been sent and have not failed."""
@@ -112,11 +112,11 @@ class Receive:
 
     def schedule(self, broker: str) -> trio.Event:
         """Schedule a pop, and return an event that is set when the pop or the receive ends."""
-        if broker not in self.unfinished:
-            self.unfinished[broker] = trio.Event()
-            self.due.append(broker)
+        if broker not in self.unfinished_pops:
+            self.unfinished_pops[broker] = trio.Event()
+            self.scheduled_brokers.append(broker)
             self._changed.unpark()
-        return self.unfinished[broker]
+        return self.unfinished_pops[broker]
 
     def record_failure(self, broker: str, error: ProxyError) -> None:
         self.errors[broker] = error
@@ -140,12 +140,12 @@ class Receive:
     def finish(self, broker: str) -> None:
         """Record that the pop from this broker group has ended and will not be retried."""
         self.in_flight.discard(broker)
-        self.unfinished.pop(broker).set()
+        self.unfinished_pops.pop(broker).set()
         self._changed.unpark()
 
     def close(self) -> None:
         self.is_closed = True
-        for event in self.unfinished.values():
+        for event in self.unfinished_pops.values():
             event.set()
 
     async def wait_changed(self, deadline: float) -> None:
@@ -158,7 +158,7 @@ class Receive:
         poll = self.poll
         if self._is_refused():
             return trio.current_time()
-        if self._has_response and not (self.due or self.in_flight):
+        if self._has_response and not (self.scheduled_brokers or self.in_flight):
             return poll.until
         # After polling ends, give unfinished pops half of the time that remains before the client's
         # deadline. If no broker group has responded, wait almost until the deadline, because the
@@ -188,7 +188,7 @@ class Receive:
     def _is_refused(self) -> bool:
         """Check whether every broker group has rejected the receive."""
         errors = self.errors
-        return bool(errors) and not self.unfinished and errors.keys() >= set(self.poll.brokers)
+        return bool(errors) and not self.unfinished_pops and errors.keys() >= set(self.poll.brokers)
 
 
 def _is_tolerable(error: ProxyError) -> bool:

@@ -80,7 +80,7 @@ class PopSender:
 
     async def send_next(self, receive: Receive) -> None:
         """Start the next scheduled pop, and wait until it completes, fails or becomes overdue."""
-        broker = receive.due.popleft()
+        broker = receive.scheduled_brokers.popleft()
         health = self._health[broker]
         health.pops += 1
         receive.in_flight.add(broker)

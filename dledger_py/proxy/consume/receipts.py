@@ -214,14 +214,14 @@ def decode_receipt(text: str, *, group: str, topic: str) -> ReceiptHandle:
     return ReceiptHandle(group=group, topic=topic, handle=handle, position=position)
 
 
-def checked_invisible_ms(duration: Duration, *, least_ms: int) -> int:
+def checked_invisible_ms(duration: Duration, *, min_ms: int) -> int:
     """Convert an invisible duration to milliseconds.
 
     **Raises** ProxyError if it is out of range.
     """
     invisible_ms = duration.seconds * 1000 + duration.nanos // 10**6
-    if invisible_ms < least_ms:
-        reason = f"too small. min is {least_ms}"
+    if invisible_ms < min_ms:
+        reason = f"too small. min is {min_ms}"
     elif invisible_ms > INVISIBLE_MS_MAX:
         reason = f"too large. max is {INVISIBLE_MS_MAX}"
     else:

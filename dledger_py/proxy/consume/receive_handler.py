@@ -100,9 +100,7 @@ class ReceiveMessageHandler:
         name, group = caller.topic(queue.topic, SUB), caller.group(request.group)
         invisible_ms = INVISIBLE_MS
         if not request.auto_renew:
-            invisible_ms = checked_invisible_ms(
-                request.invisible_duration, least_ms=INVISIBLE_MS_MIN
-            )
+            invisible_ms = checked_invisible_ms(request.invisible_duration, min_ms=INVISIBLE_MS_MIN)
         elif self.renewals.is_full:
             raise ProxyError(pb.TOO_MANY_REQUESTS, "too many messages are awaiting acknowledgement")
         subscription = to_subscription(name, request.filter_expression)

@@ -67,11 +67,11 @@ class Framer:
     enough bytes are available.
     """
 
-    __slots__ = ("_buffered", "_needed")
+    __slots__ = ("_buffered", "_needed_bytes")
 
     def __init__(self) -> None:
         self._buffered = bytearray()
-        self._needed = 8
+        self._needed_bytes = 8
 
     @property
     def pending_bytes(self) -> int:
@@ -89,9 +89,9 @@ class Framer:
 
     def take_completed(self, data: memoryview) -> memoryview | None:
         """Return the buffered frame's bytes if `data` completes it exactly, and None otherwise."""
-        if len(self._buffered) < 8 or len(self._buffered) + len(data) != self._needed:
+        if len(self._buffered) < 8 or len(self._buffered) + len(data) != self._needed_bytes:
             return None
-        frame_bytes, self._buffered, self._needed = self._buffered, bytearray(), 8
+        frame_bytes, self._buffered, self._needed_bytes = self._buffered, bytearray(), 8
         frame_bytes += data
         return memoryview(frame_bytes)
 
@@ -104,7 +104,7 @@ class Framer:
         rest = self._buffered
         if rest:
             rest += data
-            if len(rest) < self._needed:
+            if len(rest) < self._needed_bytes:
                 return []
             buffer = bytes(rest)
             rest.clear()
@@ -131,7 +131,7 @@ class Framer:
                 raise FrameError(_explain_invalid_prefix(length, header_word & 0xFFFFFF), frames)
             stop = position + 4 + length
             if stop > end:
-                self._needed = stop - position
+                self._needed_bytes = stop - position
                 return position
             try:
                 if header_word <= 0xFFFFFF:
@@ -153,7 +153,7 @@ class Framer:
             frame.body = data[body_start:stop]
             frames.append(frame)
             position = stop
-        self._needed = 8
+        self._needed_bytes = 8
         return position
 
 
@@ -281,7 +281,7 @@ def encode_request(
 
 
 def encode_response(
-    to: Frame,
+    request: Frame,
     code: int,
     fields: dict[str, str] | None = None,
     body: bytes = b"",
@@ -289,7 +289,9 @@ def encode_response(
 ) -> bytes:
     """Encode a complete response frame, using the same serialisation as `request`."""
     fields_json = render_fields(fields) if fields else b""
-    head = encode_head(code, RESPONSE, to.opaque, fields_json, remark, len(body), to.serialization)
+    head = encode_head(
+        code, RESPONSE, request.opaque, fields_json, remark, len(body), request.serialization
+    )
     return head + body
 
 

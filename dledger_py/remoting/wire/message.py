@@ -219,74 +219,76 @@ def encode_plain_record(
     return b"".join((head, body, topic, _LENGTH_2.pack(properties_size), properties))
 
 
-def patch_offsets(buffer: bytearray, at: int, queue_offset: int, physical_offset: int) -> None:
-    """Fill in the offsets of the record that starts at position `at`."""
-    _OFFSETS.pack_into(buffer, at + QUEUE_OFFSET_AT, queue_offset, physical_offset)
+def patch_offsets(
+    buffer: bytearray, position: int, queue_offset: int, physical_offset: int
+) -> None:
+    """Fill in the offsets of the record that starts at `position`."""
+    _OFFSETS.pack_into(buffer, position + QUEUE_OFFSET_AT, queue_offset, physical_offset)
 
 
-def record_size(buffer: bytes | bytearray | memoryview, at: int = 0) -> int:
-    """Return the size of the record that starts at position `at`.
+def record_size(buffer: bytes | bytearray | memoryview, position: int = 0) -> int:
+    """Return the size of the record that starts at `position`.
 
     **Raises** MalformedRecord if no complete record starts there.
     """
-    if len(buffer) - at < RECORD_OVERHEAD:
+    if len(buffer) - position < RECORD_OVERHEAD:
         raise MalformedRecord(
-            f"truncated record at position {at}: only {len(buffer) - at} bytes remain"
+            f"truncated record at position {position}: only {len(buffer) - position} bytes remain"
         )
-    size, magic = _SIZE_AND_MAGIC.unpack_from(buffer, at)
+    size, magic = _SIZE_AND_MAGIC.unpack_from(buffer, position)
     if magic not in (MAGIC_V1, MAGIC_V2):
         raise MalformedRecord(
-            f"the record at position {at} has an invalid magic number {magic:#010x}"
+            f"the record at position {position} has an invalid magic number {magic:#010x}"
         )
-    if size < RECORD_OVERHEAD or at + size > len(buffer):
+    if size < RECORD_OVERHEAD or position + size > len(buffer):
         raise MalformedRecord(
-            f"the record at position {at} has an invalid size {size} (the data ends at "
+            f"the record at position {position} has an invalid size {size} (the data ends at "
             f"{len(buffer)})"
         )
     return int(size)
 
 
-def is_intact(buffer: memoryview, at: int, size: int) -> bool:
-    """Check whether the data at position `at` is a record of the given size with a valid body CRC.
+def is_intact(buffer: memoryview, position: int, size: int) -> bool:
+    """Check whether the data at `position` is a record of the given size with a valid body CRC.
 
     Return False if the data is not a record.
     """
-    if size < RECORD_OVERHEAD or at + size > len(buffer):
+    if size < RECORD_OVERHEAD or position + size > len(buffer):
         return False
-    stored_size, crc, sys_flag, body_size = _INTEGRITY_FIELDS.unpack_from(buffer, at)
+    stored_size, crc, sys_flag, body_size = _INTEGRITY_FIELDS.unpack_from(buffer, position)
     body_at = _HEAD_V4.size
     if sys_flag & _HOST_IPV6:
         body_at = _BODY_AT[sys_flag >> 4 & 3]
         if body_at > size:
             return False
-        (body_size,) = _INT.unpack_from(buffer, at + body_at - 4)
-    body_at += at
+        (body_size,) = _INT.unpack_from(buffer, position + body_at - 4)
+    body_at += position
     return bool(
         stored_size == size
-        and 0 <= body_size <= at + size - body_at
+        and 0 <= body_size <= position + size - body_at
         and crc32(buffer[body_at : body_at + body_size]) & BODY_CRC_MASK == crc
     )
 
 
-def store_timestamp_ms(buffer: bytes | bytearray | memoryview, at: int = 0) -> int:
-    """Return the store time of the record at position `at`."""
-    (sys_flag,) = _INT.unpack_from(buffer, at + SYS_FLAG_AT)
+def store_timestamp_ms(buffer: bytes | bytearray | memoryview, position: int = 0) -> int:
+    """Return the store time of the record at `position`."""
+    (sys_flag,) = _INT.unpack_from(buffer, position + SYS_FLAG_AT)
     host_size = 20 if sys_flag & BORN_HOST_IPV6 else 8
-    (timestamp_ms,) = _LONG.unpack_from(buffer, at + BORN_HOST_AT + host_size)
+    (timestamp_ms,) = _LONG.unpack_from(buffer, position + BORN_HOST_AT + host_size)
     return int(timestamp_ms)
 
 
-def properties_of(buffer: bytes | bytearray | memoryview, at: int, size: int) -> str:
+def properties_of(buffer: bytes | bytearray | memoryview, position: int, size: int) -> str:
     """Decode only the properties of an intact record, at a third of the cost of `decode_record`.
 
     Invalid UTF-8 is replaced.
 
     **Raises** MalformedRecord if the topic extends past the end of the record.
     """
-    magic, sys_flag = _MAGIC_AND_FLAG.unpack_from(buffer, at)
-    body_at = at + _BODY_AT[sys_flag >> 4 & 3]
+    magic, sys_flag = _MAGIC_AND_FLAG.unpack_from(buffer, position)
+    body_at = position + _BODY_AT[sys_flag >> 4 & 3]
     (body_size,) = _INT.unpack_from(buffer, body_at - 4)
-    topic_at, end = body_at + body_size, at + size
+    topic_at, end = body_at + body_size, position + size
     if magic == MAGIC_V2 and topic_at + 2 <= end:
         (topic_size,) = _LENGTH_2.unpack_from(buffer, topic_at)
         start = topic_at + 4 + topic_size
@@ -294,7 +296,8 @@ def properties_of(buffer: bytes | bytearray | memoryview, at: int, size: int) ->
         start = topic_at + 3 + (buffer[topic_at] if topic_at < end else size)
     if start > end:
         raise MalformedRecord(
-            f"corrupt record at position {at}: the topic ends at {start}, but the record ends at "
+            f"corrupt record at position {position}: the topic ends at {start}, "
+            f"but the record ends at "
             f"{end}"
         )
     return str(buffer[start:end], "utf-8", "replace")
@@ -339,27 +342,29 @@ class Record:
         return property_text.find(self.properties, key)
 
 
-def decode_record(buffer: bytes | bytearray | memoryview, at: int = 0) -> Record:
-    """Decode the record at position `at`. Use `is_intact` to check its CRC.
+def decode_record(buffer: bytes | bytearray | memoryview, position: int = 0) -> Record:
+    """Decode the record at `position`. Use `is_intact` to check its CRC.
 
     **Raises** MalformedRecord if the record is invalid.
     """
-    size = record_size(buffer, at)
-    (sys_flag,) = _INT.unpack_from(buffer, at + SYS_FLAG_AT)
+    size = record_size(buffer, position)
+    (sys_flag,) = _INT.unpack_from(buffer, position + SYS_FLAG_AT)
     layout = _HEAD_V4
     if sys_flag & _HOST_IPV6:
         layout = _HEAD[bool(sys_flag & BORN_HOST_IPV6), bool(sys_flag & STORE_HOST_IPV6)]
         if layout.size > size:
             raise MalformedRecord(
-                f"corrupt record at position {at}: size {size} is too small for its IPv6 hosts"
+                f"corrupt record at position {position}: "
+                f"size {size} is too small for its IPv6 hosts"
             )
-    fields = layout.unpack_from(buffer, at)
-    end = at + size
-    body_at = at + layout.size
+    fields = layout.unpack_from(buffer, position)
+    end = position + size
+    body_at = position + layout.size
     topic_at = body_at + fields[14]
     if fields[14] < 0 or topic_at + 2 > end:
         raise MalformedRecord(
-            f"corrupt record at position {at}: invalid body size {fields[14]} (record size {size})"
+            f"corrupt record at position {position}: invalid body size {fields[14]} "
+            f"(record size {size})"
         )
     if fields[1] == MAGIC_V2:
         (topic_size,) = _LENGTH_2.unpack_from(buffer, topic_at)
@@ -370,12 +375,14 @@ def decode_record(buffer: bytes | bytearray | memoryview, at: int = 0) -> Record
     properties_at = topic_at + topic_size + 2
     if properties_at > end:
         raise MalformedRecord(
-            f"corrupt record at position {at}: invalid topic size {topic_size} (record size {size})"
+            f"corrupt record at position {position}: invalid topic size {topic_size} "
+            f"(record size {size})"
         )
     (properties_size,) = _LENGTH_2.unpack_from(buffer, properties_at - 2)
     if properties_at + properties_size > end:
         raise MalformedRecord(
-            f"corrupt record at position {at}: invalid properties size {properties_size} (record "
+            f"corrupt record at position {position}: invalid properties size {properties_size} "
+            f"(record "
             f"size {size})"
         )
     try:
@@ -399,7 +406,7 @@ def decode_record(buffer: bytes | bytearray | memoryview, at: int = 0) -> Record
         )
     except UnicodeDecodeError as error:
         raise MalformedRecord(
-            f"the record at position {at} contains invalid text: {error}"
+            f"the record at position {position} contains invalid text: {error}"
         ) from error
 
 
@@ -409,11 +416,11 @@ def decode_records(data: bytes | bytearray | memoryview) -> list[Record]:
     **Raises** MalformedRecord if a record is invalid or truncated.
     """
     records = []
-    at = 0
-    while at < len(data):
-        record = decode_record(data, at)
+    position = 0
+    while position < len(data):
+        record = decode_record(data, position)
         records.append(record)
-        at += record.size
+        position += record.size
     return records
 
 
@@ -443,33 +450,35 @@ def batch_items(body: bytes) -> Iterator[tuple[int, bytes, bytes]]:
     **Raises** MalformedRecord on reaching an item whose length fields are inconsistent.
     """
     unpack_item, unpack_size = _BATCH_ITEM.unpack_from, _LENGTH_2.unpack_from
-    at, total = 0, len(body)
-    while at < total:
-        if total - at < _BATCH_ITEM.size + 2:
+    position, total = 0, len(body)
+    while position < total:
+        if total - position < _BATCH_ITEM.size + 2:
             raise MalformedRecord(
-                f"the batch item at position {at} is truncated: only {total - at} bytes are left"
+                f"the batch item at position {position} is truncated: "
+                f"only {total - position} bytes are left"
             )
-        size, _magic, _crc, flag, body_size = unpack_item(body, at)
-        if size < _BATCH_ITEM.size + 2 or at + size > total:
+        size, _magic, _crc, flag, body_size = unpack_item(body, position)
+        if size < _BATCH_ITEM.size + 2 or position + size > total:
             raise MalformedRecord(
-                f"the batch item at position {at} has an invalid size {size} ({total - at} bytes "
+                f"the batch item at position {position} has an invalid size {size} "
+                f"({total - position} bytes "
                 "are left)"
             )
-        body_at = at + _BATCH_ITEM.size
-        body_end, end = body_at + body_size, at + size
+        body_at = position + _BATCH_ITEM.size
+        body_end, end = body_at + body_size, position + size
         if body_size < 0 or body_end + 2 > end:
             raise MalformedRecord(
-                f"the batch item at position {at} has an invalid body size {body_size} (item "
+                f"the batch item at position {position} has an invalid body size {body_size} (item "
                 f"size {size})"
             )
         (properties_size,) = unpack_size(body, body_end)
         if body_end + 2 + properties_size != end:
             raise MalformedRecord(
-                f"the batch item at position {at} has an invalid properties length "
+                f"the batch item at position {position} has an invalid properties length "
                 f"{properties_size}"
             )
         yield flag, body[body_at:body_end], body[body_end + 2 : end]
-        at = end
+        position = end
 
 
 def encode_batch_body(items: Iterable[BatchItem]) -> bytes:
@@ -538,8 +547,8 @@ def tags_code(tag: str) -> int:
 def _java_hash(tag: str) -> int:
     units = tag.encode("utf-16-be", "surrogatepass")
     code = 0
-    for at in range(0, len(units), 2):
-        code = (31 * code + (units[at] << 8 | units[at + 1])) & 0xFFFFFFFF
+    for position in range(0, len(units), 2):
+        code = (31 * code + (units[position] << 8 | units[position + 1])) & 0xFFFFFFFF
     return code - ((code & 0x80000000) << 1)
 
 
