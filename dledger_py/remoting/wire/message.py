@@ -297,8 +297,7 @@ def properties_of(buffer: bytes | bytearray | memoryview, position: int, size: i
     if start > end:
         raise MalformedRecord(
             f"corrupt record at position {position}: the topic ends at {start}, "
-            f"but the record ends at "
-            f"{end}"
+            f"but the record ends at {end}"
         )
     return str(buffer[start:end], "utf-8", "replace")
 
@@ -382,8 +381,7 @@ def decode_record(buffer: bytes | bytearray | memoryview, position: int = 0) -> 
     if properties_at + properties_size > end:
         raise MalformedRecord(
             f"corrupt record at position {position}: invalid properties size {properties_size} "
-            f"(record "
-            f"size {size})"
+            f"(record size {size})"
         )
     try:
         return Record(
@@ -461,15 +459,14 @@ def batch_items(body: bytes) -> Iterator[tuple[int, bytes, bytes]]:
         if size < _BATCH_ITEM.size + 2 or position + size > total:
             raise MalformedRecord(
                 f"the batch item at position {position} has an invalid size {size} "
-                f"({total - position} bytes "
-                "are left)"
+                f"({total - position} bytes are left)"
             )
         body_at = position + _BATCH_ITEM.size
         body_end, end = body_at + body_size, position + size
         if body_size < 0 or body_end + 2 > end:
             raise MalformedRecord(
-                f"the batch item at position {position} has an invalid body size {body_size} (item "
-                f"size {size})"
+                f"the batch item at position {position} has an invalid body size {body_size} "
+                f"(item size {size})"
             )
         (properties_size,) = unpack_size(body, body_end)
         if body_end + 2 + properties_size != end:
