@@ -12,7 +12,7 @@ log = structlog.get_logger()
 FAILURES_MAX: Final = 60
 """The maximum number of invalid signatures per minute for each user and address pair."""
 
-SOURCES_MAX: Final = 10_000  # Any further source addresses share one counter per user.
+SOURCES_MAX: Final = 10_000  # Beyond this, addresses share one counter per user.
 LOG_LINES_MAX: Final = 100  # per minute
 LOGGED_KEY_CHARS_MAX: Final = 128  # Longer access keys are truncated in the log.
 _MINUTE_NS: Final = 60 * 10**9
@@ -25,7 +25,7 @@ class Refusals:
     _monotonic_ns: Callable[[], int]
     _until_ns: int = 0
     _failures: Counter[tuple[str, str]] = field(factory=Counter)
-    _logged: set[tuple[str, str, str]] = field(factory=set)
+    _logged_refusals: set[tuple[str, str, str]] = field(factory=set)
 
     def count_failure(self, user: str, source: str) -> None:
         self._failures[self._key(user, source)] += 1
@@ -38,9 +38,12 @@ class Refusals:
         """Log a rejection, unless an identical one was logged in the current minute."""
         self._expire()
         user = user[:LOGGED_KEY_CHARS_MAX]
-        if len(self._logged) >= LOG_LINES_MAX or (user, source, reason) in self._logged:
+        if (
+            len(self._logged_refusals) >= LOG_LINES_MAX
+            or (user, source, reason) in self._logged_refusals
+        ):
             return
-        self._logged.add((user, source, reason))
+        self._logged_refusals.add((user, source, reason))
         log_fields = {
             "user": user if user.isprintable() else repr(user),
             "source": source,
@@ -61,4 +64,4 @@ class Refusals:
         if now_ns >= self._until_ns:
             self._until_ns = now_ns + _MINUTE_NS
             self._failures.clear()
-            self._logged.clear()
+            self._logged_refusals.clear()

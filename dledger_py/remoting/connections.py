@@ -47,9 +47,10 @@ _BROKEN_LISTENER: Final = {errno.EBADF, errno.EINVAL, errno.ENOTSOCK}
 STOPPED: Final = "server stopped"
 
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)
-"""The SO_LINGER value that resets a connection when the server stops or is killed. Java clients
-before 5.x fail their outstanding requests immediately after a reset. After an orderly close, they
-wait for the requests to time out.
+"""The SO_LINGER value that resets a connection when the server stops or is killed.
+
+After a reset, Java clients before 5.x fail their outstanding requests immediately. After an orderly
+close, they wait for the requests to time out.
 """
 _ORDERLY_CLOSE: Final = struct.pack("ii", 0, 0)
 
@@ -74,7 +75,7 @@ class ConnectionTable(ABC):
     ) -> None:
         self.limits = limits
         self.budget = budget
-        self.allowed = ConnectionQuota(0, 0, 0)
+        self.quota = ConnectionQuota(0, 0, 0)
         self.addresses: tuple[tuple[str, int], ...] = ()
         self.closes_after_responses = False
         """Whether to close each connection once its last outstanding response has been sent."""
@@ -84,7 +85,7 @@ class ConnectionTable(ABC):
         self._listeners: dict[int, Socket] = {}
         self._accepting = True
         self._connections: dict[int, InboundConnection] = {}
-        # The established connections. `_handshakes` manages those that are still being set up.
+        # The established connections. `_handshakes` manages the others.
         self._established: dict[int, InboundConnection] = {}
         serves_tls = tls is not None and tls.settings.mode != "disabled"
         self._handshakes: Handshakes | None = None
@@ -97,7 +98,7 @@ class ConnectionTable(ABC):
         self._queue: FairQueue[InboundConnection] = FairQueue()
         self._drain_waiters = trio.lowlevel.ParkingLot()
         self._tick = 0
-        self._accepted = self._rejected = 0
+        self._accepted_count = self._rejected_count = 0
 
     @abstractmethod
     def mark_dirty(self, connection: InboundConnection, *, wake: bool = True) -> None:
@@ -129,11 +130,11 @@ class ConnectionTable(ABC):
 
     def watch(self, connection: InboundConnection) -> None:
         """Update the events that epoll monitors for the connection."""
-        reading = 0 if connection.paused or connection.closed else READABLE
+        read_mask = 0 if connection.paused or connection.closed else READABLE
         fd = connection.socket.fileno()
         if fd in self._connections:
             assert self._epoll is not None
-            self._epoll.modify(fd, reading | (WRITABLE if connection.blocked else 0))
+            self._epoll.modify(fd, read_mask | (WRITABLE if connection.blocked else 0))
 
     # --- accepting -----------------------------------------------------------------------------
 
@@ -162,30 +163,30 @@ class ConnectionTable(ABC):
 
     def _admit(self, sock: Socket, peer: Any) -> None:
         if len(self._connections) >= self.limits.connections_max and not self._close_one_pending():
-            self._rejected += 1
+            self._rejected_count += 1
             sock.close()
             # Log only one rejection in a hundred, because rejected clients retry immediately.
-            if self._rejected % 100 == 1:
+            if self._rejected_count % 100 == 1:
                 log.warning(
                     "remoting.connection_refused",
                     peer=f"{peer[0]}:{peer[1]}",
                     connections_max=self.limits.connections_max,
-                    turned_away=self._rejected,
+                    turned_away=self._rejected_count,
                 )
             return
         try:
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
-            connection = InboundConnection(self._accepted + 1, sock, peer, self)
+            connection = InboundConnection(self._accepted_count + 1, sock, peer, self)
         except OSError:  # The client has already closed the connection.
             sock.close()
             return
         if not self._acquire_slot(connection):
-            self._rejected += 1
+            self._rejected_count += 1
             sock.close()
             return
-        self._accepted += 1
+        self._accepted_count += 1
         connection.last_active_tick = self._tick
         self._queue.admit(connection)
         self._connections[sock.fileno()] = connection
@@ -225,7 +226,7 @@ class ConnectionTable(ABC):
     def _stop_accepting(self, error: OSError) -> None:
         """Stop polling the listeners until a file descriptor is available.
 
-        Readiness is level-triggered, so the server would otherwise spin.
+        Polling is level-triggered, so the server would otherwise busy-loop.
         """
         if self._log_limit.allows("", "accept", self._host.monotonic_s()):
             log.warning("remoting.accepting_paused", reason=error.strerror)
@@ -254,7 +255,7 @@ class ConnectionTable(ABC):
             self._close_if_idle(connection)
 
     def _close_if_idle(self, connection: InboundConnection) -> None:
-        if connection.closed or connection.unanswered or connection.held_bytes():
+        if connection.closed or connection.outstanding_requests or connection.held_bytes():
             return
         assert self._epoll is not None
         if connection.socket.fileno() not in dict(self._epoll.poll(0, UNREAD_SOCKETS_MAX)):
@@ -301,17 +302,17 @@ class ConnectionTable(ABC):
             with suppress(OSError):
                 connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ORDERLY_CLOSE)
         # A health check connects and then disconnects without any outstanding requests.
-        is_routine = reason.endswith("by peer") and not connection.unanswered
-        level = log.warning if broken else log.debug if is_routine else log.info
+        is_routine = reason.endswith("by peer") and not connection.outstanding_requests
+        log_method = log.warning if broken else log.debug if is_routine else log.info
         is_rate_limited = broken or (connection.unauthenticated and not is_routine)
         address = connection.remote[0]
         if not is_rate_limited or self._log_limit.allows(address, reason, self._host.monotonic_s()):
-            level(
+            log_method(
                 "remoting.connection_closed",
                 peer=connection.peer,
                 conn=connection.id,
                 reason=reason,
-                unanswered=connection.unanswered,
+                unanswered=connection.outstanding_requests,
             )
         for callback in connection.end():
             try:

@@ -1,13 +1,13 @@
 """The state of an accepted connection, including its outstanding requests and unsent data.
 
-A connection has no task of its own. The server reads from it, dispatches its requests and flushes
-its responses. Handlers use it through the `router.Connection` protocol.
+A connection has no task of its own. The server reads from the socket, dispatches the requests and
+flushes the responses. Handlers see a connection only through the `router.Connection` protocol.
 
-To apply back-pressure, the server stops reading from a *full* connection until its usage falls
-below half of every limit. A connection is full if it has too many outstanding requests or too much
-unread response data. Each byte limit is capped at the connection's share of the free memory (see
-`memory_budget`). Frames that were already received wait in the connection's backlog. The limits
-therefore hold even if one read contains many small requests that have large responses.
+A connection is *full* if it has too many outstanding requests or too much unread response data. To
+apply back-pressure, the server stops reading from a full connection until usage falls below half of
+every limit. Each byte limit is capped at the connection's share of the free memory (see
+`memory_budget`). Frames that were already received wait in the connection's backlog, so the limits
+hold even if one read contains many small requests with large responses.
 """
 
 from collections import deque
@@ -53,8 +53,8 @@ class ServerLimits:
     # The total size of the responses that a slow client has not read yet. This is enough for 32
     # full pull responses.
     out_bytes_max: int = 8 * 1024 * 1024
-    # The hard limit on unread responses, above which the connection is closed. Unread responses can
-    # exceed `out_bytes_max` when many long polls complete at the same time.
+    # The hard limit on unread responses. A connection that exceeds it is closed. Unread responses
+    # can exceed `out_bytes_max` when many long polls complete at the same time.
     out_bytes_fatal: int = 128 * 1024 * 1024
     # A connection is closed after this long without reads or writes, as in RocketMQ.
     idle_timeout_s: float = 120.0
@@ -65,8 +65,8 @@ class ServerLimits:
     # protocol header.
     handshake_timeout_s: float = 10.0
     # The maximum number of connections that have not sent a valid signature yet. The limit applies
-    # only if the server requires authentication. It is high because Java clients keep idle
-    # connections to all the name servers that they are not using.
+    # only if the server requires authentication. It is high because a Java client keeps an idle
+    # connection to each standby name server.
     unauthenticated_max: int = 4096
     # The authentication timeout equals the idle timeout, so enabling access control does not close
     # idle connections any sooner.
@@ -84,7 +84,7 @@ class ServerStatistics:
     connections: int
     paused: int
     accepted: int
-    turned_away: int
+    rejected: int
     requests: int
     received_bytes: int
     sent_bytes: int
@@ -94,20 +94,20 @@ class ServerStatistics:
 class ConnectionQuota:
     """The current per-connection limits, capped at a connection's share of the free memory."""
 
-    unanswered: int
-    unanswered_bytes: int
+    outstanding_requests: int
+    outstanding_bytes: int
     out_bytes: int
 
     def update(self, limits: ServerLimits, share_bytes: int) -> None:
-        self.unanswered = min(limits.unanswered_max, share_bytes // REQUEST_BYTES)
-        self.unanswered_bytes = min(limits.unanswered_bytes_max, share_bytes)
+        self.outstanding_requests = min(limits.unanswered_max, share_bytes // REQUEST_BYTES)
+        self.outstanding_bytes = min(limits.unanswered_bytes_max, share_bytes)
         self.out_bytes = min(limits.out_bytes_max, share_bytes)
 
 
 class ServerView(Protocol):
     """The part of the server's interface that a connection uses."""
 
-    allowed: "ConnectionQuota"
+    quota: "ConnectionQuota"
 
     def mark_dirty(self, connection: "InboundConnection", *, wake: bool = True) -> None:
         """Schedule the connection for the next flush."""
@@ -138,6 +138,8 @@ class InboundConnection:
         "local",
         "out",
         "out_bytes",
+        "outstanding_bytes",
+        "outstanding_requests",
         "packed_remote",
         "paused",
         "queued",
@@ -147,8 +149,6 @@ class InboundConnection:
         "socket",
         "tag_ns",
         "tls",
-        "unanswered",
-        "unanswered_bytes",
         "unauthenticated",
         "uses_bulk",
     )
@@ -184,8 +184,8 @@ class InboundConnection:
         self.out_bytes = 0
         self.blocked = False
         self.dirty = False
-        self.unanswered = 0
-        self.unanswered_bytes = 0
+        self.outstanding_requests = 0
+        self.outstanding_bytes = 0
         self._server = server
         self._reply_callbacks: dict[int, Callable[[Frame | None], None]] = {}
         self._next_opaque = 1
@@ -202,8 +202,8 @@ class InboundConnection:
         """Queue a response, and mark its request as complete."""
         if self.closed:
             return
-        self.unanswered -= 1
-        self.unanswered_bytes -= request_size
+        self.outstanding_requests -= 1
+        self.outstanding_bytes -= request_size
         if head:
             self._put(head, body)
         elif self.paused and not self.dirty:
@@ -216,8 +216,8 @@ class InboundConnection:
         """
         if self.closed:
             return
-        self.unanswered -= requests
-        self.unanswered_bytes -= request_bytes
+        self.outstanding_requests -= requests
+        self.outstanding_bytes -= request_bytes
         self.out.append(responses)
         self.out_bytes += len(responses)
         if not self.dirty:
@@ -275,28 +275,28 @@ class InboundConnection:
         self.slot.peer = self.peer
 
     def is_full(self) -> bool:
-        allowed = self._server.allowed
+        quota = self._server.quota
         return (
-            self.unanswered >= allowed.unanswered
-            or self.unanswered_bytes >= allowed.unanswered_bytes
-            or self.out_bytes >= allowed.out_bytes
+            self.outstanding_requests >= quota.outstanding_requests
+            or self.outstanding_bytes >= quota.outstanding_bytes
+            or self.out_bytes >= quota.out_bytes
         )
 
     def can_resume(self) -> bool:
         """Check whether usage is below half of every limit, so that reading can resume."""
-        allowed = self._server.allowed
+        quota = self._server.quota
         return (
-            self.unanswered * 2 <= allowed.unanswered
-            and self.unanswered_bytes * 2 <= allowed.unanswered_bytes
-            and self.out_bytes * 2 <= allowed.out_bytes
+            self.outstanding_requests * 2 <= quota.outstanding_requests
+            and self.outstanding_bytes * 2 <= quota.outstanding_bytes
+            and self.out_bytes * 2 <= quota.out_bytes
         )
 
     def held_bytes(self) -> int:
         """Return the number of bytes that the connection keeps in memory."""
         return (
             self.out_bytes
-            + self.unanswered_bytes
-            + REQUEST_BYTES * self.unanswered
+            + self.outstanding_bytes
+            + REQUEST_BYTES * self.outstanding_requests
             + self.backlog_bytes
             + self.framer.pending_bytes
             + (0 if self.tls is None else self.tls.unsent_bytes)
@@ -305,11 +305,11 @@ class InboundConnection:
     def may_need_accounting(self) -> bool:
         """Check cheaply whether `held_bytes` may be large enough to charge to the budget.
 
-        Most connections have only one small request outstanding.
+        This is false for most connections, which have only one small request outstanding.
         """
         return (
-            self.unanswered > 1
-            or self.unanswered_bytes + self.out_bytes > COUNTED_MIN_BYTES // 2
+            self.outstanding_requests > 1
+            or self.outstanding_bytes + self.out_bytes > COUNTED_MIN_BYTES // 2
             or bool(self.backlog)
             or self.framer.pending_bytes > 0
         )
@@ -325,7 +325,9 @@ class InboundConnection:
 
         Requests in progress are excluded, because they continue after the connection is closed.
         """
-        return self.held_bytes() - self.unanswered_bytes - REQUEST_BYTES * self.unanswered
+        return (
+            self.held_bytes() - self.outstanding_bytes - REQUEST_BYTES * self.outstanding_requests
+        )
 
     def defer_frames(self, frames: Iterable[Frame]) -> None:
         """Append frames to the backlog, to be served on the connection's next turn."""
@@ -359,7 +361,7 @@ class InboundConnection:
     def next_chunk(self, size_max: int) -> bytes | memoryview:
         """Remove and return the data for one send call, up to about *size_max* bytes.
 
-        A large buffer is never joined with others. Otherwise, its remainder would be copied again
+        A large buffer is never joined with others, because its unsent part would be copied again
         after every partial write.
         """
         out = self.out
@@ -380,7 +382,7 @@ class InboundConnection:
         """Check whether the client has too much unread data or too many outstanding requests."""
         return (
             len(self._reply_callbacks) >= OUTSTANDING_REQUESTS_MAX
-            or self.out_bytes >= self._server.allowed.out_bytes
+            or self.out_bytes >= self._server.quota.out_bytes
         )
 
     def _put(self, head: bytes, body: bytes) -> None:

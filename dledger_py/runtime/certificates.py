@@ -36,7 +36,7 @@ DAY_S: Final = 24 * 60 * 60
 
 @frozen(kw_only=True)
 class Expiry:
-    """The expiry time, file and subject of the certificate that expires first in a chain."""
+    """Identifies the certificate that expires first in a chain, and its expiry time."""
 
     at: datetime
     file: str
@@ -44,7 +44,7 @@ class Expiry:
 
 
 class CertificateSource(Protocol):
-    """An object that is loaded from certificate files and knows when they expire."""
+    """An object that is loaded from certificate files and reports their expiry time."""
 
     @property
     def expires(self) -> Expiry | None: ...
@@ -64,7 +64,9 @@ class WatchedFiles(Generic[LoadedT]):
         self._used_for = used_for
         self._versions: list[tuple[int, int, int] | None] = []
         self._failure = ""
-        self._warned: tuple[Expiry, int] | None = None  # The last warning: expiry and days left.
+        self._last_warning: tuple[Expiry, int] | None = (
+            None  # The last warning: expiry and days left.
+        )
         self._check_lock = Lock()
 
     async def watch(self, host: Host) -> None:
@@ -96,7 +98,7 @@ class WatchedFiles(Generic[LoadedT]):
         try:
             self.loaded = self._load()
         except OSError as error:  # A file was removed between two reads.
-            raise ValueError(f"{', '.join(self._files)}: {error.strerror}") from error
+            raise ValueError(f"cannot read {', '.join(self._files)}: {error.strerror}") from error
         self._versions, self._failure = versions, ""
         expiry = self.loaded.expires
         log.info("tls.loaded", used_for=self._used_for, expires=expiry and expiry.at.isoformat())
@@ -107,9 +109,9 @@ class WatchedFiles(Generic[LoadedT]):
         if expiry is None:
             return
         days_left = int((expiry.at.timestamp() - now_s) // DAY_S)
-        if days_left >= WARNING_DAYS or self._warned == (expiry, days_left):
+        if days_left >= WARNING_DAYS or self._last_warning == (expiry, days_left):
             return
-        self._warned = (expiry, days_left)
+        self._last_warning = (expiry, days_left)
         details = {
             "used_for": self._used_for,
             "file": expiry.file,
@@ -156,7 +158,7 @@ def check_dates(certificate: str) -> None:
 
 
 def is_host_mismatch(certificate: str, host: str) -> bool:
-    """Return True if the file's first certificate definitely does not cover this host.
+    """Return True if the file's first certificate is known not to be valid for this host.
 
     The host name or IP address is compared with the certificate's subjectAltName.
 

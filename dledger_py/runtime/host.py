@@ -33,13 +33,13 @@ Ts = TypeVarTuple("Ts")
 Work = Generator[float | None, T | None, None]
 """A generator that runs in a worker thread.
 
-The generator yields a timeout for the next item, or None to wait indefinitely. The worker sends the
-next item into the generator, or None if the wait timed out.
+The generator yields how long to wait for the next item, or None to wait indefinitely. The worker
+then sends it the item, or None if the wait timed out.
 """
 
 
 class Worker(Protocol[T]):
-    """A thread with a queue of items to work on."""
+    """A thread that processes items from a queue."""
 
     def put(self, item: T) -> None:
         """Queue an item. Any thread may call this, and it never blocks."""
@@ -136,9 +136,9 @@ class Host(Protocol):
         ...
 
     def disk_is_fast(self) -> bool:
-        """Check whether the event loop may block on a disk write.
+        """Check whether the event loop is allowed to block on a disk write.
 
-        Even if this returns True, the caller blocks only while its measured write latency is low.
+        Even if it is, the caller blocks only while the measured write latency is low.
         """
         ...
 
@@ -163,13 +163,13 @@ class Host(Protocol):
 
     def poller(self) -> Poller: ...
 
-    async def wait_readable(self, what: Socket | int) -> None:
+    async def wait_readable(self, waitable: Socket | int) -> None:
         """Wait until a socket or a poller is readable, like `trio.lowlevel.wait_readable`."""
         ...
 
-    async def wait_writable(self, what: Socket | int) -> None: ...
+    async def wait_writable(self, waitable: Socket | int) -> None: ...
 
-    def notify_closing(self, what: Socket | int) -> None:
+    def notify_closing(self, waitable: Socket | int) -> None:
         """Raise ClosedResourceError in any task waiting on a socket that is about to be closed."""
         ...
 
@@ -177,10 +177,10 @@ class Host(Protocol):
 class RealHost:
     """The `Host` implementation for the real machine."""
 
-    def __init__(self, seeded: random.Random | None = None) -> None:
-        self.random = seeded or random.Random()
+    def __init__(self, generator: random.Random | None = None) -> None:
+        self.random = generator or random.Random()
 
-    # These are not wrapped, so that hot paths pay only for an attribute lookup.
+    # These functions are not wrapped, so a call on a hot path costs only an attribute lookup.
     now_ns = staticmethod(time.time_ns)
     monotonic_s = staticmethod(time.monotonic)
     monotonic_ns = staticmethod(time.monotonic_ns)
@@ -229,22 +229,22 @@ class RealWorker(Generic[T]):
         # This lock is free only while the loop waits in `put_and_wait`. If the worker thread
         # acquires the lock before the wait times out, the thread passes its callback directly to
         # the loop.
-        self._awaited = threading.Lock()
-        self._awaited.acquire()
-        self._awaited_calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self._handoff_lock = threading.Lock()
+        self._handoff_lock.acquire()
+        self._handoff_calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
 
     def put(self, item: T) -> None:
         self._queue.put(item)
 
     def put_and_wait(self, item: T, timeout_s: float) -> None:
-        self._awaited.release()
+        self._handoff_lock.release()
         self._queue.put(item)
         try:
-            call = self._awaited_calls.get(timeout=timeout_s)
+            call = self._handoff_calls.get(timeout=timeout_s)
         except Empty:
-            if self._awaited.acquire(blocking=False):
+            if self._handoff_lock.acquire(blocking=False):
                 return
-            call = self._awaited_calls.get()
+            call = self._handoff_calls.get()
         call()
 
     def start(self, work: Work[T]) -> None:
@@ -259,8 +259,8 @@ class RealWorker(Generic[T]):
 
     def call_soon(self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
         assert self._token is not None
-        if self._awaited.acquire(blocking=False):
-            self._awaited_calls.put(partial(fn, *args))
+        if self._handoff_lock.acquire(blocking=False):
+            self._handoff_calls.put(partial(fn, *args))
         else:
             self._token.run_sync_soon(fn, *args)
 

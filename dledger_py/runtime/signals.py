@@ -30,13 +30,13 @@ _RELOAD: Final = trio.lowlevel.RunVar[trio.lowlevel.ParkingLot]("tasks that wait
 class Signals:
     """The signals that this process receives."""
 
-    _received: AsyncIterator[int]
+    _receiver: AsyncIterator[int]
     _stops_with_terminal: bool
 
     async def wait_stop(self) -> signal.Signals:
         """Handle signals until one requests a shutdown, and return that signal."""
         while True:
-            number = signal.Signals(await anext(self._received))
+            number = signal.Signals(await anext(self._receiver))
             if number in STOP_SIGNALS:
                 return number
             if number != signal.SIGHUP:
@@ -48,7 +48,8 @@ class Signals:
                 log.info(
                     "process.reload_requested",
                     signal=number.name,
-                    note="certificates are reloaded; settings and the cluster key need a restart",
+                    note="reloading certificates; changes to settings or the cluster key "
+                    "require a restart",
                 )
                 _RELOAD.get().unpark_all()
 
@@ -61,8 +62,8 @@ def open_signals() -> Iterator[Signals]:
     # faulthandler dumps the stacks even if the event loop is stuck.
     faulthandler.register(signal.SIGQUIT, file=STDERR)
     try:
-        with trio.open_signal_receiver(*STOP_SIGNALS, *IGNORED_SIGNALS, signal.SIGHUP) as received:
-            yield Signals(received, _has_terminal() and not under_nohup)
+        with trio.open_signal_receiver(*STOP_SIGNALS, *IGNORED_SIGNALS, signal.SIGHUP) as receiver:
+            yield Signals(receiver, _has_terminal() and not under_nohup)
     finally:
         faulthandler.unregister(signal.SIGQUIT)
 
