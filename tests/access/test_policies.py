@@ -56,7 +56,7 @@ def test_most_specific_matching_rule_wins_regardless_of_order(allowed, lines):
         ("action 'Any'", ["Allow Any *"]),
         ("decision 'Maybe'", ["Maybe Pub *"]),
         ("source '10.0", ["Allow Pub * 10.0.*.*"]),
-        ("two entries", ["Allow Pub *", "Deny Sub *"]),
+        ("duplicate entry", ["Allow Pub *", "Deny Sub *"]),
     ],
 )
 def test_error_identifies_the_invalid_policy_rule(complaint, lines):

@@ -82,19 +82,19 @@ def test_secret_file_may_be_group_readable_only_if_root_owns_it(
         ("secret_key = 2", "line 3: the value of secret_key needs quotes"),
         ('secret_key = ""', "line 3: secret_key is empty"),
         ('secret_key = "hunter2', "line 3: .* no closing quote"),
-        ('secret_key = "hunter2";', "line 3: there is text after the closing quote"),
+        ('secret_key = "hunter2";', "line 3: unexpected text after the closing quote"),
         ('secret_key = "hunter2\\x"', "line 3: .* backslash"),
         ('secret_key = "hunter2\u200b"', "line 3: .* invisible character"),
         ("secret_key = \u201chunter2\u201d", "line 3: the line contains typographic quotes"),
         ('secret_key\u00a0= "hunter2"', "line 3: .* special space"),
         ('secret_key: "hunter2"', "line 3: use = instead of a colon"),
-        ('secretKey = "hunter2"', "line 3: the name is unknown; use secret_key$"),
-        ('hunter2 = "hunter2"', "line 3: the name is unknown; use access_key or secret_key"),
+        ('secretKey = "hunter2"', "line 3: unknown name; use secret_key$"),
+        ('hunter2 = "hunter2"', "line 3: unknown name; use access_key or secret_key"),
         ('access_key = "hunter2"', "line 3: access_key is already set on line 2"),
         ("export DLEDGER_SECRET_KEY=hunter2", "line 3: delete the word export"),
         ("[hunter2]", "line 3: the file must not have sections"),
         ("// hunter2", "line 3: a comment must start with #"),
-        ("hunter2", 'line 3: the line must have the form name = "value"'),
+        ("hunter2", 'line 3: expected name = "value"'),
     ],
 )
 def test_credentials_file_error_does_not_quote_the_file(line, complaint):
@@ -109,7 +109,7 @@ def test_secret_file_in_another_encoding_is_rejected_with_a_line_number(tmp_path
     (tmp_path / "keys").touch(0o600)
     (tmp_path / "keys").write_text(Credentials("shop", "sécret").as_file(), encoding)
 
-    with pytest.raises(ValueError, match=f"line {line}: this is not UTF-8 text"):
+    with pytest.raises(ValueError, match=f"line {line}: invalid UTF-8"):
         read_secret_file(tmp_path / "keys")
 
 
@@ -117,5 +117,5 @@ def test_key_file_error_includes_the_line_number(tmp_path):
     (tmp_path / "key").touch(0o600)
     (tmp_path / "key").write_text("k" * 32 + "\n# the old key\n")
 
-    with pytest.raises(ValueError, match="line 2 is not a key"):
+    with pytest.raises(ValueError, match="the key on line 2 is shorter"):
         ClusterKeys.read(tmp_path / "key")

@@ -38,8 +38,11 @@ def group(members):
         (group('"groupRetryPolicy": {"typ": "EXPONENTIAL"}'), "did you mean 'type'"),
         (group('"groupRetryPolicy": {"exponentialRetryPolicy": {"inital": 1}}'), "mean 'initial'"),
         ('{"topicConfigTabel": {}}', "line 1: the file .* did you mean 'topicConfigTable'"),
-        (topic('"perm": 6,\n"perm": 4'), "line 4: the key 'perm' appears twice, first on line 3"),
-        (topic('},\n"Refunds": {'), "line 4: the key 'Refunds' appears twice, first on line 2"),
+        (
+            topic('"perm": 6,\n"perm": 4'),
+            r"line 4: duplicate key 'perm' \(first defined on line 3\)",
+        ),
+        (topic('},\n"Refunds": {'), r"line 4: duplicate key 'Refunds' \(first defined on line 2\)"),
         (group('"consumeEnable": "yes"'), 'consumeEnable is "yes"; expected true or false'),
         (group('"consumeEnable": 1'), "consumeEnable is 1; expected true or false"),
         (topic('"readQueueNums": true'), "line 3: .*readQueueNums is true; expected an integer"),

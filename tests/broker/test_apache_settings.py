@@ -140,7 +140,7 @@ def test_name_servers_can_be_set_in_the_environment_as_in_rocketmq(load) -> None
     [
         ("brokerName=a\nbrokerId=1\nbrokerRole=SLAVE", "slaves are not supported"),
         ("brokerName=a\nenableControllerMode=true", "controllers are not supported"),
-        ("brokerName=a\naclEnable=true", "'enforcing' needs access.key_file"),
+        ("brokerName=a\naclEnable=true", "'enforcing' requires access.key_file"),
         ("listenPort=1\nbrokerConfigPaths=/a:/b", "start one process for each file"),
         (MEMBER.replace("=true", "=false"), "enableDLegerCommitLog is not true"),
         (
@@ -152,11 +152,11 @@ def test_name_servers_can_be_set_in_the_environment_as_in_rocketmq(load) -> None
             "'n1-10.0.0.2:40911' is not of the form name-host:port, or the name is listed twice",
         ),
         (MEMBER.replace("dLegerSelfId=n1", ""), "enableDLegerCommitLog needs dLegerSelfId"),
-        ("brokerNmae=a\nlistenPort=1", "line 1: there is no key brokerNmae; did you mean brokerN"),
+        ("brokerNmae=a\nlistenPort=1", "line 1: unknown key brokerNmae; did you mean brokerN"),
         ("fileReservedTime=48 # h", "line 1: fileReservedTime = '48 # h': a comment must be on"),
         ("brokerClusterName=Orders  # ours", "a comment must be on its own line"),
         ("brokerName=\nlistenPort=1", "line 1: brokerName has no value; remove the line"),
-        ("listenPort=ten", "listenPort = 'ten': expected a whole number"),
+        ("listenPort=ten", "listenPort = 'ten': expected an integer"),
         ("autoCreateTopicEnable=yes", "expected true or false"),
         ("flushDiskType=NEVER", "expected SYNC_FLUSH or ASYNC_FLUSH"),
         ('brokerName="a"', r"must not contain '\"'.* \(from .*broker.conf: brokerName\)"),

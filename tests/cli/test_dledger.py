@@ -46,7 +46,7 @@ def test_an_invalid_setting_prints_one_line_and_exits_with_78(dledger: Any, serv
     ended = dledger(server, "--set", "nodee=n0")
 
     assert ended.code == 78
-    assert "there is no setting nodee" in ended.err
+    assert "unknown setting nodee" in ended.err
     assert ended.err.count("\n") == 1
 
 
@@ -66,7 +66,7 @@ def test_an_unrecognised_state_file_exits_with_1(dledger: Any, tmp_path: Path) -
     ended = dledger("cluster", "status", "--data", str(tmp_path))
 
     assert ended.code == 1
-    assert "cluster.json cannot be read: its version is None, but 1 is required" in ended.err
+    assert "cluster.json: unsupported version None (expected 1)" in ended.err
 
 
 @pytest.fixture

@@ -53,7 +53,7 @@ async def test_a_killed_broker_exits_and_the_parent_process_reports_it(tmp_path:
                 await wait_next_poll()
             with pytest.raises(NotRunning):
                 attached.kill("n0")
-            with pytest.raises(ClusterError, match=r"no member 'n5' \(it has n0"):
+            with pytest.raises(ClusterError, match=r"no member 'n5' \(members: n0"):
                 attached.kill("n5")
 
     assert (pid, ended) == (before, ["n0"])

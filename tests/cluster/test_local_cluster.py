@@ -285,7 +285,7 @@ async def test_an_invalid_number_of_nodes_is_rejected(tmp_path: Path, nodes: int
 async def test_the_error_for_an_unknown_node_lists_the_known_nodes(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path).running() as running:
-            with pytest.raises(ClusterError, match=r"no member 'n7' \(it has n0"):
+            with pytest.raises(ClusterError, match=r"no member 'n7' \(members: n0"):
                 await running.kill("n7")
 
 

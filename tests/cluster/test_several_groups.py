@@ -98,7 +98,7 @@ async def test_the_error_for_an_unknown_group_lists_the_known_groups(tmp_path: P
     with trio.fail_after(60):
         async with cluster(tmp_path, nodes=1).running() as running:
             with pytest.raises(
-                ClusterError, match=r"no broker group 'x' \(it has broker-a, broker-b"
+                ClusterError, match=r"no broker group 'x' \(groups: broker-a, broker-b"
             ):
                 await running.leader(group="x")
 

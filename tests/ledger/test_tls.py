@@ -444,5 +444,5 @@ def test_commands_in_the_manual_create_certificates_that_members_accept(tmp_path
         files = TlsFiles(f"{tmp_path}/{node}.pem", f"{tmp_path}/{node}.key", f"{tmp_path}/ca.pem")
 
         assert files.load(node).expires
-    with pytest.raises(ValueError, match="'n1' must be a DNS entry"):
+    with pytest.raises(ValueError, match="add 'n1' as a DNS entry"):
         files.load("n1")

@@ -111,7 +111,7 @@ async def test_invalid_host_name_is_rejected_immediately():
     wanted = ListenAddress(setting="listen", host="two..dots", port=0)
     await NameWaiter().wait_local(wanted)
 
-    with pytest.raises(CannotListen, match="not a valid host name"):
+    with pytest.raises(CannotListen, match="invalid host name"):
         listen_at(wanted)
 
 

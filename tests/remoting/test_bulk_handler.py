@@ -57,7 +57,9 @@ async def test_order_is_preserved_however_the_reads_are_split() -> None:
     assert 200 == served.server.statistics().requests
 
 
-@pytest.mark.parametrize("limit", [{"unanswered_max": 10}, {"unanswered_bytes_max": 9500}])
+@pytest.mark.parametrize(
+    "limit", [{"outstanding_requests_max": 10}, {"outstanding_bytes_max": 9500}]
+)
 async def test_a_connection_is_paused_at_its_limit(limit) -> None:
     collector = Collector()
     async with serving(ServerLimits(**limit), LOOPBACK, collector) as served:

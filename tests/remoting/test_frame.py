@@ -158,14 +158,14 @@ def framed(header: bytes, *, kind: int = JSON) -> bytes:
 @pytest.mark.parametrize(
     "data, reason",
     [
-        (struct.pack(">II", 2**31 - 1, 8), "at most 16777216"),
-        (struct.pack(">II", 2**32 - 1, 8), "at most 16777216"),  # a negative length
-        (struct.pack(">II", FRAME_SIZE_MAX - 3, 8), "frame has 16777217 bytes"),
+        (struct.pack(">II", 2**31 - 1, 8), "maximum 16777216"),
+        (struct.pack(">II", 2**32 - 1, 8), "maximum 16777216"),  # a negative length
+        (struct.pack(">II", FRAME_SIZE_MAX - 3, 8), r"too large \(16777217 bytes"),
         (struct.pack(">II", 0, 0), "header of 0 bytes does not fit in a frame of length 0"),
         (struct.pack(">II", 100, 97), "header of 97 bytes does not fit in a frame of length 100"),
         (b"\x16\x03\x01\x02\x00\x01\x00\x01", "TLS"),
         (b"PROXY TCP4 10.0.0.1", "PROXY protocol"),
-        (b"GET / HTTP/1.1\r\n\r\n", "at most"),
+        (b"GET / HTTP/1.1\r\n\r\n", "too large"),
         (framed(HEADER, kind=2), "serialisation 2"),
         (framed(HEADER[:-1]), "not JSON"),
         (framed(b""), "not JSON"),

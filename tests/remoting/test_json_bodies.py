@@ -278,7 +278,7 @@ def test_json_repair_either_fails_or_grows_the_text_only_slightly(text: str) -> 
 def test_object_as_a_key_within_a_key_is_rejected() -> None:
     depth = 40  # Repeated quoting would grow these 160 bytes to 2^40.
     body = b"{" * depth + b'"a":1' + b"}:1" * (depth - 1) + b"}"
-    with pytest.raises(MalformedBody, match="map key contains another such key"):
+    with pytest.raises(MalformedBody, match="map keys must not be nested"):
         parse(body)
     assert {'{"a":{"b":1}}': 1} == parse(b'{{"a":{"b":1}}:1}')
 

@@ -379,5 +379,5 @@ def test_separator_inside_a_property_is_rejected() -> None:
 def test_a_batch_item_whose_body_ends_before_it_begins_is_malformed() -> None:
     """The bytes at that position look like a valid properties size."""
     item = struct.pack(">iHHiii", 40, 34, 0, 0, 0, -16) + bytes(20)
-    with pytest.raises(MalformedRecord, match="has 40 bytes, but declares a body of -16 bytes"):
+    with pytest.raises(MalformedRecord, match=r"invalid body size -16 \(item size 40\)"):
         split_batch_body(item)

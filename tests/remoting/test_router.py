@@ -240,7 +240,7 @@ def test_prerendered_response_equals_a_normally_encoded_header(region: str) -> N
 
 
 def test_two_handlers_for_one_request_are_rejected() -> None:
-    with pytest.raises(TypeError, match="handled twice"):
+    with pytest.raises(TypeError, match="duplicate handler"):
         routes([Handlers(), Handlers()])
 
 

@@ -137,7 +137,7 @@ def test_a_request_knows_its_reply() -> None:
 
 def test_a_code_belongs_to_one_class() -> None:
     with pytest.raises(
-        TypeError, match="code 30 is already registered for GetMaxOffset, so Another"
+        TypeError, match="code 30 for Another: it is already registered for GetMaxOffset"
     ):
 
         @frozen(kw_only=True)

@@ -31,7 +31,7 @@ def settings_in(folder, *, issuer=CA, not_after=None, **settings):
         ({"key": "", "mode": "disabled"}, "must be set together"),
         ({"ca": "", "client_certificates": "optional"}, "requires ca"),
         ({"ca": "", "connect": True}, "requires ca"),
-        ({"key": "absent.key"}, r"\[tls\] key = 'absent.key': No such file"),
+        ({"key": "absent.key"}, r"\[tls\] cannot read key = 'absent.key': No such file"),
         ({"certificate": __file__}, "are not a matching certificate and key"),
         ({"ca": __file__}, "no certificates in PEM"),
         ({"not_after": NOW - timedelta(days=1)}, "is valid only from"),

@@ -59,5 +59,7 @@ def test_licence_in_an_xml_comment_is_not_an_entry() -> None:
 
 
 def test_invalid_escape_is_reported_with_its_line_number() -> None:
-    with pytest.raises(ValueError, match=r"line 2: \\u needs four hexadecimal digits"):
+    with pytest.raises(
+        ValueError, match=r"line 2: \\u must be followed by four hexadecimal digits"
+    ):
         parse_properties("a=1\npath=D:\\users\\store")

@@ -132,22 +132,22 @@ def test_table_entries_from_several_sources_are_merged(toml: Any) -> None:
 @pytest.mark.parametrize(
     "text, complaint",
     [
-        ("nmae = 1", "there is no setting nmae; did you mean name?"),
-        ("[ledger]\ntick = 1", "there is no setting ledger.tick"),
+        ("nmae = 1", "unknown setting nmae; did you mean name?"),
+        ("[ledger]\ntick = 1", "unknown setting ledger.tick"),
         ("[name]\nx = 1", "name = {'x': 1}: expected a string"),
-        ("ledger = 1", "there is no setting ledger"),
+        ("ledger = 1", "unknown setting ledger"),
         ("name = 1", "name = 1: expected a string"),
         ("vip = 1", "vip = 1: expected true or false"),
         ("limit = true", "limit = True: expected int | None"),
-        ('[ledger]\nheartbeat_ms = "20"', "ledger.heartbeat_ms = '20': expected a whole number"),
-        ("[ledger]\nheartbeat_ms = 1.5", "ledger.heartbeat_ms = 1.5: expected a whole number"),
+        ('[ledger]\nheartbeat_ms = "20"', "ledger.heartbeat_ms = '20': expected an integer"),
+        ("[ledger]\nheartbeat_ms = 1.5", "ledger.heartbeat_ms = 1.5: expected an integer"),
         ("namesrv = [1]", "namesrv = [1]: expected a list in which each item is a string"),
         (
             "namesrv = 'a:1,b:1'",
             "namesrv = 'a:1,b:1': expected a list in which each item is a string (write [\"a:1\", ",
         ),
         ("namesrv = {a = 1}", "namesrv = {'a': 1}: expected a list in which each item is a string"),
-        ("[ledgr]\nheartbeat_ms = 1", "there is no setting ledgr; did you mean ledger?"),
+        ("[ledgr]\nheartbeat_ms = 1", "unknown setting ledgr; did you mean ledger?"),
         (
             "[sheds]\ngates = {}",
             "sheds = {'gates': {}}: expected an array of tables with the keys colour, gates"
@@ -183,12 +183,12 @@ def test_error_in_the_file_names_the_file(toml: Any, text: str, complaint: str) 
     [
         ({"DLEDGER_VIP": "yes"}, [], "environment DLEDGER_VIP = 'yes': expected true or false"),
         ({"DLEDGER_VIP": "1"}, [], "environment DLEDGER_VIP: vip = 1: expected true or false"),
-        ({}, ["ledger.tick=1"], "--set ledger.tick: there is no setting"),
+        ({}, ["ledger.tick=1"], "--set ledger.tick: unknown setting"),
         ({}, ["vip"], "--set vip: expected key=value"),
         ({}, ["limit=1\nname='x'"], "--set limit = \"1\\nname='x'\": expected int | None"),
-        ({}, ["ledger.heartbeat_ms.x=1"], "--set ledger.heartbeat_ms.x: there is no setting"),
+        ({}, ["ledger.heartbeat_ms.x=1"], "--set ledger.heartbeat_ms.x: unknown setting"),
         ({"DLEDGER_DATA_DIR": ""}, [], "environment DLEDGER_DATA_DIR: data_dir = '': expected a"),
-        ({}, ["name=Caf\udce9"], "--set name = 'Caf\\udce9': the value is not UTF-8"),
+        ({}, ["name=Caf\udce9"], "--set name = 'Caf\\udce9': the value is not valid UTF-8"),
     ],
 )
 def test_error_in_another_source_names_that_source(

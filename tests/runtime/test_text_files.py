@@ -69,7 +69,7 @@ def test_short_texts_that_fit_two_code_pages_are_shown_in_both() -> None:
         (b"a = 1\nb = 2\n\0\0\0\0", "line 3: the rest of the file consists of NUL bytes"),
         (b"\0" * 512, "only NUL bytes, so its content was lost"),
         (b"a = 1\nb\0 = 2\n", "line 2: found a NUL byte"),
-        ("a = 1\n".encode("utf-16")[:-1], "UTF-16-LE but is damaged at byte 12"),
+        ("a = 1\n".encode("utf-16")[:-1], "invalid UTF-16-LE at byte 12"),
         (b"a = \x81\n", "line 1: byte 0x81 is not UTF-8"),
     ],
 )

@@ -60,5 +60,5 @@ def test_corrupt_utf16_is_rejected_after_the_preceding_lines_are_returned(damage
     lines = splitter.feed("\ufeffgood\nbad".encode("utf-16-le") + damage) + splitter.feed(b"")
 
     assert [b"good"] == lines
-    with pytest.raises(NotText, match="line 2: the input is UTF-16-LE, but damaged"):
+    with pytest.raises(NotText, match="line 2: invalid UTF-16-LE"):
         splitter.check()

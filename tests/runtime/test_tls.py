@@ -345,7 +345,7 @@ def encrypted(folder):
             "n0.certificate' and tls_key = .* are not a matching certificate and key",
         ),
         (garbage_file("key"), "tls_key = .*n0.key' are not a matching certificate and key"),
-        (garbage_file("ca"), "tls_ca = .*n0.ca': the file has no certificates in PEM"),
+        (garbage_file("ca"), "tls_ca = .*n0.ca' contains no certificates in PEM"),
         (
             mismatched_key,
             "n1.key' are not a matching certificate and key in PEM format: key values mismatch",
@@ -358,11 +358,11 @@ def encrypted(folder):
         ),
         (
             lambda folder: write_files(folder, "n1"),
-            "tls_certificate = .* is for 'n1': 'n0' must be a DNS entry of its subjectAltName",
+            "tls_certificate = .* is for 'n1'; add 'n0' as a DNS entry to its subjectAltName",
         ),
         (
             lambda folder: write_files(folder, "n7", common_name="n0"),
-            "is for 'n7': 'n0' must be a DNS entry",
+            "is for 'n7'; add 'n0' as a DNS entry",
         ),
     ],
 )
