@@ -12,7 +12,7 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ leadership           forwards writes to the leader
     ├─ deliveries           * moves delayed messages to their topics
     ├─ redelivery           * moves popped messages whose invisible time has expired
-    ├─ future pops          * ends invisible times that were computed with a wrong clock
+    ├─ future pops          * expires invisible times that were set by a wrong clock
     ├─ clock                expires long polls and clients, flushes offsets and samples rates
     ├─ server               listens for clients once the log has been replayed
     ├─ registrar            registers this member with the name servers
@@ -24,7 +24,7 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ client sharing       copies the other members' clients, if the group has a stable address
     ├─ lost pulls           restarts consumers that have reconnected to a stable address
     ├─ shared listeners     accepts connections at a stable address on this machine
-    ├─ monitor              reports events about members, disk, certificates and stuck consumers
+    ├─ monitor              reports member, disk, certificate and stuck-consumer events
     └─ handover             transfers leadership before a graceful shutdown
 
 The ledger is the only task that is never restarted, because the log cannot be applied to the same
@@ -151,9 +151,9 @@ class Broker:
         context.leadership.on_handover = self._leading_changed
         context.ledger.after_turn(context.flush)
         context.ledger.serve_channel(CLOCK_CHANNEL, partial(serve_clock, context.clock))
-        self.supervisor = self._tree(alone=peer_acceptor is None)
+        self.supervisor = self._tree(standalone=peer_acceptor is None)
 
-    def _tree(self, *, alone: bool) -> Supervisor:
+    def _tree(self, *, standalone: bool) -> Supervisor:
         context, config = self.context, self.context.config
         children: list[Child[Never]] = [
             Child("ledger", self._ledger),
@@ -183,7 +183,7 @@ class Broker:
         if listeners_of(context):
             children.append(Child("shared listeners", lambda: SharedListeners(context)))
         children.append(Child("monitor", lambda: self.monitor))
-        if alone:  # `node` coordinates the handover if there are several members.
+        if standalone:  # `node` coordinates the handover if there are several members.
             children.append(handover_child((context,)))
         return Supervisor("broker", children, Strategy.REST_FOR_ONE)
 
@@ -202,7 +202,7 @@ class Broker:
             await self.supervisor.serve(task_status=task_status)
 
     async def live(self, inbox: Inbox[Never]) -> None:
-        """Run the member as an actor of a multi-member process, until its inbox is closed."""
+        """Run the member as an actor in a multi-member process, until its inbox is closed."""
         with self._cleanup_on_exit():
             await self.supervisor.run(inbox)
 
@@ -226,7 +226,7 @@ class Broker:
     def _ledger(self) -> Ledger:
         if self._ledger_ran:
             raise FailStop(
-                "the ledger stopped unexpectedly; see the preceding log lines for the cause"
+                "the ledger stopped unexpectedly; see earlier log messages for the cause"
             )
         self._ledger_ran = True
         return self.context.ledger
@@ -283,13 +283,13 @@ class Broker:
     def _leading_changed(self) -> None:
         """Start or stop the leader's work when the role changes or a handover starts or ends."""
         context = self.context
-        leads = context.leadership.leads
-        if leads != self._was_leading:
-            self._was_leading = leads
+        is_leader = context.leadership.leads
+        if is_leader != self._was_leading:
+            self._was_leading = is_leader
             context.long_polls.wake_all()  # Consumers may need to switch to another member.
             self.pop_queues.selection.forget()
             self._reschedule()
-        if leads:
+        if is_leader:
             create_standard_tables(context)
             self.heartbeats.role_changed()
             context.leadership.serve_waiting()

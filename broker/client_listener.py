@@ -1,9 +1,9 @@
 """The actor that listens for clients, and drains their connections during a graceful shutdown.
 
-Several client libraries do not notice that a connection has closed while they are waiting for a
-response on it. They wait for their timeout instead, which is 3 s for a send and 30 s for a pull. A
-member that is shutting down therefore tries to close each connection while no request is
-outstanding. It does so in three steps:
+Several client libraries do not notice that a connection has closed while a request is outstanding.
+They wait until the request times out: 3 s for a send and 30 s for a pull. A member that is shutting
+down therefore tries to close each connection while no request is outstanding. It does so in three
+steps:
 
 1. It rejects pulls and pops, which makes consumers pause for their retry delay. Clients that
    support GO_AWAY receive that code for every request, and immediately retry on a new connection.
@@ -48,13 +48,13 @@ IDLE_CHECK_INTERVAL_S: Final = (
 ISOLATION_DRAIN_TIMES_S: Final = (2, 6, 15, 30)
 """The times at which an isolated member drains its client connections.
 
-They are in seconds since the member lost contact with its group. Connections are drained several
+The values are seconds since the member lost contact with its group. Connections are drained several
 times, because some load balancers are slow to notice failing probes. The member eventually stops
-draining, because it may be the only one left.
+draining, because it may be the only surviving member.
 """
 
 GO_AWAY_VERSION: Final = 477
-"""The earliest Java client version (5.3.2) to which the broker sends GO_AWAY, as in RocketMQ.
+"""The minimum Java client version for GO_AWAY (5.3.2), the same as in RocketMQ.
 
 Earlier versions do not reconnect reliably.
 """
@@ -150,7 +150,7 @@ class ClientListener:
         if broker.routes.admit is not None:
             broker.routes.admit(connection, frame)
         remark = f"member {broker.config.node} is closing this connection; try again"
-        if broker.config.stable_address and _follows_go_away(frame):
+        if broker.config.stable_address and _supports_go_away(frame):
             raise Refused(remark, code=ResponseCode.GO_AWAY)
         if frame.code in _LONG_POLL_CODES and (
             frame.language != "CPP" or broker.server.closes_after_responses
@@ -158,5 +158,5 @@ class ClientListener:
             raise ConnectionClosing(remark)
 
 
-def _follows_go_away(frame: Frame) -> bool:
+def _supports_go_away(frame: Frame) -> bool:
     return frame.language == "JAVA" and frame.version >= GO_AWAY_VERSION and not frame.is_one_way

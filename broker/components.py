@@ -1,4 +1,4 @@
-"""The factories for the components of a broker that depend on the wall clock.
+"""Factories for the broker components that depend on the wall clock.
 
 The embedded cluster replaces them with subclasses that support virtual time
 (`dledger_py.embedded.virtual_time`). A production broker always uses the defaults.

@@ -42,7 +42,7 @@ def consuming_group(state: ReplicatedState, name: str) -> GroupConfig | None:
         if error is not None:
             raise GroupNotFound(name, error)
     elif not group.consume_enable:
-        raise NotPermitted(f"the group {name} is not allowed to consume")
+        raise NotPermitted(f"consumer group {name!r} is not allowed to consume")
     return group
 
 
@@ -89,7 +89,7 @@ def _tag_hashes(expression_type: str | None, expression: str | None) -> frozense
     """
     if not is_by_tag(expression_type):
         raise ExpressionUnreadable(
-            f"the expression type must be TAG or SQL92, not {expression_type}"
+            f"invalid expression type {expression_type!r} (expected TAG or SQL92)"
         )
     if expression in (None, "", "*"):
         return None

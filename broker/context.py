@@ -71,7 +71,7 @@ class BrokerContext:
     server: Server
     """The server that handles client connections.
 
-    `serve` creates it, and it is replaced when the listener restarts.
+    It is created by `serve` and replaced when the listener restarts.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class BrokerContext:
         self.stored_times = StoredTimes(queues, self.reader, environment.host)
         self.cold_reads = cold_reads or ColdReads(self.flush, environment.host)
 
-        # Clients, and their requests that are waiting for messages.
+        # Clients and their long polls.
         self.client_table = ClientTable()
         self.filter_warnings = FilterWarnings()
         self.long_polls = LongPolls()
@@ -196,8 +196,8 @@ class BrokerContext:
     def view(self) -> RoleView:
         """Return this member's role.
 
-        A leader is not ready until it knows the group time and has loaded its deduplication cache,
-        which it needs to detect resent messages.
+        A leader is ready once it knows the group time and has loaded the deduplication cache. The
+        cache is needed to detect resent messages.
         """
         view = self.ledger.view
         loader = self.deduplication_loader
@@ -314,4 +314,4 @@ def address_of(host: str) -> str:
     try:
         return resolve_advertised_address(host).ip
     except OSError as error:
-        raise FailStop(f"the advertised host {host!r} cannot be resolved: {error}") from error
+        raise FailStop(f"cannot resolve advertised host {host!r}: {error}") from error

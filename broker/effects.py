@@ -43,7 +43,7 @@ class EffectPerformer:
         broker = self.broker
         if broker.deduplication_cache is not None:
             broker.deduplication_cache.applied(committed, applied)
-        # When a pop request wakes up, it takes messages from all queues. If any requests are
+        # When a pop request wakes up, it claims messages from all queues. If any requests are
         # waiting, index the queues one at a time, so that the first request does not take all the
         # messages.
         if committed.payload[0] == put_messages.TAG and not broker.held_pops.busy:

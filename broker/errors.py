@@ -1,8 +1,8 @@
-"""The errors with which the broker rejects requests.
+"""The errors that the broker returns to clients.
 
-Each class has one response code, and its message is sent as the remark of the response. These
-errors are definite: the request changed nothing. The code determines what unmodified clients do
-next (docs/development/protocol/frame.md). Every producer retries after SYSTEM_ERROR (1),
+Each class has one response code, and its message is sent as the remark of the response. Unless
+stated otherwise, the request changed nothing. The code determines what unmodified clients do next
+(docs/development/protocol/frame.md). Every producer retries after SYSTEM_ERROR (1),
 SERVICE_NOT_AVAILABLE (14), NO_PERMISSION (16) and TOPIC_NOT_EXIST (17). After MESSAGE_ILLEGAL (13)
 and REQUEST_CODE_NOT_SUPPORTED (3), producers report the error to the application immediately.
 """
@@ -19,15 +19,15 @@ class NoLeader(Refused):
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
 
-    def __init__(self, why: str = "the broker group has no leader at the moment") -> None:
-        super().__init__(f"{why}; nothing was stored, so try again")
+    def __init__(self, reason: str = "the broker group has no leader at the moment") -> None:
+        super().__init__(f"{reason}; nothing was stored, so try again")
 
 
 class OutcomeUnknown(Refused):
     """Leadership was lost during replication, so the entry may or may not have been stored.
 
-    The protocol has no response code for an unknown outcome. This error uses SYSTEM_ERROR, which
-    makes every client retry. The remark explains what happened.
+    The protocol has no response code for an unknown outcome. This error uses SYSTEM_ERROR, so every
+    client retries. The remark explains what happened.
     """
 
     code = ResponseCode.SYSTEM_ERROR
@@ -65,9 +65,8 @@ class DiskLow(Refused):
 
     def __init__(self, free_bytes: int, floor_bytes: int) -> None:
         super().__init__(
-            f"the broker's disk is nearly full: {free_bytes >> 20} MiB are free, and messages "
-            f"are accepted only while more than {floor_bytes >> 20} MiB are free; nothing was "
-            "stored"
+            f"the broker's disk is nearly full ({free_bytes >> 20} MiB free, more than "
+            f"{floor_bytes >> 20} MiB required); nothing was stored"
         )
 
 
@@ -79,8 +78,8 @@ class TooManyHalfMessages(Refused):
 
     def __init__(self, half_messages_max: int) -> None:
         super().__init__(
-            f"the limit of {half_messages_max} open transactions has been reached; nothing was "
-            "stored, so try again when some have been committed or rolled back"
+            f"too many open transactions (the limit is {half_messages_max}); nothing was stored, "
+            "so try again when some have been committed or rolled back"
         )
 
 
@@ -99,8 +98,8 @@ class QueueNotFound(Refused):
     code = ResponseCode.INVALID_PARAMETER
 
     def __init__(self, topic: str, queue_id: int, queues: int) -> None:
-        available = f"queues 0-{queues - 1}" if queues else "no queues for this operation"
-        super().__init__(f"request queueId[{queue_id}] is illegal: topic '{topic}' has {available}")
+        detail = f"expected 0 to {queues - 1}" if queues else "no queues for this operation"
+        super().__init__(f"invalid queue id {queue_id} for topic '{topic}' ({detail})")
 
 
 class GroupNotFound(Refused):
@@ -108,9 +107,9 @@ class GroupNotFound(Refused):
 
     code = ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
 
-    def __init__(self, group: str, why: str = "") -> None:
-        reason = why or "apply first please!"
-        super().__init__(f"subscription group '{group}' does not exist, {reason}")
+    def __init__(self, group: str, reason: str = "") -> None:
+        detail = f": {reason}" if reason else "; create it first"
+        super().__init__(f"subscription group '{group}' does not exist{detail}")
 
 
 class NotPermitted(Refused):
@@ -142,9 +141,9 @@ class NotSupported(Refused):
 
     code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
 
-    def __init__(self, what: str, instead: str = "") -> None:
-        """Create the error. `instead` suggests an alternative, or explains why none is needed."""
-        super().__init__(f"this broker does not support {what}{instead and '; '}{instead}")
+    def __init__(self, feature: str, advice: str = "") -> None:
+        """Create the error. `advice` suggests an alternative, or explains why none is needed."""
+        super().__init__(f"this broker does not support {feature}{advice and '; '}{advice}")
 
 
 class SubscriptionUnreadable(Refused):
@@ -163,8 +162,8 @@ class ExpressionUnreadable(Refused):
 
     code = ResponseCode.SUBSCRIPTION_PARSE_FAILED
 
-    def __init__(self, why: str) -> None:
-        super().__init__(f"parse the consumer's subscription failed: {why}")
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"parse the consumer's subscription failed: {reason}")
 
 
 class FilterMissing(Refused):
@@ -172,8 +171,8 @@ class FilterMissing(Refused):
 
     code = ResponseCode.FILTER_DATA_NOT_EXIST
 
-    def __init__(self, group: str, topic: str, why: str) -> None:
-        super().__init__(f"group {group} has no filter for topic {topic}: {why}")
+    def __init__(self, group: str, topic: str, reason: str) -> None:
+        super().__init__(f"consumer group {group!r} has no filter for topic {topic!r}: {reason}")
 
 
 class SubscriptionMissing(Refused):
@@ -197,8 +196,8 @@ class SubscriptionOutdated(Refused):
 
     def __init__(self, group: str, topic: str) -> None:
         super().__init__(
-            f"the subscription of group {group} to topic {topic} is out of date; the broker "
-            "is waiting for the consumer's next heartbeat"
+            f"group {group}'s subscription to topic {topic} is out of date; waiting for the "
+            "consumer's next heartbeat"
         )
 
 
@@ -208,7 +207,7 @@ class NotOnline(Refused):
     code = ResponseCode.CONSUMER_NOT_ONLINE
 
     def __init__(self, group: str) -> None:
-        super().__init__(f"no consumer of group [{group}] is online")
+        super().__init__(f"consumer group {group!r} has no online consumers")
 
 
 class ConnectionClosing(Refused):
@@ -222,7 +221,7 @@ class ConnectionClosing(Refused):
 
 
 CLIENT_UNKNOWN = "__clientUnknown"
-"""The response field with which one member tells another that it does not know the client."""
+"""A response field that tells another member that the client is not connected here."""
 
 
 class ClientUnknown(Refused):
@@ -238,7 +237,7 @@ class ClientTimedOut(Refused):
     code = ResponseCode.CONSUME_MSG_TIMEOUT
 
     def __init__(self, client_id: str) -> None:
-        super().__init__(f"client <{client_id}> did not respond in time")
+        super().__init__(f"client {client_id!r} did not respond in time")
 
 
 class ClientUnreachable(Refused):
@@ -251,8 +250,8 @@ class ClientUnreachable(Refused):
 
     def __init__(self, client_id: str) -> None:
         super().__init__(
-            f"client <{client_id}> did not respond: its connection was closed, it has too many "
-            "outstanding requests, or it is not reading from its connection"
+            f"client {client_id!r} did not respond: it has disconnected, is not reading from its "
+            "connection, or has too many outstanding requests"
         )
 
 
@@ -283,12 +282,12 @@ class NothingFound(Refused):
 
 
 class HandleOutdated(NothingFound):
-    """The message was acknowledged or moved, or it is in flight under another receipt handle."""
+    """The message was acknowledged or moved, or has a different receipt handle."""
 
     def __init__(self, topic: str, queue_id: int, offset: int) -> None:
         super().__init__(
-            f"the message at offset {offset} of queue {queue_id} of topic '{topic}' is not in "
-            "flight with this receipt handle; nothing was changed"
+            f"message is not in flight with this receipt handle (topic '{topic}', queue "
+            f"{queue_id}, offset {offset}); nothing was changed"
         )
 
 
@@ -306,9 +305,9 @@ class SearchAborted(Refused):
 
     def __init__(self) -> None:
         super().__init__(
-            "no message was found, but only part of the log was searched, because the key index "
-            "is not complete yet or too many other messages have the same key; narrow the time "
-            "range or try again later"
+            "no message found, but only part of the log was searched (the key index is "
+            "incomplete, or too many messages share the key); narrow the time range or try "
+            "again later"
         )
 
 
@@ -326,6 +325,5 @@ class LogUnreadable(Refused):
 
     def __init__(self) -> None:
         super().__init__(
-            "the requested part of this member's log cannot be read; another member may have an "
-            "intact copy"
+            "cannot read the requested part of the log; another member may have an intact copy"
         )

@@ -33,7 +33,7 @@ FILE_BYTES = UNITS_PER_FILE * UNIT.size
 def queue_file_name(offset: int) -> str:
     """Return the name of the file that contains `offset`.
 
-    The name is the byte position at which the file starts, padded to 20 digits.
+    The name is the file's starting byte position, padded to 20 digits.
     """
     return f"{offset // UNITS_PER_FILE * FILE_BYTES:020d}"
 

@@ -75,8 +75,10 @@ class IndexedDict(dict[KeyT, ValueT]):
         """Copy or pickle only the items. The copy builds its own indexes."""
         return type(self), (), None, None, iter(self.items())
 
-    def _unsupported(self, *_arguments: Any, **_named: Any) -> Any:
-        raise TypeError("this dict method is not supported, because it would bypass the indexes")
+    def _unsupported(self, *_arguments: Any, **_keywords: Any) -> Any:
+        raise TypeError(
+            "IndexedDict does not support this method, because it would bypass the indexes"
+        )
 
     update = popitem = __ior__ = _unsupported
 

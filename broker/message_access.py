@@ -1,4 +1,4 @@
-"""Checks the permissions of a stored message's original topic before the message is returned.
+"""Checks that a user may read a stored message's original topic.
 
 The guard checks the topic named in the request. That check is sufficient for an ordinary topic.
 This module checks individual messages in two cases: when the topic contains messages from other
@@ -36,13 +36,13 @@ from dledger_py.remoting.wire.message import Record, decode_record, decode_recor
 class RetryWithheld(NotPermitted):
     """The group's next retry message comes from a topic that this user may not consume.
 
-    The error text differs from that of a normal access denial, so that consumers keep reading their
-    other topics and return to the retry topic later.
+    The text differs from a normal access denial. Consumers therefore keep reading their other
+    topics and return to the retry topic later.
     """
 
     def __init__(self, record: Record, missing_permission: Permission) -> None:
         super().__init__(
-            f"the retry at offset {record.queue_offset} of {record.topic} requires the Sub "
+            f"the retry at offset {record.queue_offset} in {record.topic} requires the Sub "
             f"permission on {missing_permission[0]!r}; grant that permission, or reset the "
             "group's offset in the retry topic to skip the message"
         )
@@ -76,13 +76,15 @@ class MessageAccess:
         return None if requester is None else cls(broker, context, requester, actions)
 
     def missing(self, record: Record) -> Permission | None:
-        """Return a permission that the user lacks for this message, or None if access is allowed.
+        """Return a missing permission for this message, or None if access is allowed.
 
         **Raises** Refused if this member is still loading the policies.
         """
-        for need in _needs(sorted(self._original_topics.of_record(record)), self.actions):
-            if not self._allows(need):
-                return need
+        for permission in _permissions_for(
+            sorted(self._original_topics.of_record(record)), self.actions
+        ):
+            if not self._allows(permission):
+                return permission
         return None
 
     def may_show(self, encoded_record: bytes) -> bool:
@@ -100,22 +102,22 @@ class MessageAccess:
     def covers_every_topic(self) -> bool:
         return not self.broker.guard.enforces or self.requester.may((EVERY_TOPIC, self.actions))
 
-    def _allows(self, need: Permission) -> bool:
-        if need not in self._decisions:
+    def _allows(self, permission: Permission) -> bool:
+        if permission not in self._decisions:
             try:
-                if not self.requester.may(need):
+                if not self.requester.may(permission):
                     # This call logs the denial. In permissive mode, it does not raise an error.
-                    self.broker.guard.require(self.context, need)
+                    self.broker.guard.require(self.context, permission)
             except AccessDenied:
-                self._decisions[need] = False
+                self._decisions[permission] = False
             else:
-                self._decisions[need] = True
-        return self._decisions[need]
+                self._decisions[permission] = True
+        return self._decisions[permission]
 
 
 def needs_of_record(broker: BrokerContext, record: Record, actions: Actions) -> list[Permission]:
     """Return the extra permissions needed to access a message, beyond those for its own topic."""
-    return _needs(sorted(OriginalTopics(broker).of_record(record)), actions)
+    return _permissions_for(sorted(OriginalTopics(broker).of_record(record)), actions)
 
 
 def require_original_topics(
@@ -126,8 +128,8 @@ def require_original_topics(
     **Raises** the same errors as `Guard.admit`.
     """
     if broker.guard.checks:
-        for need in needs_of_record(broker, record, actions):
-            broker.guard.require(context, need)
+        for permission in needs_of_record(broker, record, actions):
+            broker.guard.require(context, permission)
 
 
 def filter_for_pop(
@@ -155,7 +157,12 @@ def filter_for_pop(
     is_own_retry = is_retry_topic_of(topic, request.consumer_group)
 
     def evaluate(properties: Properties) -> bool:
-        if all(map(requester.may, _needs(original_topics.of_properties(topic, properties), SUB))):
+        if all(
+            map(
+                requester.may,
+                _permissions_for(original_topics.of_properties(topic, properties), SUB),
+            )
+        ):
             return matches(requested_filter, properties)
         return is_own_retry
 
@@ -167,7 +174,7 @@ def filter_for_pop(
 
 
 def require_popped(
-    broker: BrokerContext, context: RequestContext, stored_in: str, body: bytes
+    broker: BrokerContext, context: RequestContext, stored_topic: str, body: bytes
 ) -> None:
     """Check that the user may consume the messages that were popped from one topic.
 
@@ -177,7 +184,7 @@ def require_popped(
     **Raises** RetryWithheld if the user may not consume a message, or the same errors as
     `Guard.admit`.
     """
-    if access := MessageAccess.of(broker, context, stored_in, SUB):
+    if access := MessageAccess.of(broker, context, stored_topic, SUB):
         for record in decode_records(body):
             if missing_permission := access.missing(record):
                 raise RetryWithheld(record, missing_permission)
@@ -191,7 +198,7 @@ def matches(message_filter: MessageFilter, properties: Properties) -> bool:
     return message_filter is None or (tags_code(tag) if tag else 0) in message_filter
 
 
-def _needs(topics: Iterable[str], actions: Actions) -> list[Permission]:
+def _permissions_for(topics: Iterable[str], actions: Actions) -> list[Permission]:
     return [
         (EVERY_TOPIC, actions) if topic == UNKNOWN else on_topic(topic, actions) for topic in topics
     ]

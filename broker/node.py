@@ -60,7 +60,7 @@ log = structlog.get_logger()
 
 REOPENINGS_MAX: Final = 5
 REOPENING_WINDOW_S: Final = 600
-"""The time window in which a process may reopen its ledgers up to `REOPENINGS_MAX` times.
+"""A process may reopen its ledgers at most `REOPENINGS_MAX` times within this period.
 
 A ledger is reopened as part of a repair. If the limit is exceeded, the process assumes that the
 repair is not working and exits.
@@ -86,7 +86,7 @@ class Node:
         environment.memory.resize(config.client_memory_bytes)
         groups = config.by_group()
         self._on_ready = on_ready
-        self._unready = len(groups)
+        self._unready_count = len(groups)
         has_several_groups, files = len(groups) > 1, config.ledger.tls
         credentials = (
             PeerCredentials(config.node, files)
@@ -129,14 +129,14 @@ class Node:
         return self.supervisor.tree()
 
     def _member_ready(self) -> None:
-        self._unready -= 1
-        if not self._unready and self._on_ready is not None:
+        self._unready_count -= 1
+        if not self._unready_count and self._on_ready is not None:
             self._on_ready()
 
 
 @define(eq=False)
 class _Member:
-    """Runs a member as an actor that reports readiness immediately, so groups start in parallel."""
+    """Runs a member as an actor. Reports readiness immediately so groups start in parallel."""
 
     broker: Broker
 
@@ -147,7 +147,7 @@ class _Member:
             try:
                 await self.broker.live(inbox)
             except RestartsExhausted as error:
-                raise FailStop(f"the member of group {group} cannot continue: {error}") from error
+                raise FailStop(f"broker group {group} failed on this node: {error}") from error
 
     def tree(self) -> TreeNode:
         return self.broker.tree()
@@ -221,9 +221,9 @@ async def serve(config: BrokerConfig) -> None:
 
     async with trio.open_nursery() as nursery:
         # Keep the metrics and gRPC ports open during a graceful shutdown. A load balancer drops a
-        # member's client connections if the probe port is closed. It also keeps routing gRPC
-        # clients to this member until the probes fail.
-        shielded_nursery = await nursery.start(_keep_nursery)
+        # member's client connections if the probe port is closed. The load balancer also keeps
+        # routing gRPC clients to this member until the probes fail.
+        shielded_nursery = await nursery.start(_provide_nursery)
         shielded_nursery.cancel_scope.shield = True
         try:
             if listener is not None:
@@ -236,7 +236,7 @@ async def serve(config: BrokerConfig) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def _keep_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
+async def _provide_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
     """Provide a nursery that stays open until it is cancelled."""
     async with trio.open_nursery() as nursery:
         task_status.started(nursery)
@@ -263,7 +263,7 @@ def _create_data_directory(config: BrokerConfig) -> None:
         config.data_dir.mkdir(parents=True, exist_ok=True)
         record_initial_members(config)
     except OSError as error:
-        raise FailStop(f"the data directory cannot be created: {error}") from error
+        raise FailStop(f"cannot create the data directory: {error}") from error
 
 
 def _peer_acceptor(
@@ -273,9 +273,7 @@ def _peer_acceptor(
     try:
         listener = open_listener(*split_address(address, of=config.node), environment.host)
     except OSError as error:
-        raise FailStop(
-            f"{config.node} cannot listen for its peers at {address}: {error}"
-        ) from error
+        raise FailStop(f"{config.node} cannot listen for peers on {address}: {error}") from error
     return PeerAcceptor(listener, environment.host, credentials)
 
 

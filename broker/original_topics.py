@@ -1,4 +1,4 @@
-"""Determines a stored message's original topic, which is the topic that the producer specified.
+"""Determines a stored message's original topic: the one that the producer sent it to.
 
 Most messages are stored in their original topic. Delayed and transactional messages wait in system
 topics. Retries and dead letters are copies in a consumer group's topics, and a trace can describe
@@ -23,7 +23,7 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import COMPRESSED, Record
 
 UNKNOWN: Final = "*"
-"""The placeholder for an original topic that cannot be determined. It is not a valid topic name."""
+"""The placeholder for an unknown original topic. It is not a valid topic name."""
 
 TRACE_BYTES_MAX: Final = 1 << 20  # After decompression. Clients send at most 128,000 bytes.
 
@@ -94,7 +94,7 @@ class OriginalTopics:
     def of_record(self, record: Record) -> set[str]:
         """Return the topics whose permissions apply in addition to those of `record.topic`."""
         if is_trace_topic(record.topic):
-            return set(self._of_trace(record))
+            return set(self._trace_topics(record))
         if not holds_other_topics(record.topic):
             return set()
         properties = props.decode(record.properties)
@@ -132,7 +132,7 @@ class OriginalTopics:
         _owner, _, popped_topic = topic.partition("+")
         origin = properties.get(props.RETRY_TOPIC)
         if popped_topic and not popped_topic.startswith(_COPY_PREFIXES):
-            # `popped` and `origin` differ if the group popped the message from a shared retry
+            # `popped_topic` and `origin` differ if the group popped the message from a shared retry
             # topic.
             return sorted({popped_topic, origin or popped_topic})
         if (
@@ -149,7 +149,7 @@ class OriginalTopics:
         candidates = (origin, f"{namespace}%{origin}")
         return [name for name in candidates if name in self.broker.state.topics] or (origin,)
 
-    def _of_trace(self, record: Record) -> Iterator[str]:
+    def _trace_topics(self, record: Record) -> Iterator[str]:
         for line in _trace_text(record).rstrip("\x02").split("\x02"):
             for topic in self._traced_topics(line) or (UNKNOWN,):
                 yield UNKNOWN if holds_other_topics(topic) else topic
@@ -179,7 +179,7 @@ def _digest(topic: str) -> int:
 
 
 def _origin_is_unknown(retry_topic: str | None) -> bool:
-    """Check whether this value of `RETRY_TOPIC` fails to identify a copy's original topic."""
+    """Check whether `RETRY_TOPIC` is missing or names another retry or dead-letter topic."""
     return retry_topic is None or retry_topic.startswith(_COPY_PREFIXES)
 
 

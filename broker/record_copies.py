@@ -23,7 +23,7 @@ DELAY_PROPERTIES: Final = (
 )
 """The properties that describe an earlier delay. A retry or dead letter must not inherit them."""
 
-_BOOKKEEPING: Final = (
+_BOOKKEEPING_PROPERTIES: Final = (
     props.UNIQ_KEY,
     props.RETRY_TOPIC,
     props.CLUSTER,
@@ -58,16 +58,16 @@ def fit_properties(properties: Mapping[str, str], required: Collection[str] = ()
 
     Return None if the producer's properties and the `required` ones do not fit.
     """
-    encoded = props.encode(properties).encode()
-    if len(encoded) <= props.PROPERTIES_SIZE_MAX:
-        return encoded
+    encoded_properties = props.encode(properties).encode()
+    if len(encoded_properties) <= props.PROPERTIES_SIZE_MAX:
+        return encoded_properties
     sizes = {
         key: len(props.encode({key: properties[key]}).encode())
-        for key in _BOOKKEEPING
+        for key in _BOOKKEEPING_PROPERTIES
         if key in properties and key not in required
     }
     # The last separator is optional, and may be missing if the message was sent in a batch.
-    free_bytes = props.PROPERTIES_SIZE_MAX + 1 - len(encoded) + sum(sizes.values())
+    free_bytes = props.PROPERTIES_SIZE_MAX + 1 - len(encoded_properties) + sum(sizes.values())
     if free_bytes < 0:
         return None
     kept_properties = dict(properties)
@@ -81,9 +81,11 @@ def fit_properties(properties: Mapping[str, str], required: Collection[str] = ()
 
 def fit_stored_properties(properties: Mapping[str, str]) -> bytes:
     """Encode a stored message's properties with `fit_properties`, which always succeeds here."""
-    encoded = fit_properties(properties)
-    assert encoded is not None  # The producer's properties fitted in the stored record.
-    return encoded
+    encoded_properties = fit_properties(properties)
+    assert (
+        encoded_properties is not None
+    )  # The producer's properties already fit in the stored record.
+    return encoded_properties
 
 
 def copy_record(

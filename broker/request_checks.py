@@ -54,7 +54,7 @@ def client_host(context: RequestContext) -> bytes:
 def destination_of(record: Record) -> str:
     """Return the topic whose permissions apply to a message.
 
-    This also works for messages that are stored in a system topic.
+    For a message stored in a system topic, this is the destination topic.
     """
     if names.producers_may_send(record.topic):
         return record.topic

@@ -1,7 +1,7 @@
 """Serves a stable address on one machine, without a load balancer.
 
-The process that starts the members listens on the stable address and passes its sockets to all of
-them. Only the leader accepts connections from these sockets. During an election, new connections
+The process that starts the members listens on the stable address and passes the sockets to every
+member. Only the leader accepts connections from these sockets. During an election, new connections
 wait in the kernel's backlog instead of being refused. No traffic has to pass through a relay.
 
 See also: docs/decisions/stable-address.md.
@@ -27,7 +27,7 @@ than an election and shorter than a client's timeout.
 """
 
 # The retry interval while the member is stopping or has no free file descriptors.
-PAUSE_S: Final = 0.1
+ACCEPT_RETRY_S: Final = 0.1
 
 
 def listeners_of(broker: BrokerContext) -> list[Socket]:
@@ -35,10 +35,10 @@ def listeners_of(broker: BrokerContext) -> list[Socket]:
     if not broker.config.stable_address:
         return []
     _host, port = split_address(broker.config.stable_address, of="stable_address")
-    shared = broker.environment.shared_listeners
+    listeners_by_port = broker.environment.shared_listeners
     return [
         listener
-        for shared_port, listener in shared.items()
+        for shared_port, listener in listeners_by_port.items()
         if shared_port in (port, vip_port(port))
     ]
 
@@ -55,11 +55,11 @@ class SharedListeners(SupervisedTask):
             now, has_leader = trio.current_time(), broker.view().leader is not None
             leaderless_since = inf if has_leader else min(leaderless_since, now)
             accept_at = now if broker.leadership.leads else leaderless_since + LEADERLESS_TIMEOUT_S
-            changed = broker.leadership.next_role_change()
+            role_change = broker.leadership.next_role_change()
             async with trio.open_nursery() as nursery:
                 for listener in listeners_of(broker):
                     nursery.start_soon(self._accept, listener, accept_at)
-                await changed.wait()
+                await role_change.wait()
                 nursery.cancel_scope.cancel()
 
     async def _accept(self, listener: Socket, accept_at: float) -> None:
@@ -68,4 +68,4 @@ class SharedListeners(SupervisedTask):
         while True:
             await broker.environment.host.wait_readable(listener)
             if broker.stopping or not broker.server.accept_from(listener):
-                await trio.sleep(PAUSE_S)
+                await trio.sleep(ACCEPT_RETRY_S)
