@@ -2,7 +2,7 @@
 
 A change is written as `+key=value` to add or modify an attribute, or as `-key` to remove it.
 Several changes are separated by commas. Handlers parse the changes with `parse_changes`. When the
-command is applied, `apply_changes` checks the changes against the topic's current attributes.
+command is applied, `apply_changes` validates them against the topic's current attributes.
 
 **Source**: RocketMQ's `TopicAttributes.java` and `AttributeUtil.java`.
 """
@@ -80,26 +80,25 @@ def apply_changes(current: Attributes | None, changes: Sequence[Change]) -> Attr
     **Raises** `InvalidAttributes` if a change has an unknown key or an illegal value, modifies an
     immutable attribute, or removes an attribute that is not set.
     """
-    updated = dict(current or ())
+    attributes = dict(current or ())
     if len(changes) > CHANGES_MAX:
         raise InvalidAttributes(
-            f"the request has {len(changes)} attribute changes, but at most {CHANGES_MAX} are "
-            "allowed"
+            f"too many attribute changes: {len(changes)} (at most {CHANGES_MAX} are allowed)"
         )
     for key, value in changes:
         attribute = SUPPORTED_ATTRIBUTES.get(key)
         if attribute is None:
-            raise InvalidAttributes(f"attribute {key!r} is unknown")
+            raise InvalidAttributes(f"unknown attribute {key!r}")
         if value is None:
-            if key not in updated:
-                raise InvalidAttributes(f"attribute {key!r} is not set, so it cannot be removed")
-            _check_change(attribute, key, updated.pop(key), attribute.default)
+            if key not in attributes:
+                raise InvalidAttributes(f"cannot remove attribute {key!r}: not set")
+            _check_change(attribute, key, attributes.pop(key), attribute.default)
             continue
         _check_value(attribute, key, value)
         if current is not None:
-            _check_change(attribute, key, updated.get(key, attribute.default), value)
-        updated[key] = value
-    return tuple(sorted(updated.items()))
+            _check_change(attribute, key, attributes.get(key, attribute.default), value)
+        attributes[key] = value
+    return tuple(sorted(attributes.items()))
 
 
 def _check_value(attribute: Attribute, key: str, value: str) -> None:
@@ -122,6 +121,8 @@ def _check_value(attribute: Attribute, key: str, value: str) -> None:
         )
 
 
-def _check_change(attribute: Attribute, key: str, before: str, after: str) -> None:
-    if before != after and not attribute.changeable:
-        raise InvalidAttributes(f"attribute {key!r} cannot change from {before!r} to {after!r}")
+def _check_change(attribute: Attribute, key: str, old_value: str, new_value: str) -> None:
+    if old_value != new_value and not attribute.changeable:
+        raise InvalidAttributes(
+            f"cannot change attribute {key!r} from {old_value!r} to {new_value!r}"
+        )

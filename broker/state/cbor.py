@@ -46,11 +46,11 @@ def decode(data: bytes) -> Primitives:
             allow_duplicate_keys=False,
             immutable=True,
         )
-        reencoded = cbor2.dumps(value, canonical=True)
+        canonical_bytes = cbor2.dumps(value, canonical=True)
     except (cbor2.CBORError, ValueError, TypeError, OverflowError) as error:
         raise MalformedCommand(f"invalid CBOR: {error}") from error
-    if reencoded != data:
-        raise MalformedCommand("the CBOR is not canonical or has trailing bytes")
+    if canonical_bytes != data:
+        raise MalformedCommand("invalid CBOR: non-canonical encoding or trailing bytes")
     return value
 
 
@@ -91,7 +91,7 @@ def _converter(kind: Any) -> Converter[Any]:
         return _row([_converter(argument) for argument in arguments])
     if origin in (UnionType, Union) and len(arguments) == 2 and arguments[1] is type(None):
         return _optional(_converter(arguments[0]))
-    raise TypeError(f"the type {kind} cannot be encoded as CBOR")
+    raise TypeError(f"cannot encode type {kind} as CBOR")
 
 
 def _is_named_tuple(kind: Any) -> bool:
@@ -112,7 +112,7 @@ def _exact_type(kind: type[T]) -> Converter[T]:
 def _i64(value: int) -> int:
     # If a larger number reached the log, every member would crash whenever it replayed the entry.
     # An assertion failure here affects only the proposer.
-    assert -(2**63) <= value < 2**63, f"{value} does not fit into 64 bits"
+    assert -(2**63) <= value < 2**63, f"{value} does not fit in 64 bits"
     return value
 
 

@@ -4,9 +4,10 @@ A payload starts with a one-byte tag and a one-byte version. `PutMessages`, `Mov
 `EndTransaction` and `RedeliverMessages` have custom layouts that end with message records. Every
 other command is encoded as one canonical CBOR array of its fields (see `cbor`).
 
-Invariants: A tag is never reused, and the fields of a released command never change. A new meaning
-requires a new tag, and additional fields require a new version alongside the old one. A member
-stops if it cannot decode a payload. Skipping the entry would cause the members' states to diverge.
+Invariants: A tag is never reused, and the fields of a released command never change. Changing a
+command's meaning requires a new tag. Adding fields requires a new version, and the old version
+stays supported. A member stops if it cannot decode a payload. Skipping the entry would cause the
+members' states to diverge.
 """
 
 from collections.abc import Callable, Mapping
@@ -125,7 +126,7 @@ def decode_command(payload: bytes | memoryview) -> Command | PutMessages:
     """
     if len(payload) < 2:
         raise MalformedCommand(
-            f"a payload of {len(payload)} bytes is too short to contain a tag and a version"
+            f"payload is too short for a tag and a version ({len(payload)} bytes)"
         )
     tag, version = payload[0], payload[1]
     if tag == put_messages.TAG:
@@ -138,7 +139,7 @@ def decode_command(payload: bytes | memoryview) -> Command | PutMessages:
 
 
 def messages_in(payload: bytes | memoryview) -> tuple[int, PutMessages] | None:
-    """Return the offset of the `PutMessages` within a payload, and the decoded `PutMessages`.
+    """Return the `PutMessages` embedded in a payload, as (offset, decoded command).
 
     Return None if the entry carries no messages. **Raises** the same errors as `decode_command`.
     """
@@ -157,8 +158,8 @@ def first_record_at(payload: bytes | memoryview) -> int | None:
 
     **Raises** the same errors as `decode_command`.
     """
-    embedded = messages_in(payload)
-    if embedded is None or not embedded[1].table:
+    embedded_put = messages_in(payload)
+    if embedded_put is None or not embedded_put[1].table:
         return None
-    messages_at, messages = embedded
+    messages_at, messages = embedded_put
     return messages_at + messages.records_at

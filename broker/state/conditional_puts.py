@@ -21,30 +21,30 @@ from dledger_py.broker.state.errors import MalformedCommand, UnknownCommand
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
 
 _SIZE_BYTES: Final = 4
-_HEAD_AT: Final = 2 + _SIZE_BYTES
+_HEAD_OFFSET: Final = 2 + _SIZE_BYTES
 
 
 def encode_conditional_put(
     tag: int, version: int, head: Primitives, stamped_ms: int, messages: Sequence[Message]
 ) -> bytes:
     """Encode the payload of a command from its header and its messages."""
-    encoded = encode(head)
-    size = len(encoded).to_bytes(_SIZE_BYTES, "big")
-    return bytes((tag, version)) + size + encoded + encode_put_messages(stamped_ms, messages)
+    encoded_head = encode(head)
+    size = len(encoded_head).to_bytes(_SIZE_BYTES, "big")
+    return bytes((tag, version)) + size + encoded_head + encode_put_messages(stamped_ms, messages)
 
 
 def split_conditional_put(view: memoryview, version: int, name: str) -> tuple[Primitives, int]:
-    """Return the decoded header of a payload, and the offset at which its `PutMessages` starts.
+    """Return a payload's decoded header and the offset of the embedded `PutMessages`.
 
-    `name` is the name of the command, which is used in error messages.
+    `name` identifies the command in error messages.
 
     **Raises** `UnknownCommand` if the payload has a different version, and `MalformedCommand` if it
     is invalid.
     """
     if view[1] != version:
         raise UnknownCommand(view[0], view[1])
-    head_bytes = int.from_bytes(view[2:_HEAD_AT], "big")
-    messages_at = _HEAD_AT + head_bytes
+    head_bytes = int.from_bytes(view[2:_HEAD_OFFSET], "big")
+    messages_at = _HEAD_OFFSET + head_bytes
     if messages_at + 2 > len(view):
         raise MalformedCommand(
             f"{name}: a header of {head_bytes} bytes does not fit in a payload of {len(view)} bytes"
@@ -53,4 +53,4 @@ def split_conditional_put(view: memoryview, version: int, name: str) -> tuple[Pr
         raise MalformedCommand(
             f"{name}: expected a PutMessages after the header, found tag {view[messages_at]}"
         )
-    return decode(bytes(view[_HEAD_AT:messages_at])), messages_at
+    return decode(bytes(view[_HEAD_OFFSET:messages_at])), messages_at

@@ -70,11 +70,13 @@ class ConfigTable(Generic[ConfigT]):
 
         The data version advances at most once per call.
         """
-        changed = tuple(config for config in configs if self.by_name.get(config.name) != config)
-        if changed:
-            self.by_name.update((config.name, config) for config in changed)
+        changed_configs = tuple(
+            config for config in configs if self.by_name.get(config.name) != config
+        )
+        if changed_configs:
+            self.by_name.update((config.name, config) for config in changed_configs)
             self.data_version = self.data_version.next(stamped_ms)
-        return tuple(config.name for config in changed)
+        return tuple(config.name for config in changed_configs)
 
     def restore(self, config: ConfigT) -> None:
         """Restore a configuration from a snapshot. The data version is restored separately."""

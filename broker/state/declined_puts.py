@@ -26,7 +26,7 @@ class DeclinedPuts:
         self._positions.append(position)
 
     def trim(self, position: int) -> None:
-        """Remove the commands before this position, which is the new start of the log."""
+        """Remove the commands before `position`, the new start of the log."""
         del self._positions[: bisect_left(self._positions, position)]
 
     def state(self) -> list[int]:

@@ -1,14 +1,14 @@
-"""Records the end offsets of deleted topics, so that re-created topics continue from those offsets.
+"""Records the end offsets of deleted topics, so that a re-created topic can continue from there.
 
 A consumer may keep running while its topic is deleted and re-created. Such a consumer continues
 from the offsets that it holds in memory or in local files. The new queues start where the old ones
-ended, so it does not skip any new messages. Delayed messages, half messages and retries
+ended, so the consumer does not skip any new messages. Delayed messages, half messages and retries
 for the old topic may still be waiting in other topics. The broker identifies them by their log
 positions, which precede the deletion.
 
 Invariants: A queue starts after the last message of every earlier topic with the same name. The
-table is bounded. When it is full, the oldest deletion is evicted. If that topic is re-created
-later, its queues start at offset 0.
+table is bounded. When it is full, the oldest deletion is evicted. If the evicted topic is
+re-created later, its queues start at offset 0.
 
 See also: `docs/decisions/recreated-topic-offsets.md` explains the reasons.
 """
@@ -26,7 +26,7 @@ ROWS_MAX: Final = 200_000
 uses about 30 MB. The limit affects offsets, so raising it requires a new feature level.
 """
 
-_NONE: Mapping[int, int] = MappingProxyType({})
+_NO_OFFSETS: Mapping[int, int] = MappingProxyType({})
 
 
 @frozen
@@ -59,7 +59,7 @@ class Deletions:
     def ends(self, topic: str) -> Mapping[int, int]:
         """Return the initial offsets of the topic's queues, omitting those that are 0."""
         deletion = self._topics.get(topic)
-        return _NONE if deletion is None else deletion.ends
+        return _NO_OFFSETS if deletion is None else deletion.ends
 
     def put(self, topic: str, deletion: Deletion) -> None:
         """Add a deletion, replacing any earlier deletion of a topic with the same name."""

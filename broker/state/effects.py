@@ -23,8 +23,8 @@ class Audience(Enum):
 class IndexMessages(Struct, frozen=True, gc=False):
     """Messages were stored in a queue. Index them, and wake the queue's long polls.
 
-    This is a msgspec struct because every entry creates one instance per queue, and an attrs
-    instance takes a microsecond to create.
+    This is a msgspec struct because every entry creates one instance per queue, and creating an
+    attrs instance would take a microsecond.
     """
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE

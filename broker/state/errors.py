@@ -13,7 +13,7 @@ class UnknownCommand(Unappliable):
     """Fatal: the command was written by a newer build. Upgrade this member."""
 
     def __init__(self, tag: int, version: int) -> None:
-        super().__init__(f"command tag {tag} version {version} is unknown to this build")
+        super().__init__(f"unknown command (tag {tag}, version {version})")
         self.tag = tag
         self.version = version
 
@@ -22,7 +22,7 @@ class UnknownLevel(Unappliable):
     """Fatal: the feature level requires a newer build. Upgrade this member."""
 
     def __init__(self, level: int) -> None:
-        super().__init__(f"feature level {level} is unknown to this build")
+        super().__init__(f"unsupported feature level {level}")
         self.level = level
 
 

@@ -12,7 +12,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 3 | 0.3.0 | pop retry topics `%RETRY%group+topic`; deliveries that do not count as attempts |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
-it does not support the level of its group.
+it does not support its group's level.
 """
 
 from typing import Final
@@ -31,8 +31,8 @@ SEPARATE_RETRIES: Final = 3
 """Each combination of consumer group and topic has a separate pop retry topic (see `names`)."""
 
 EXACT_ATTEMPTS: Final = 3
-"""A consumer can return a popped message without using up an attempt (`SuspendMessages`). An
-ordered pop counts an attempt only for the first unacknowledged message.
+"""A consumer can return a popped message without using up an attempt (`SuspendMessages`). In an
+ordered pop, only the first unacknowledged message uses up an attempt.
 """
 
 PACKED_PROPERTIES: Final = 3

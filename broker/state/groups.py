@@ -48,13 +48,14 @@ def settings_error(config: GroupConfig) -> str | None:
     """Return an error message if the group's settings are invalid. The name is not checked."""
     if not 0 <= config.retry_queues <= RETRY_QUEUES_MAX:
         return (
-            f"the number of retry queues of consumer group {config.name!r} must be between 0 and "
-            f"{RETRY_QUEUES_MAX}, not {config.retry_queues}"
+            f"invalid retry queue count {config.retry_queues} for consumer group {config.name!r} "
+            f"(expected 0 to {RETRY_QUEUES_MAX})"
         )
     if len(config.retry_policy) > RETRY_POLICY_LENGTH_MAX:
         return (
-            f"the retry policy of consumer group {config.name!r} has {len(config.retry_policy)} "
-            f"characters, but at most {RETRY_POLICY_LENGTH_MAX} are allowed"
+            f"retry policy for consumer group {config.name!r} is too long "
+            f"({len(config.retry_policy)} characters, at most {RETRY_POLICY_LENGTH_MAX} are "
+            "allowed)"
         )
     return None
 

@@ -31,7 +31,7 @@ raising it requires a coordinated upgrade.
 
 @define
 class QueueLock:
-    """A queue's owner, and the time at which the lock was last acquired or renewed."""
+    """A queue's owner, and when the lock was last acquired or renewed."""
 
     owner: str
     renewed_ms: int
@@ -55,7 +55,7 @@ class Locks:
         """Lock the queues that have no other owner, and return the queues that were locked."""
         self._sweep(group, stamped_ms)
         locks = self._groups.setdefault(group, {})
-        owned: list[Queue] = []
+        locked_queues: list[Queue] = []
         for queue in dict.fromkeys(queues):
             lock = locks.get(queue)
             if lock is None:
@@ -67,20 +67,20 @@ class Locks:
                 lock.renewed_ms = stamped_ms
             else:
                 continue
-            owned.append(queue)
+            locked_queues.append(queue)
         self._forget_if_empty(group)
-        return tuple(owned)
+        return tuple(locked_queues)
 
     def release(self, group: str, owner: str, queues: Iterable[Queue]) -> bool:
         """Unlock the queues that this consumer owns. Return False if it owns none of them."""
         locks = self._groups.get(group, {})
-        freed = [
+        released_queues = [
             queue
             for queue in dict.fromkeys(queues)
             if (lock := locks.get(queue)) is not None and lock.owner == owner
         ]
-        self._drop(group, freed)
-        return bool(freed)
+        self._drop(group, released_queues)
+        return bool(released_queues)
 
     def drop_topic(self, topic: str) -> None:
         """Remove every group's locks on a deleted topic."""
@@ -112,8 +112,10 @@ class Locks:
             for lock in locks.values():
                 # Restart the lease if the clock of a new leader is behind.
                 lock.renewed_ms = min(lock.renewed_ms, stamped_ms)
-            expired = [queue for queue, lock in locks.items() if not _is_valid(lock, stamped_ms)]
-            self._drop(name, expired)
+            expired_queues = [
+                queue for queue, lock in locks.items() if not _is_valid(lock, stamped_ms)
+            ]
+            self._drop(name, expired_queues)
 
     def _drop(self, group: str, queues: Iterable[Queue]) -> None:
         locks = self._groups.get(group)

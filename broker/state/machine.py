@@ -45,11 +45,11 @@ class ReplicatedState(Tables):
         """
         payload, position, queues = committed.payload, committed.position, self.queues
         if native.compiled and (
-            stored := native.compiled.apply_put_messages(
+            result := native.compiled.apply_put_messages(
                 payload, position, self.topics.by_name, queues.by_topic, HALF_TOPIC, IndexMessages
             )
         ):
-            replies, effects, stored_bytes = stored
+            replies, effects, stored_bytes = result
             queues.messages_total += len(replies)
             queues.bytes_total += stored_bytes
             return Applied(replies, effects)

@@ -6,8 +6,8 @@ and advances the cursor of the delay queue.
 
 Invariants: The messages of a queue are moved in offset order. A move is declined unless its first
 offset matches the cursor, so every message is moved once, even if the move is proposed repeatedly.
-A recalled message is never delivered. A pending move is declined if a recall that could affect it
-is applied first. The leader then proposes a new move without the recalled message.
+A recalled message is never delivered. A pending move is declined if a conflicting recall is applied
+first. The leader then proposes a new move without the recalled message.
 
 See also: `commands.delays` defines the commands, `delay.deliveries` decides when messages are due,
 and `timer_wheel` chooses the queue in which a message waits.
@@ -24,8 +24,8 @@ RECALLS_MAX: Final = 100_000
 """The maximum number of recalls that a broker group stores at feature level 1."""
 
 RECALL_RETENTION_MS: Final = 3_600_000
-"""How long a recall is kept after deliveries have reached its scheduled time. This period
-allows for clock skew between successive leaders. Once it has elapsed, no message scheduled for that
+"""How long to keep a recall after deliveries pass the message's scheduled time. This period
+allows for clock skew between successive leaders. After this period, no message scheduled for that
 time can still be waiting.
 """
 
@@ -44,7 +44,7 @@ class Move:
     soonest_ms: int
     """The earliest delivery time of the messages."""
     latest_ms: int
-    """The latest delivery time of the messages, or 0 if they only move to another delay queue."""
+    """The latest delivery time of the messages, or 0 if they move to another delay queue."""
     recalls_seen: int
     """The number of recalls and topic deletions that preceded the proposal."""
 
@@ -68,9 +68,9 @@ class Moves:
     recalls_count: int = 0
     """The total number of recalls and topic deletions that have been applied."""
     last_deletion: int = 0
-    """The value of `recalls_count` at the last topic deletion. A move that was proposed before that
-    deletion is declined, because it could deliver the deleted topic's messages to a new topic with
-    the same name.
+    """The value of `recalls_count` at the last topic deletion. Moves proposed before that deletion
+    are declined, because they could deliver the deleted topic's messages to a new topic with the
+    same name.
     """
     condensed: Recalls = field(factory=Recalls)
     _cursors: dict[tuple[str, int], int] = field(factory=dict)
@@ -142,9 +142,9 @@ class Moves:
             return f"messages scheduled for {deliver_ms} have already been delivered"
         key = (topic, unique_id, deliver_ms)
         if key not in self._recalls and len(self._recalls) >= RECALLS_MAX:
-            self._forget()
+            self._remove_obsolete_recalls()
             if len(self._recalls) >= RECALLS_MAX:
-                return f"at most {RECALLS_MAX} recalls can be stored at a time"
+                return f"too many recalls (at most {RECALLS_MAX} can be stored at a time)"
         self._recalls.pop(key, None)  # Reinsert the key, so that the newest recall is last.
         self.recalls_count += 1
         self._recalls[key] = Recall(self.recalls_count, deliver_ms)
@@ -181,7 +181,7 @@ class Moves:
         for queue in [key for key in self._cursors if key[0] == topic]:
             del self._cursors[queue]
 
-    def _forget(self) -> None:
+    def _remove_obsolete_recalls(self) -> None:
         self._recalls = {
             key: recall
             for key, recall in self._recalls.items()

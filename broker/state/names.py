@@ -79,8 +79,8 @@ _LEGAL_NAME = re.compile(r"[%|A-Za-z0-9_-]+")
 
 def topic_name_error(name: str) -> str | None:
     """Return an error message if a topic name is invalid, or None if it is valid."""
-    derived = name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
-    return _name_error("topic", name, DERIVED_TOPIC_LENGTH_MAX if derived else TOPIC_LENGTH_MAX)
+    is_derived = name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+    return _name_error("topic", name, DERIVED_TOPIC_LENGTH_MAX if is_derived else TOPIC_LENGTH_MAX)
 
 
 def is_legal_pop_retry_topic(name: str) -> bool:
@@ -145,7 +145,7 @@ def pop_retry_topic_name(group: str, topic: str) -> str:
 
 
 def legacy_pop_retry_topic_name(group: str, topic: str) -> str:
-    """Return the pop retry topic name that is used below feature level 3.
+    """Return the pop retry topic name for feature levels 1 and 2.
 
     The broker still reads this topic at higher levels. The name is ambiguous, because different
     (group, topic) pairs can produce the same name (see `consume.retry_filters`).
@@ -164,15 +164,15 @@ def split_pop_retry_topic(name: str) -> tuple[str, str] | None:
     return (group, topic) if separator and is_retry_topic(name) else None
 
 
-def popped_topic(group: str, stored_in: str) -> str:
-    """Return the original topic if `stored_in` is one of the group's pop retry topics.
+def popped_topic(group: str, stored_topic: str) -> str:
+    """Return the original topic if `stored_topic` is one of the group's pop retry topics.
 
-    Otherwise, return `stored_in` unchanged.
+    Otherwise, return `stored_topic` unchanged.
     """
     for prefix in pop_retry_topic_names(group, ""):
-        if stored_in.startswith(prefix):
-            return stored_in.removeprefix(prefix)
-    return stored_in
+        if stored_topic.startswith(prefix):
+            return stored_topic.removeprefix(prefix)
+    return stored_topic
 
 
 def reply_topic_name(cluster: str) -> str:
@@ -195,9 +195,9 @@ def _name_error(kind: str, name: str, length_max: int) -> str | None:
         return f"the {kind} name is empty"
     if len(name) > length_max:
         return (
-            f"the {kind} name {name[:32]!r}... has {len(name)} characters, but at most "
-            f"{length_max} are allowed"
+            f"{kind} name {name[:32]!r}... is too long ({len(name)} characters, at most "
+            f"{length_max} are allowed)"
         )
     if not _LEGAL_NAME.fullmatch(name):
-        return f"the name of {kind} {name!r} may contain only letters, digits and % | _ -"
+        return f"invalid {kind} name {name!r}: may contain only letters, digits and % | _ -"
     return None

@@ -15,7 +15,7 @@ from attrs import define, field
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
 
-_NONE: Mapping[int, int] = MappingProxyType({})
+_NO_OFFSETS: Mapping[int, int] = MappingProxyType({})
 
 
 @define
@@ -35,7 +35,7 @@ class Offsets:
 
         The result is a live view. Copy it if you need to keep it.
         """
-        return self._groups.get(group, {}).get(topic, _NONE)
+        return self._groups.get(group, {}).get(topic, _NO_OFFSETS)
 
     def topics_of(self, group: str) -> tuple[str, ...]:
         """Return the topics in which the group has offsets."""

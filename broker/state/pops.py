@@ -19,15 +19,15 @@ identifies a checkpoint by its first offset and the timestamp of the pop. When a
 time changes, the message moves to a separate checkpoint.
 
 In a group that consumes in order (see `OrderedState`), a queue has one consumer at a time.
-While the queue has an in-flight message that is not due, other pops receive nothing. An
-unacknowledged message stays at its offset. The next pop returns that message again, with its number
-of failed attempts. Only the first unacknowledged message has its count increased, because an
-ordered consumer stops at the first failure.
+Other pops receive nothing until all in-flight messages are acknowledged or due. An
+unacknowledged message stays at its offset. The next pop returns that message again, with a count of
+failed attempts. Only the first unacknowledged message's count is incremented, because an ordered
+consumer stops at the first failure.
 
 Invariants: A message is in flight under one handle at a time. A handle becomes invalid when it is
 replaced or when its message is finished. A pop is declined unless its first offset matches the
-group's position, so a message is delivered once even if the pop is proposed repeatedly. A message
-that is due stays in flight, and can still be acknowledged, until it is redelivered. The number of
+group's position, so a message is delivered once even if the pop is proposed repeatedly. A due
+message stays in flight until it is redelivered, and can still be acknowledged. The number of
 in-flight messages is bounded.
 
 See also: `commands.pops` contains the rules of each command, `pop.selection` selects the messages
@@ -63,7 +63,7 @@ MESSAGES_MAX: Final = 63
 integer. A pop in RocketMQ returns at most 32 messages.
 """
 
-# A heap is rebuilt when its stale entries outnumber its live entries by more than this number.
+# A heap is rebuilt when stale entries outnumber live ones by more than this margin.
 STALE_MAX: Final = 64
 
 PopKey = tuple[str, str, int]
@@ -185,8 +185,8 @@ class OrderedState:
     """The messages, keyed by offset in ascending order."""
 
     def blocked_until_ms(self) -> int:
-        """Return the time until which unacknowledged messages block the queue, or 0."""
-        return max((held.until_ms for held in self.held.values()), default=0)
+        """Return the time when the queue becomes unblocked, or 0 if nothing is in flight."""
+        return max((message.until_ms for message in self.held.values()), default=0)
 
     def count_failure(self) -> None:
         """Count a failed attempt for the message at which the consumer stopped.
@@ -195,8 +195,8 @@ class OrderedState:
         """
         first = next(iter(self.held.values()))
         first.count += not first.suspended
-        for held in self.held.values():
-            held.suspended = True
+        for message in self.held.values():
+            message.suspended = True
 
 
 @define
@@ -218,14 +218,14 @@ class PopQueue:
         lowest = next(iter(self.order.held), self.next_offset)
         heap = self._by_lowest
         while heap:
-            recorded, handle = heap[0]
+            cached_lowest, handle = heap[0]
             checkpoint = self.checkpoints.get(handle)
             if checkpoint is None:
                 heapq.heappop(heap)
-            elif checkpoint.lowest != recorded:
+            elif checkpoint.lowest != cached_lowest:
                 heapq.heapreplace(heap, (checkpoint.lowest, handle))
             else:
-                return min(lowest, recorded)
+                return min(lowest, cached_lowest)
         return lowest
 
     @property
@@ -247,8 +247,10 @@ class PopQueue:
         from ordered pops are an exception. They are never copied to a retry topic, so normal
         retention applies to them.
         """
-        unexpired = (offset for offset, held in self.order.held.items() if held.until_ms > now_ms)
-        candidates = [*islice(unexpired, 1)]
+        unexpired_offsets = (
+            offset for offset, message in self.order.held.items() if message.until_ms > now_ms
+        )
+        candidates = [*islice(unexpired_offsets, 1)]
         if self.checkpoints:
             _progress = self.progress  # Reading the property updates the heap.
             candidates.append(self._by_lowest[0][0])
@@ -264,14 +266,16 @@ class PopQueue:
     def has(self, handle: Handle) -> bool:
         """Check whether any message is in flight under this handle."""
         return handle in self.checkpoints or any(
-            held.pop_ms == handle[1] for held in self.order.held.values()
+            message.pop_ms == handle[1] for message in self.order.held.values()
         )
 
     def offsets_in_flight(self, handle: Handle) -> Sequence[int]:
         """Return the offsets of the messages that are in flight under this handle."""
         if handle in self.checkpoints:
             return self.checkpoints[handle].in_flight()
-        return [offset for offset, held in self.order.held.items() if held.pop_ms == handle[1]]
+        return [
+            offset for offset, message in self.order.held.items() if message.pop_ms == handle[1]
+        ]
 
     def expire(self, handle: Handle, stamped_ms: int) -> None:
         """Mark the messages that are in flight under this handle as due."""
@@ -279,9 +283,9 @@ class PopQueue:
         if checkpoint is not None and checkpoint.until_ms > stamped_ms:
             checkpoint.until_ms = stamped_ms
             heapq.heappush(self._by_time, (stamped_ms, handle))
-        for held in self.order.held.values():
-            if held.pop_ms == handle[1]:
-                held.until_ms = min(held.until_ms, stamped_ms)
+        for message in self.order.held.values():
+            if message.pop_ms == handle[1]:
+                message.until_ms = min(message.until_ms, stamped_ms)
 
     def add(self, handle: Handle, checkpoint: Checkpoint) -> None:
         """Add a checkpoint, which puts its messages in flight."""
@@ -291,13 +295,13 @@ class PopQueue:
         heapq.heappush(self._by_time, (checkpoint.until_ms, handle))
         limit = 2 * len(self.checkpoints) + STALE_MAX
         if len(self._by_time) > limit or len(self._by_lowest) > limit:
-            self._by_lowest = [(cp.lowest, key) for key, cp in self.checkpoints.items()]
-            self._by_time = [(cp.until_ms, key) for key, cp in self.checkpoints.items()]
+            self._by_lowest = [(item.lowest, key) for key, item in self.checkpoints.items()]
+            self._by_time = [(item.until_ms, key) for key, item in self.checkpoints.items()]
             heapq.heapify(self._by_lowest)
             heapq.heapify(self._by_time)
 
     def remove(self, handle: Handle, offset: int) -> bool:
-        """Remove a message from its checkpoint. Return False if it is not under this handle."""
+        """Remove a message from its checkpoint. Return False if the handle does not match."""
         checkpoint = self.checkpoints.get(handle)
         bit = checkpoint.bit(offset) if checkpoint is not None else 0
         if checkpoint is None or not bit:
@@ -334,7 +338,7 @@ class Pops:
     def pop(
         self, key: PopKey, claim: Claim, *, stamped_ms: int, invisible_ms: int
     ) -> Reason | tuple[int, ...]:
-        """Mark a validated claim's messages as in flight, or return why the claim is declined."""
+        """Put a validated claim's messages in flight, or return the reason for declining it."""
         queue = self._queues.get(key)
         count = count_offsets(claim.runs)
         if count and self.count >= CHECKPOINTS_MAX:
@@ -366,8 +370,8 @@ class Pops:
     ) -> Reason | tuple[int, ...]:
         """Pop messages in order, and return the number of failed attempts for each message.
 
-        If the claim is declined, return the reason. If `exact_attempts` is false (below feature
-        level 3), every earlier pop of a message counts as an attempt.
+        If the claim is declined, return the reason. If `exact_attempts` is false (feature levels 1
+        and 2), every earlier pop of a message counts as an attempt.
         """
         queue = self._queues.get(key)
         offsets = runs_to_offsets(claim.runs)
@@ -380,24 +384,24 @@ class Pops:
         if queue is None:
             queue = self._queues[key] = PopQueue(claim.next_offset)
             self.count += 1
-        held = queue.order.held
-        if held:
+        messages = queue.order.held
+        if messages:
             is_retry = bool(attempt_id) and attempt_id == queue.order.attempt_id
             if not is_retry and not self._may_take_over(queue, offsets, stamped_ms):
                 return Reason.OUTDATED
-            if not held.keys() >= set(offsets):
+            if not messages.keys() >= set(offsets):
                 return Reason.OUTDATED
             if exact_attempts and not is_retry:
                 queue.order.count_failure()
             increment = not exact_attempts and not is_retry
-            counts = tuple(held[offset].count + increment for offset in offsets)
+            counts = tuple(messages[offset].count + increment for offset in offsets)
         else:
             queue.next_offset = claim.next_offset
             queue.in_flight = len(offsets)
             counts = (0,) * len(offsets)
         queue.order.attempt_id = attempt_id
         for offset, failures in zip(offsets, counts, strict=True):
-            held[offset] = OrderedMessage(stamped_ms, stamped_ms + invisible_ms, failures)
+            messages[offset] = OrderedMessage(stamped_ms, stamped_ms + invisible_ms, failures)
         return counts
 
     def ack(self, key: PopKey, handle: Handle, offset: int) -> bool:
@@ -405,15 +409,15 @@ class Pops:
         queue = self._queues.get(key)
         if queue is None:
             return False
-        held = queue.order.held.get(offset)
-        if held is not None and held.pop_ms == handle[1]:
+        message = queue.order.held.get(offset)
+        if message is not None and message.pop_ms == handle[1]:
             del queue.order.held[offset]
             queue.in_flight -= 1
             self.count -= not queue.order.held
             return True
-        acked = queue.remove(handle, offset)
-        self.count -= acked and handle not in queue.checkpoints
-        return acked
+        was_removed = queue.remove(handle, offset)
+        self.count -= was_removed and handle not in queue.checkpoints
+        return was_removed
 
     def change(
         self,
@@ -431,16 +435,16 @@ class Pops:
         the message's offset as its first offset.
         """
         queue = self._queues.get(key)
-        held = queue.order.held.get(offset) if queue is not None else None
-        if held is not None and held.pop_ms == handle[1]:
-            held.until_ms, held.changed = stamped_ms + invisible_ms, True
-            held.suspended = suspended
-            return held.pop_ms
+        message = queue.order.held.get(offset) if queue is not None else None
+        if message is not None and message.pop_ms == handle[1]:
+            message.until_ms, message.changed = stamped_ms + invisible_ms, True
+            message.suspended = suspended
+            return message.pop_ms
         checkpoint = queue.checkpoints.get(handle) if queue is not None else None
         if queue is None or checkpoint is None or not checkpoint.bit(offset):
             return Reason.NOT_PENDING
-        splits = checkpoint.pending.bit_count() > 1
-        if splits and self.count >= CHECKPOINTS_MAX:
+        needs_split = checkpoint.pending.bit_count() > 1
+        if needs_split and self.count >= CHECKPOINTS_MAX:
             return Reason.TABLE_FULL
         queue.remove(handle, offset)
         pop_ms = max(stamped_ms, handle[1] + 1)  # The clock of a new leader may be behind.
@@ -448,7 +452,7 @@ class Pops:
             (offset,), 1, stamped_ms + invisible_ms, changed=True, suspended=suspended
         )
         queue.add((offset, pop_ms), new_checkpoint)
-        self.count += splits
+        self.count += needs_split
         return pop_ms
 
     def redelivered(self, key: PopKey, handle: Handle) -> None:
@@ -480,12 +484,12 @@ class Pops:
         Return the keys of the queues that changed. The caller must call `complete` for each of
         them.
         """
-        changed = [
+        affected_queues = [
             (key, queue)
             for key, queue in self._queues.items()
             if queue.progress < starts.get(key[1:], 0)
         ]
-        for key, queue in changed:
+        for key, queue in affected_queues:
             first = starts[key[1:]]
             self.count -= len(queue.checkpoints) + bool(queue.order.held)
             for handle, checkpoint in list(queue.checkpoints.items()):
@@ -497,7 +501,7 @@ class Pops:
                 queue.in_flight -= 1
             queue.next_offset = max(queue.next_offset, first)
             self.count += len(queue.checkpoints) + bool(queue.order.held)
-        return tuple(key for key, _queue in changed)
+        return tuple(key for key, _queue in affected_queues)
 
     def drop_topic(self, topic: str) -> None:
         """Remove the in-flight messages of a deleted topic from every group."""
@@ -526,8 +530,8 @@ class Pops:
                 ],
                 queue.order.attempt_id,
                 [
-                    [offset, held.pop_ms, held.until_ms, held.count]
-                    for offset, held in queue.order.held.items()
+                    [offset, message.pop_ms, message.until_ms, message.count]
+                    for offset, message in queue.order.held.items()
                 ],
             ]
             for key, queue in sorted(self._queues.items(), key=_key)
@@ -543,9 +547,9 @@ class Pops:
                 if checkpoint.suspended
             ]
             rows += [
-                Suspension(*key, offset, held.pop_ms)
-                for offset, held in queue.order.held.items()
-                if held.suspended
+                Suspension(*key, offset, message.pop_ms)
+                for offset, message in queue.order.held.items()
+                if message.suspended
             ]
         return sorted(rows)
 
@@ -559,23 +563,23 @@ class Pops:
     ) -> Reason | tuple[int, ...]:
         """Let an unordered pop take over expired messages from an ordered pop."""
         offsets = runs_to_offsets(claim.runs)
-        held = queue.order.held
-        if not offsets or not held.keys() >= set(offsets):
+        messages = queue.order.held
+        if not offsets or not messages.keys() >= set(offsets):
             return Reason.OUTDATED
         if not self._may_take_over(queue, offsets, stamped_ms):
             return Reason.OUTDATED
         for offset in offsets:
-            del held[offset]
+            del messages[offset]
         queue.in_flight -= len(offsets)
-        self.count += bool(held)
+        self.count += bool(messages)
         checkpoint = Checkpoint(offsets, (1 << len(offsets)) - 1, stamped_ms + invisible_ms)
         queue.add((offsets[0], stamped_ms), checkpoint)
         return ()
 
     @staticmethod
     def _may_take_over(queue: PopQueue, offsets: Sequence[int], stamped_ms: int) -> bool:
-        held = queue.order.held
-        return queue.order.blocked_until_ms() <= stamped_ms and next(iter(held)) == offsets[0]
+        messages = queue.order.held
+        return queue.order.blocked_until_ms() <= stamped_ms and next(iter(messages)) == offsets[0]
 
 
 def _handle(item: tuple[Handle, Checkpoint]) -> Handle:

@@ -48,7 +48,7 @@ Message = tuple[str, int, int, bytes]
 
 
 class PutMessages(Struct, frozen=True, kw_only=True):
-    """The messages to store, decoded only as far as is necessary to assign their offsets."""
+    """The messages to store, decoded just enough to assign their offsets."""
 
     stamped_ms: int
     queues: tuple[tuple[str, int], ...]
@@ -116,7 +116,7 @@ def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
             f"{MESSAGES_MAX})"
         )
     if len(set(queues)) != len(queues):
-        raise MalformedCommand("a queue appears twice in the queue table")
+        raise MalformedCommand("duplicate queue in the queue table")
     return PutMessages(
         stamped_ms=stamped_ms,
         queues=tuple(queues),

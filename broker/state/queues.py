@@ -39,7 +39,7 @@ class QueueTotals:
     bytes: int
 
 
-_NEVER_WRITTEN = QueueRange()
+_EMPTY_RANGE = QueueRange()
 
 
 @define
@@ -55,7 +55,7 @@ class Queues:
         return self._get(topic, queue_id).min_offset
 
     def next_offset(self, topic: str, queue_id: int) -> int:
-        """Return the offset of the next message, which RocketMQ calls the *max offset*.
+        """Return the next message's offset (RocketMQ's *max offset*).
 
         Return 0 if the queue has never had a message.
         """
@@ -112,13 +112,13 @@ class Queues:
 
     def trim(self, starts: Iterable[tuple[str, int, int]]) -> tuple[tuple[str, int, int], ...]:
         """Advance the first offsets of these queues, and return the ones that changed."""
-        trimmed = []
+        new_starts = []
         for topic, queue_id, first in starts:
             queue = self.by_topic.get(topic, {}).get(queue_id)
             if queue is not None and queue.min_offset < min(first, queue.next_offset):
                 queue.min_offset = min(first, queue.next_offset)
-                trimmed.append((topic, queue_id, queue.min_offset))
-        return tuple(trimmed)
+                new_starts.append((topic, queue_id, queue.min_offset))
+        return tuple(new_starts)
 
     def put(self, command: PutMessages, topics: Topics, position: int) -> Applied:
         """Assign each message the next offset of its queue.
@@ -160,7 +160,7 @@ class Queues:
         return Applied(replies, effects)
 
     def _get(self, topic: str, queue_id: int) -> QueueRange:
-        return self.by_topic.get(topic, {}).get(queue_id, _NEVER_WRITTEN)
+        return self.by_topic.get(topic, {}).get(queue_id, _EMPTY_RANGE)
 
     def _target(self, config: TopicConfig | None, topic: str, queue_id: int) -> QueueRange | Reason:
         if config is None:
@@ -198,9 +198,7 @@ def _assign_offsets(
                 replies.append(offset)
             position += size
     except IndexError:
-        raise MalformedCommand(
-            "a message refers to a queue that is not in the queue table"
-        ) from None
+        raise MalformedCommand("invalid queue index in the message table") from None
     except struct.error:
-        raise MalformedCommand(f"a record has an invalid size of {size} bytes") from None
+        raise MalformedCommand(f"invalid record size {size}") from None
     return replies, [bytes(queue_units) for queue_units in units], stored_bytes, position

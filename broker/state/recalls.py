@@ -1,11 +1,11 @@
 """A compact table of recalled messages whose delivery time has not been reached.
 
-A recall is stored as a 64-bit hash of the topic, the unique id and the delivery time. Hashes take
-so little space that the table can cope even if producers recall most of their messages. The
-probability that two given recalls for the same minute collide is about 1 in 10^19.
+A recall is stored as a 64-bit hash of the topic, the unique id and the delivery time. Hashes keep
+the table small even if producers recall most of their messages. The probability that two given
+recalls for the same minute collide is about 1 in 10^19.
 
-Invariants: The same recalls always produce the same table. A minute's recalls are removed once
-deliveries have advanced one hour past that minute.
+Invariants: The same recalls always produce the same table. Recalls are grouped by delivery minute.
+A minute is removed once deliveries are one hour past it.
 
 See also: `moves` decides whether to accept a recall, and prevents recalled messages from being
 delivered.
@@ -23,7 +23,7 @@ from dledger_py.broker.state.cbor import Primitives
 MINUTE_MS: Final = 60_000
 
 RETENTION_MS: Final = 3_600_000
-"""How long a recall is kept after deliveries have reached its scheduled time. This period
+"""How long to keep a recall after deliveries pass the message's scheduled time. This period
 allows for clock skew between successive leaders.
 """
 
@@ -57,7 +57,7 @@ class Recalls:
 
     count: int = 0
     _minutes: dict[int, Minute] = field(factory=dict)
-    _cached: tuple[int, set[int]] = field(default=(-1, set()), eq=False)
+    _cached_minute: tuple[int, set[int]] = field(default=(-1, set()), eq=False)
     """A cache of the most recently searched minute, with its recalls as a set."""
 
     def __contains__(self, message: tuple[str, str, int]) -> bool:
@@ -84,14 +84,14 @@ class Recalls:
         if minute is None:
             if len(self._minutes) >= MINUTES_MAX:
                 return (
-                    f"recalls can be stored for at most {MINUTES_MAX} different delivery minutes "
-                    "at a time"
+                    f"too many recalls (at most {MINUTES_MAX} different delivery minutes can be "
+                    "stored at a time)"
                 )
             minute = Minute()
         keys = self._keys(minute_number, minute)
         if key not in keys:
             if self.count >= RECALLS_MAX:
-                return f"at most {RECALLS_MAX} recalls can be stored at a time"
+                return f"too many recalls (at most {RECALLS_MAX} can be stored at a time)"
             keys.add(key)
             minute.keys.append(key)
             self.count += 1
@@ -104,7 +104,7 @@ class Recalls:
         cutoff = (moved_ms - RETENTION_MS) // MINUTE_MS
         for number in [minute for minute in self._minutes if minute < cutoff]:
             self.count -= len(self._minutes.pop(number).keys)
-            self._cached = -1, set()
+            self._cached_minute = -1, set()
 
     def rows(self) -> list[Row]:
         """Return a copy of the table, sorted by minute. The copy uses 8 bytes per recall."""
@@ -123,9 +123,9 @@ class Recalls:
         self.count += len(keys)
 
     def _keys(self, number: int, minute: Minute) -> set[int]:
-        if self._cached[0] != number or len(self._cached[1]) != len(minute.keys):
-            self._cached = number, set(minute.keys)
-        return self._cached[1]
+        if self._cached_minute[0] != number or len(self._cached_minute[1]) != len(minute.keys):
+            self._cached_minute = number, set(minute.keys)
+        return self._cached_minute[1]
 
 
 def recall_hash(topic: str, unique_id: str, deliver_ms: int) -> int:

@@ -1,4 +1,4 @@
-"""The replies that the proposer of a command receives when the command is applied.
+"""The replies returned to the proposer when a command is applied.
 
 Deterministic rejections are returned as replies rather than raised as exceptions. A rejected entry
 stays in the log but has no effect. Handlers translate a `Reason` into a response code.

@@ -1,4 +1,4 @@
-"""Tracks pending offset resets, from the operator's request until a consumer applies them.
+"""Tracks pending offset resets, from the operator's request until a consumer picks them up.
 
 Invariants: A reset stays pending until a consumer resumes from the new offset. The consumer either
 commits exactly that offset or pulls from it. After such a pull, the leader proposes `EndResets`.
@@ -6,9 +6,8 @@ While a reset is pending, other commits for the queue are ignored, because they 
 that were consumed before the reset. A leader change therefore neither loses nor repeats a reset.
 The latest reset of a queue wins. Resets are deleted together with their topic or group.
 
-**Source**: RocketMQ's `ConsumerOffsetManager.java`. RocketMQ loses its resets when the process
-exits. It also clears a reset as soon as it has reported the new offset once, even if that response
-is lost.
+**Source**: RocketMQ's `ConsumerOffsetManager.java`. RocketMQ loses pending resets on exit. It also
+clears a reset after reporting the new offset once, even if that response is lost.
 """
 
 from collections.abc import Iterable
@@ -21,8 +20,8 @@ from dledger_py.broker.state.cbor import Primitives
 
 RESETS_MAX: Final = 100_000
 """The maximum number of pending resets across all groups. A limit is needed to bound memory use,
-because a reset never completes if its group is unused. The limit affects the results of commands,
-so raising it requires a coordinated upgrade.
+because a reset never completes if the group has no consumers. The limit affects the results of
+commands, so raising it requires a coordinated upgrade.
 """
 
 Queue = tuple[str, int]
@@ -44,14 +43,14 @@ class Resets:
 
     def get(self, group: str, topic: str, queue_id: int) -> Reset | None:
         """Return the pending reset for this group and queue, or None."""
-        pending = self._groups.get(group)
-        return pending.get((topic, queue_id)) if pending else None
+        resets = self._groups.get(group)
+        return resets.get((topic, queue_id)) if resets else None
 
     def has_room(self, group: str, topic: str, queue_ids: Iterable[int]) -> bool:
         """Check whether these queues can be reset without exceeding `RESETS_MAX`."""
-        pending = self._groups.get(group, {})
-        new = sum((topic, queue_id) not in pending for queue_id in set(queue_ids))
-        return self.count + new <= RESETS_MAX
+        resets = self._groups.get(group, {})
+        new_count = sum((topic, queue_id) not in resets for queue_id in set(queue_ids))
+        return self.count + new_count <= RESETS_MAX
 
     def put(self, group: str, topic: str, queue_id: int, reset: Reset) -> None:
         """Add a reset, replacing any earlier reset of the same queue."""
@@ -86,9 +85,9 @@ class Resets:
         ]
 
     def _drop(self, group: str, queues: Iterable[Queue]) -> None:
-        pending = self._groups.get(group, {})
+        resets = self._groups.get(group, {})
         for queue in queues:
-            del pending[queue], self._keys[group, *queue]
+            del resets[queue], self._keys[group, *queue]
             self.count -= 1
-        if not pending:
+        if not resets:
             self._groups.pop(group, None)

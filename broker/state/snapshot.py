@@ -10,8 +10,8 @@ reveals sections that are missing, reordered or taken from another snapshot.
 
 Invariants: Equal states at the same point in the log produce identical bytes, so members can
 compare their snapshots. A snapshot is either restored completely or rejected with a reason. The
-meaning of a version never changes, and earlier versions remain readable. A broker group writes the
-snapshot version for its feature level, so that members running an older release can read its
+meaning of a version never changes, and earlier versions remain readable. The feature level
+determines which version is written, so that members running an older release can read the
 snapshots. Derived data is not included, because the consume queues have separate checkpoints (see
 `store.checkpoints`).
 
@@ -37,12 +37,12 @@ VERSIONS: Final = (1, 2, 3, 4, 5, 6)
 # Version 2 added locks. Version 3 added moves, resets and transactions. Version 4 added pops,
 # version 5 added feature levels above 1, and version 6 added suspended messages.
 
-_BY_FEATURE_LEVEL: Final = {
+_FORMAT_BY_FEATURE_LEVEL: Final = {
     1: (4, SectionKind.REQUEST_MODES),
     2: (5, SectionKind.USERS),
     3: (6, SectionKind.SUSPENSIONS),
 }
-"""For each feature level, the snapshot version to write and the last section kind it includes."""
+"""The snapshot version and last section kind to write at each feature level."""
 
 HEADER = struct.Struct(">8sHHQQQI")
 assert HEADER.size == 40
@@ -97,7 +97,7 @@ def capture(machine: ReplicatedState, at: SnapshotPoint) -> CapturedState:
     Call this on the event loop while no entry is being applied. Then encode the copy one chunk at a
     time.
     """
-    version, last_kind = _BY_FEATURE_LEVEL[machine.feature_level.number]
+    version, last_kind = _FORMAT_BY_FEATURE_LEVEL[machine.feature_level.number]
     return CapturedState(
         at=at,
         version=version,
@@ -115,7 +115,7 @@ def encode_snapshot(machine: ReplicatedState, at: SnapshotPoint) -> bytes:
 
 
 def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedState, SnapshotPoint]:
-    """Restore a snapshot, and return the state and the point in the log that it represents.
+    """Restore a snapshot, and return the state and its point in the log.
 
     **Raises** `SnapshotRefused` if `CapturedState.chunks` could not have produced the data.
     """
@@ -127,7 +127,7 @@ def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedSt
         kind, body, crc = _read_section(view, offset, crc)
         if kind is not SectionKind.END and kind < restorer.kind:
             raise SnapshotRefused(
-                f"byte {offset}: section {kind.name} must not follow section {restorer.kind.name}"
+                f"unexpected {kind.name} section after {restorer.kind.name} at byte {offset}"
             )
         try:
             if kind is SectionKind.END:
@@ -137,30 +137,31 @@ def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedSt
                 return restorer.machine, at
             restorer.add(kind, decode(body))
         except MalformedCommand as error:
-            raise SnapshotRefused(f"byte {offset}: invalid {kind.name} section: {error}") from error
+            raise SnapshotRefused(
+                f"invalid {kind.name} section at byte {offset}: {error}"
+            ) from error
         offset += SECTION.size + len(body)
 
 
 def _read_header(view: memoryview) -> tuple[SnapshotPoint, int]:
     if len(view) < HEADER.size:
         raise SnapshotRefused(
-            f"the snapshot is truncated: it has {len(view)} bytes, but the header alone needs "
-            f"{HEADER.size}"
+            f"truncated snapshot: expected a {HEADER.size}-byte header, got {len(view)} bytes"
         )
     magic, version, flags, index, term, position, crc = HEADER.unpack_from(view)
     if magic != MAGIC:
         raise SnapshotRefused(
-            f"the data is not a snapshot: its magic number is {magic.hex()}, expected {MAGIC.hex()}"
+            f"not a snapshot: bad magic number {magic.hex()} (expected {MAGIC.hex()})"
         )
-    computed = zlib.crc32(view[: HEADER.size - _CRC.size])
-    if computed != crc:
+    actual_crc = zlib.crc32(view[: HEADER.size - _CRC.size])
+    if actual_crc != crc:
         raise SnapshotRefused(
-            f"the snapshot header is corrupt: its CRC is {computed:08x}, expected {crc:08x}"
+            f"corrupt snapshot header: CRC is {actual_crc:08x}, expected {crc:08x}"
         )
     if version not in VERSIONS or flags:
         raise SnapshotRefused(
-            f"the snapshot has version {version} and flags {flags}, but this build supports only "
-            f"versions up to {VERSION} with flags 0"
+            f"unsupported snapshot version {version} with flags {flags} (expected a version up "
+            f"to {VERSION} with flags 0)"
         )
     return SnapshotPoint(index=index, term=term, position=position), crc
 
@@ -168,35 +169,33 @@ def _read_header(view: memoryview) -> tuple[SnapshotPoint, int]:
 def _read_section(
     view: memoryview, offset: int, previous_crc: int
 ) -> tuple[SectionKind, bytes, int]:
-    remaining = len(view) - offset - SECTION.size
-    if remaining < 0:
-        raise SnapshotRefused(f"byte {offset}: the snapshot is truncated, and a section is missing")
+    remaining_bytes = len(view) - offset - SECTION.size
+    if remaining_bytes < 0:
+        raise SnapshotRefused(f"truncated snapshot: missing section at byte {offset}")
     number, length, crc = SECTION.unpack_from(view, offset)
-    if length > remaining:
+    if length > remaining_bytes:
         raise SnapshotRefused(
-            f"byte {offset}: the snapshot is truncated or corrupt: the section has {length} "
-            f"bytes, but only {remaining} follow"
+            f"truncated or corrupt section at byte {offset}: expected {length} bytes, got "
+            f"{remaining_bytes}"
         )
     body = bytes(view[offset + SECTION.size : offset + SECTION.size + length])
-    computed = _chained_crc(previous_crc, number, body)
-    if computed != crc:
+    actual_crc = _chained_crc(previous_crc, number, body)
+    if actual_crc != crc:
         raise SnapshotRefused(
-            f"byte {offset}: the section is corrupt or misplaced: its CRC is {computed:08x}, "
-            f"expected {crc:08x}"
+            f"corrupt or misplaced section at byte {offset}: CRC is {actual_crc:08x}, expected "
+            f"{crc:08x}"
         )
     try:
         return SectionKind(number), body, crc
     except ValueError:
-        raise SnapshotRefused(f"byte {offset}: section kind {number} is unknown") from None
+        raise SnapshotRefused(f"unknown section kind {number} at byte {offset}") from None
 
 
 def _check_end(value: Primitives, length: int, end_at: int) -> None:
     if value != (length,):
-        raise SnapshotRefused(
-            f"byte {length}: the END section has the wrong snapshot length {value}"
-        )
+        raise SnapshotRefused(f"wrong snapshot length {value} in the END section at byte {length}")
     if end_at != length:
-        raise SnapshotRefused(f"{end_at - length} bytes follow the end of the snapshot")
+        raise SnapshotRefused(f"{end_at - length} trailing bytes after the end of the snapshot")
 
 
 @define
@@ -205,7 +204,7 @@ class _Restorer:
 
     machine: ReplicatedState = field(factory=ReplicatedState)
     kind: SectionKind = SectionKind.END
-    _last: Any = None
+    _last_key: Any = None
     """The key of the previous row."""
 
     def add(self, kind: SectionKind, body: Primitives) -> None:
@@ -214,17 +213,17 @@ class _Restorer:
         if self.kind is SectionKind.END and kind is not SectionKind.COUNTERS:
             raise MalformedCommand("the snapshot does not start with a COUNTERS section")
         if kind is not self.kind:
-            self.kind, self._last = kind, None
+            self.kind, self._last_key = kind, None
         elif section.key is None:
             raise MalformedCommand("the section appears more than once")
         for row in section.rows(body):
             if section.key is not None:
                 key = section.key(row)
-                if self._last is not None and not self._last < key:
+                if self._last_key is not None and not self._last_key < key:
                     raise MalformedCommand(
-                        f"the rows are not sorted: {key!r} follows {self._last!r}"
+                        f"the rows are not sorted: {key!r} follows {self._last_key!r}"
                     )
-                self._last = key
+                self._last_key = key
             section.restore(self.machine, row)
 
 

@@ -196,8 +196,8 @@ def _restore_counters(tables: Tables, counters: Counters) -> None:
 def _restore_queue(tables: Tables, row: QueueRow) -> None:
     if row.topic not in tables.topics or not 0 <= row.min_offset <= row.next_offset:
         raise MalformedCommand(
-            f"the snapshot has an invalid offset range {row.min_offset}-{row.next_offset} "
-            f"for queue {row.queue_id} of topic {row.topic!r}"
+            f"invalid offset range {row.min_offset}-{row.next_offset} for topic {row.topic!r}, "
+            f"queue {row.queue_id}"
         )
     queue = QueueRange(row.min_offset, row.next_offset, row.last_stored_ms)
     tables.queues.restore(row.topic, row.queue_id, queue)
@@ -206,17 +206,13 @@ def _restore_queue(tables: Tables, row: QueueRow) -> None:
 def _restore_offset(tables: Tables, row: tuple[str, str, int, int]) -> None:
     _group, topic, queue_id, offset = row
     if topic not in tables.topics or offset < 0:
-        raise MalformedCommand(
-            f"the snapshot has an invalid offset {offset} for queue {queue_id} of topic {topic!r}"
-        )
+        raise MalformedCommand(f"invalid offset {offset} for topic {topic!r}, queue {queue_id}")
     tables.offsets.put(*row)
 
 
 def _restore_lock(tables: Tables, row: LockRow) -> None:
     if row.topic not in tables.topics:
-        raise MalformedCommand(
-            f"the snapshot has a lock on queue {row.queue_id} of the unknown topic {row.topic!r}"
-        )
+        raise MalformedCommand(f"lock on unknown topic {row.topic!r}, queue {row.queue_id}")
     tables.locks.restore(row.group, (row.topic, row.queue_id), QueueLock(row.owner, row.renewed_ms))
 
 
@@ -224,9 +220,7 @@ def _restore_cursor(tables: Tables, row: tuple[str, int, int]) -> None:
     topic, queue_id, offset = row
     exists = queue_id in tables.queues.queue_ids(topic)
     if not exists or not 0 <= offset <= tables.queues.next_offset(topic, queue_id):
-        raise MalformedCommand(
-            f"the snapshot has an invalid cursor {offset} for queue {queue_id} of topic {topic!r}"
-        )
+        raise MalformedCommand(f"invalid cursor {offset} for topic {topic!r}, queue {queue_id}")
     tables.moves.restore_cursor(topic, queue_id, offset)
 
 
@@ -249,8 +243,8 @@ def _restore_half(tables: Tables, row: HalfMessageRow) -> None:
 def _restore_reset(tables: Tables, row: ResetRow) -> None:
     if tables.offsets.get(row.group, row.topic, row.queue_id) != row.offset:
         raise MalformedCommand(
-            f"the reset of queue {row.queue_id} of topic {row.topic!r} to offset {row.offset} "
-            "does not match the group's offset"
+            f"reset offset {row.offset} does not match the group's offset (topic {row.topic!r}, "
+            f"queue {row.queue_id})"
         )
     tables.resets.put(row.group, row.topic, row.queue_id, (row.offset, row.stamped_ms))
 
@@ -274,8 +268,8 @@ def _restore_pops(tables: Tables, row: PopRow) -> None:
         )
     if tables.offsets.get(*key) != queue.progress:
         raise MalformedCommand(
-            f"the first in-flight offset {queue.progress} in queue {row.queue_id} of topic "
-            f"{row.topic!r} does not match the group's offset"
+            f"first in-flight offset {queue.progress} does not match the group's offset (topic "
+            f"{row.topic!r}, queue {row.queue_id})"
         )
     tables.pops.restore(key, queue)
 
@@ -299,7 +293,7 @@ def _restore_suspension(tables: Tables, row: Suspension) -> None:
     message = queue.checkpoints.get((row.offset, row.pop_ms)) or queue.order.held.get(row.offset)
     if message is None:
         raise MalformedCommand(
-            f"message {row.offset} of topic {row.topic!r} is suspended but not in flight"
+            f"suspended message is not in flight (topic {row.topic!r}, offset {row.offset})"
         )
     message.suspended = True
 
@@ -312,7 +306,7 @@ def _restore_request_mode(tables: Tables, row: tuple[str, str, str, int]) -> Non
 def _restore_feature_level(tables: Tables, row: tuple[int, int]) -> None:
     tables.feature_level.number, tables.moves.last_deletion = row
     if not FIRST < tables.feature_level.number <= HIGHEST:
-        raise MalformedCommand(f"level {tables.feature_level.number} is unknown to this build")
+        raise MalformedCommand(f"unsupported feature level {tables.feature_level.number}")
 
 
 def _restore_deletion(tables: Tables, row: tuple[int, str, tuple[tuple[int, int], ...]]) -> None:

@@ -1,4 +1,4 @@
-"""Chooses the queue in which a delayed message waits: a delay level's queue or a timing wheel slot.
+"""Assigns each delayed message to a queue: a delay level's queue or a timing wheel slot.
 
 All messages with the same delay level wait for the same length of time, so their queue in
 `SCHEDULE_TOPIC` is ordered by due time. Messages with an arbitrary delivery time wait in a timing
@@ -14,7 +14,8 @@ long-delayed message is therefore rewritten once or twice, plus once for every 1
 
 Invariants: No message stays in one slot for more than 12 hours, so a delayed message never blocks
 log trimming for longer than that. Some slots of each ring are left unused. Without this gap, a new
-leader with a slow clock could queue messages behind those for the ring's next revolution.
+leader with a slow clock could queue messages behind messages that are due in the ring's next
+revolution.
 
 **Source**: RocketMQ's `MessageStoreConfig.java` for the delay levels, and
 docs/development/protocol/transactions-delays-pop.md.
@@ -63,7 +64,7 @@ DELAY_MAX_MS: Final = 100 * 366 * 86_400_000
 
 @frozen
 class DelayQueue:
-    """The queue in which a message waits, and when the message is due to leave it."""
+    """A message's delay queue and its due time in that queue."""
 
     topic: str
     queue_id: int

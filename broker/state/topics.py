@@ -94,8 +94,8 @@ class Topics(ConfigTable[TopicConfig]):
 
     def drop(self, name: str, stamped_ms: int) -> bool:
         if self._sorted is not None and name in self.by_name:
-            for ordered, spelling in zip(self._sorted, (name, name[::-1]), strict=True):
-                del ordered[bisect_left(ordered, spelling)]
+            for sorted_names, key in zip(self._sorted, (name, name[::-1]), strict=True):
+                del sorted_names[bisect_left(sorted_names, key)]
         return super().drop(name, stamped_ms)
 
     def _sorted_names(self) -> tuple[list[str], list[str]]:
@@ -104,12 +104,14 @@ class Topics(ConfigTable[TopicConfig]):
         return self._sorted
 
 
-def _with_prefix(ordered: list[str], prefix: str) -> list[str]:
+def _with_prefix(sorted_names: list[str], prefix: str) -> list[str]:
     """Return the names with this prefix from a sorted list.
 
     Names are ASCII, so every match sorts before the prefix followed by U+0080.
     """
-    return ordered[bisect_left(ordered, prefix) : bisect_left(ordered, prefix + "\x80")]
+    return sorted_names[
+        bisect_left(sorted_names, prefix) : bisect_left(sorted_names, prefix + "\x80")
+    ]
 
 
 def settings_error(config: TopicConfig) -> str | None:
@@ -118,26 +120,25 @@ def settings_error(config: TopicConfig) -> str | None:
         # RocketMQ lets an operator reduce either count to zero in order to drain a topic.
         if not 0 <= queues <= QUEUES_MAX:
             return (
-                f"the number of {kind} queues of topic {config.name!r} must be between 0 and "
-                f"{QUEUES_MAX}, not {queues}"
+                f"invalid {kind} queue count {queues} for topic {config.name!r} (expected 0 to "
+                f"{QUEUES_MAX})"
             )
     if not 0 <= config.perm <= PERM_MAX:
         return (
-            f"the perm value of topic {config.name!r} must be between 0 and {PERM_MAX}, not "
-            f"{config.perm}"
+            f"invalid perm value {config.perm} for topic {config.name!r} (expected 0 to {PERM_MAX})"
         )
     if config.filter_type not in FILTER_TYPES:
-        return f"topic {config.name!r} has the unknown filter type {config.filter_type!r}"
+        return f"unknown filter type {config.filter_type!r} for topic {config.name!r}"
     return None
 
 
 def topic_from_template(name: str, template: TopicConfig, queues: int) -> TopicConfig:
     """Return the settings for a topic that is created by a producer's first message."""
-    clamped = max(1, min(queues, template.write_queues))
+    queue_count = max(1, min(queues, template.write_queues))
     return TopicConfig(
         name=name,
-        read_queues=clamped,
-        write_queues=clamped,
+        read_queues=queue_count,
+        write_queues=queue_count,
         perm=template.perm & ~PERM_INHERIT,
         sys_flag=template.sys_flag,
         filter_type=template.filter_type,
@@ -163,11 +164,11 @@ def dead_letter_topic(group: str) -> TopicConfig:
 def standard_topics(
     cluster: str, broker: str, *, auto_create: bool = True, trace: bool = True
 ) -> tuple[TopicConfig, ...]:
-    """Return the topics that every broker group starts with, as RocketMQ's brokers do.
+    """Return the topics that every broker group starts with, as in RocketMQ.
 
     `auto_create` adds the template topic, which lets producers create a topic by sending to it.
-    `trace` adds the topic for message traces, which must exist before Go clients will send traces.
-    If the cluster and the broker have the same name, the cluster's topic is used for both.
+    `trace` adds the trace topic, which Go clients require before they send traces. If the cluster
+    and the broker have the same name, the cluster's topic is used for both.
     """
     all_bits = PERM_READ | PERM_WRITE | PERM_INHERIT
     read_write = PERM_READ | PERM_WRITE

@@ -1,9 +1,9 @@
 """Tracks the pending half messages, whose transactions have not been resolved yet.
 
 A half message is a record in the half topic. It is pending from the moment its entry is applied
-until it is committed, rolled back or expired. It is resolved exactly once. The entry that records
-the outcome (the *verdict*) also stores the resulting message, if any. A repeated verdict therefore
-cannot store the message twice.
+until it is committed, rolled back or expired. Each half message is resolved exactly once. The entry
+that records the outcome (the *verdict*) also stores the resulting message, if any. A repeated
+verdict therefore cannot store the message twice.
 
 Invariants: A half message is identified by the log position of its record. The log retains the
 record while the half message is pending, because retention respects `lowest_position`. The leader
@@ -26,8 +26,8 @@ from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.cbor import Primitives
 
 HALF_MESSAGES_MAX: Final = 100_000
-"""The maximum number of pending half messages in a broker group. RocketMQ has no limit. The limit
-prevents a producer that never ends its transactions from exhausting the memory of all members.
+"""The maximum number of pending half messages in a broker group. Without it, a producer that never
+ends its transactions could exhaust every member's memory. RocketMQ has no such limit.
 """
 
 
