@@ -11,7 +11,7 @@
 Invariants: When `sync` returns, everything that the queues contained at the start of the checkpoint
 is on disk. The files may also contain later index entries (*units*), which are overwritten in place
 when the log is replayed. The caller writes its snapshot only after `sync`. The snapshot determines
-how much of each file can be trusted. When a topic is deleted, its files are *set aside* (moved to a
+how much of each file is valid. When a topic is deleted, its files are *set aside* (moved to a
 separate directory) rather than removed, because a restart from the last snapshot needs them. A
 failed sync raises `FailStop` and is never retried.
 
@@ -73,11 +73,11 @@ class QueueCheckpoint:
     _tails_written: bool = field(default=False, init=False)
     released: bool = field(default=False, init=False)
     """Whether `release` has been called. If so, a restart never uses an older checkpoint."""
-    _aside_before: int = field(init=False)
+    _aside_number_at_start: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._tails.reverse()  # The oldest tails are written first.
-        self._aside_before = self._files.aside_number
+        self._aside_number_at_start = self._files.aside_number
 
     def creation(self) -> Callable[[], None] | None:
         """Return a function that creates the next batch of new files in a worker thread.
@@ -143,7 +143,7 @@ class QueueCheckpoint:
         """
         assert self._synced
         for number, directory in _aside_directories(self._files.directory):
-            if number < self._aside_before:
+            if number < self._aside_number_at_start:
                 remove(directory)
         self.released = True
 
@@ -166,8 +166,8 @@ class QueueCheckpoint:
             return
         self._files.mark_unsynced(
             {
-                (topic, queue_id, name): new
-                for (topic, queue_id, name), new in self._unsynced.items()
+                (topic, queue_id, name): is_new
+                for (topic, queue_id, name), is_new in self._unsynced.items()
                 # If a topic was set aside, only files created afterwards need a sync.
                 if topic not in self._aside_paths
                 or os.path.exists(f"{self._files.queue_directory(topic, queue_id)}/{name}")
@@ -176,9 +176,9 @@ class QueueCheckpoint:
 
     def _sync_files(self) -> None:
         new_directories: dict[tuple[str, str], None] = {}
-        for (topic, queue_id, name), new in self._unsynced.items():
+        for (topic, queue_id, name), is_new in self._unsynced.items():
             self._sync(topic, f"{queue_id}/{name}", _sync_file)
-            if new:
+            if is_new:
                 new_directories[topic, str(queue_id)] = None
                 new_directories[topic, ""] = None
         for topic, relative_path in new_directories:
@@ -193,15 +193,14 @@ class QueueCheckpoint:
         for aside_path in self._aside_paths.get(topic, ()):
             found = sync(aside_path / relative_path) or found
         if not found:
-            raise FailStop(f"cannot sync consume queue {live_path}: it does not exist")
+            raise FailStop(f"cannot sync consume queue {live_path}: no such file or directory")
 
 
 def resume(files: QueueFiles, ranges: Mapping[tuple[str, int], OffsetRange], below: int) -> None:
-    """Restore the files to the state of a checkpoint.
+    """Restore the files to their state at a checkpoint.
 
-    This function first checks all files. It then restores the topics that were deleted after the
-    checkpoint, and removes the files that no queue in `ranges` needs. The function can safely be
-    rerun after a crash at any point.
+    This function first checks all files. It then restores topics deleted since the checkpoint, and
+    removes files outside `ranges`. The function can safely be rerun after a crash at any point.
 
     **Raises** `CannotResume` if the files do not match the checkpoint.
     """
@@ -252,29 +251,30 @@ def _remove_unneeded_files(directory: Path, queues: Mapping[int, OffsetRange]) -
         if queue.name not in ranges_by_directory:
             remove(queue)
             continue
-        expected = {name for name, _size in _expected_files(ranges_by_directory[queue.name])}
+        expected_names = {name for name, _size in _expected_files(ranges_by_directory[queue.name])}
         try:
             for name in os.listdir(queue):
-                if name not in expected:
+                if name not in expected_names:
                     os.unlink(queue / name)
         except OSError as error:
             raise FailStop(f"cannot remove files from consume queue {queue}: {error}") from error
 
 
-def _topic_error(directory: Path, queues: Mapping[int, OffsetRange], below: int) -> str | None:
+def _topic_error(
+    directory: Path, queues: Mapping[int, OffsetRange], snapshot_position: int
+) -> str | None:
     errors = (
-        _queue_error(f"{directory}/{queue_id}", offsets, below)
+        _queue_error(f"{directory}/{queue_id}", offsets, snapshot_position)
         for queue_id, offsets in queues.items()
         if offsets.min_offset < offsets.next_offset
     )
     return next((error for error in errors if error is not None), None)
 
 
-def _queue_error(directory: str, offsets: OffsetRange, below: int) -> str | None:
+def _queue_error(directory: str, offsets: OffsetRange, snapshot_position: int) -> str | None:
     """Return the reason why a queue's files do not match the checkpoint, or None.
 
-    Log positions increase with offsets, so only the last position needs to be compared with the
-    position of the snapshot.
+    Log positions increase with offsets, so only the last one is compared with the snapshot's.
     """
     last = offsets.next_offset - 1
     try:
@@ -294,10 +294,10 @@ def _queue_error(directory: str, offsets: OffsetRange, below: int) -> str | None
     position, size = UNIT_LOCATION.unpack(unit)
     if size <= 0:
         return f"consume queue {directory}: offset {last} was never written"
-    if position >= below:
+    if position >= snapshot_position:
         return (
-            f"consume queue {directory}: offset {last} points to log position {position}, which "
-            f"is not below the snapshot's position {below}"
+            f"consume queue {directory}: offset {last} points to log position {position}, beyond "
+            f"the snapshot's end at {snapshot_position}"
         )
     return None
 
@@ -306,9 +306,9 @@ def _expected_files(offsets: OffsetRange) -> Iterator[tuple[str, int]]:
     """Yield the name and the minimum size, in bytes, of each file that a queue requires."""
     per_file = formats.UNITS_PER_FILE
     first = offsets.min_offset // per_file * per_file
-    for begin in range(first, offsets.next_offset, per_file):
-        last = min(begin + per_file, offsets.next_offset) - 1
-        yield queue_file_name(begin), position_in_file(last) + UNIT.size
+    for file_start in range(first, offsets.next_offset, per_file):
+        last = min(file_start + per_file, offsets.next_offset) - 1
+        yield queue_file_name(file_start), position_in_file(last) + UNIT.size
 
 
 def _sync_file(path: Path) -> bool:

@@ -33,7 +33,7 @@ from dledger_py.broker.store.queue_files import QueueFiles
 TAIL_UNITS_MAX: Final = 512  # A full tail is written as one 10 KiB block.
 TAILS_BYTES_MAX: Final = 8 * 1024 * 1024
 """The maximum total size of all tails. A broker with many low-traffic queues can reach this limit.
-When it does, the oldest tail is written to its file.
+The oldest tail is then written to its file.
 """
 
 FULL_TAILS_PER_ENTRY: Final = 8
@@ -78,7 +78,7 @@ class ConsumeQueue:
         return self.next_offset - len(self.tail) // UNIT.size
 
 
-_NONE: Final[Mapping[int, ConsumeQueue]] = MappingProxyType({})
+_NO_QUEUES: Final[Mapping[int, ConsumeQueue]] = MappingProxyType({})
 
 
 @define(eq=False)
@@ -89,17 +89,17 @@ class ConsumeQueues:
     tail_units_max: int = TAIL_UNITS_MAX
     tails_bytes_max: int = TAILS_BYTES_MAX
     _topics: dict[str, dict[int, ConsumeQueue]] = field(factory=dict, init=False)
-    _unflushed: dict[tuple[str, int], ConsumeQueue] = field(factory=dict, init=False)
+    _unflushed_queues: dict[tuple[str, int], ConsumeQueue] = field(factory=dict, init=False)
     """The queues that have a tail, oldest tail first."""
     _tail_bytes: int = field(default=0, init=False)
     _flushes: int = field(default=0, init=False)
     _checkpoint: QueueCheckpoint | None = field(default=None, init=False)
-    _trimmed: dict[tuple[str, int], int] = field(factory=dict, init=False)
+    _pending_trims: dict[tuple[str, int], int] = field(factory=dict, init=False)
     """The new first offsets of queues that were trimmed past a file boundary. Only trims since the
     start of the last checkpoint are included.
     """
-    _trimmed_before_checkpoint: dict[tuple[str, int], int] = field(factory=dict, init=False)
-    """Like `_trimmed`, but for the queues trimmed before the current checkpoint started."""
+    _checkpoint_trims: dict[tuple[str, int], int] = field(factory=dict, init=False)
+    """Like `_pending_trims`, but for the queues trimmed before the current checkpoint started."""
     _has_checkpoint: bool = field(default=False, init=False)
     """Whether a restart may need the files of a checkpoint."""
 
@@ -123,8 +123,8 @@ class ConsumeQueues:
         """Restore the queues from the files of a checkpoint. The queues must be empty.
 
         `ranges` contains the offset range of each queue at the start of the checkpoint, and `below`
-        is the end position of the last entry applied before the checkpoint. The caller replays the
-        later entries, which overwrite their units in the files.
+        is the log position of the checkpoint. The caller then replays the later entries,
+        overwriting any of their units that are already in the files.
 
         **Blocks** for about 30 µs per queue.
 
@@ -143,9 +143,9 @@ class ConsumeQueues:
         assert self._checkpoint is None, "a checkpoint is in progress"
         self._files.clear()
         self._topics.clear()
-        self._unflushed.clear()
+        self._unflushed_queues.clear()
         self._tail_bytes = 0
-        self._trimmed.clear()
+        self._pending_trims.clear()
         self._has_checkpoint = False
 
     def checkpoint(self) -> QueueCheckpoint:
@@ -157,13 +157,13 @@ class ConsumeQueues:
         self._has_checkpoint = True
         new_files = [
             (topic, queue_id, offset)
-            for (topic, queue_id), queue in self._unflushed.items()
+            for (topic, queue_id), queue in self._unflushed_queues.items()
             if (offset := queue.tail_offset) <= queue.min_offset or not offset % UNITS_PER_FILE
         ]
         self._checkpoint = QueueCheckpoint(
-            self._files, list(self._unflushed), self._flush, new_files
+            self._files, list(self._unflushed_queues), self._flush, new_files
         )
-        self._trimmed_before_checkpoint, self._trimmed = self._trimmed, {}
+        self._checkpoint_trims, self._pending_trims = self._pending_trims, {}
         return self._checkpoint
 
     def end_checkpoint(self) -> None:
@@ -177,11 +177,11 @@ class ConsumeQueues:
         assert self._checkpoint is not None
         self._checkpoint.requeue_if_unsynced()
         if self._checkpoint.released:
-            for (topic, queue_id), first in self._trimmed_before_checkpoint.items():
+            for (topic, queue_id), first in self._checkpoint_trims.items():
                 self._files.remove_below(topic, queue_id, first)
         else:
-            self._trimmed = self._trimmed_before_checkpoint | self._trimmed
-        self._trimmed_before_checkpoint = {}
+            self._pending_trims = self._checkpoint_trims | self._pending_trims
+        self._checkpoint_trims = {}
         self._checkpoint = None
 
     def index(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> None:
@@ -209,7 +209,7 @@ class ConsumeQueues:
                 writes_left -= 1
                 self._flush(effect.topic, effect.queue_id)
         while self._tail_bytes > self.tails_bytes_max:
-            self._flush(*next(iter(self._unflushed)))
+            self._flush(*next(iter(self._unflushed_queues)))
 
     def range(self, topic: str, queue_id: int, offset: int, limit: int) -> bytes:
         """Return up to `limit` units starting at `offset`, or none if `offset` is out of range.
@@ -221,9 +221,9 @@ class ConsumeQueues:
             return b""
         end = min(offset + limit, queue.next_offset)
         tail_offset = queue.tail_offset
-        from_tail, tail_end = (offset - tail_offset) * UNIT.size, (end - tail_offset) * UNIT.size
-        if from_tail >= 0:
-            return bytes(queue.tail[from_tail:tail_end])
+        tail_start, tail_end = (offset - tail_offset) * UNIT.size, (end - tail_offset) * UNIT.size
+        if tail_start >= 0:
+            return bytes(queue.tail[tail_start:tail_end])
         file_units = self._files.read(topic, queue_id, offset, min(end, tail_offset) - offset)
         return file_units + queue.tail[:tail_end] if tail_end > 0 else file_units
 
@@ -239,11 +239,11 @@ class ConsumeQueues:
         if queue is not None and queue.min_offset < first_offset:
             assert first_offset <= queue.next_offset
             if queue_file_name(first_offset) != queue_file_name(queue.min_offset):
-                self._trimmed[topic, queue_id] = first_offset
+                self._pending_trims[topic, queue_id] = first_offset
             queue.min_offset = first_offset
 
     def first_at(self, topic: str, queue_id: int, position: int) -> int:
-        """Return the first offset whose message is at or after this log position.
+        """Return the offset of the first message at or after this log position.
 
         If there is no such message, return the queue's next offset.
 
@@ -266,7 +266,7 @@ class ConsumeQueues:
 
     def of_topic(self, topic: str) -> Mapping[int, ConsumeQueue]:
         """Return the topic's queues that have been used, keyed by id. Do not modify them."""
-        return self._topics.get(topic, _NONE)
+        return self._topics.get(topic, _NO_QUEUES)
 
     def offset_of(self, topic: str, queue_id: int, position: int) -> int | None:
         """Return the offset of the record at this log position, or None if it is not in the queue.
@@ -318,10 +318,10 @@ class ConsumeQueues:
             for queue_id in self._topics.get(topic, {}):
                 self._flush(topic, queue_id)
         for queue_id in self._topics.pop(topic, {}):
-            queue = self._unflushed.pop((topic, queue_id), None)
+            queue = self._unflushed_queues.pop((topic, queue_id), None)
             if queue is not None:
                 self._tail_bytes -= len(queue.tail)
-            for starts in (self._trimmed, self._trimmed_before_checkpoint):
+            for starts in (self._pending_trims, self._checkpoint_trims):
                 starts.pop((topic, queue_id), None)
         if not self._has_checkpoint:
             self._files.delete(topic)
@@ -359,13 +359,13 @@ class ConsumeQueues:
         if queue is None:
             # If the log has been trimmed, a queue starts at its first remaining message.
             queue = queues[queue_id] = ConsumeQueue(first_offset, first_offset)
-        already_indexed = queue.next_offset - first_offset
-        assert already_indexed >= 0, (
-            f"queue {queue_id} of topic {topic!r} would have a gap of {-already_indexed} offsets"
+        indexed_count = queue.next_offset - first_offset
+        assert indexed_count >= 0, (
+            f"gap of {-indexed_count} offsets in topic {topic!r}, queue {queue_id}"
         )
-        if units := units[already_indexed * UNIT.size :]:
+        if units := units[indexed_count * UNIT.size :]:
             if not queue.tail:
-                self._unflushed[topic, queue_id] = queue
+                self._unflushed_queues[topic, queue_id] = queue
             queue.tail += units
             queue.next_offset += len(units) // UNIT.size
             self._tail_bytes += len(units)
@@ -373,13 +373,13 @@ class ConsumeQueues:
 
     def _flush(self, topic: str, queue_id: int) -> None:
         """Write a queue's tail, if it has one, to the queue's files."""
-        queue = self._unflushed.get((topic, queue_id))
+        queue = self._unflushed_queues.get((topic, queue_id))
         if queue is None:
             return
         self._files.write(topic, queue_id, queue.tail_offset, bytes(queue.tail))
         self._tail_bytes -= len(queue.tail)
         queue.tail = bytearray()
-        del self._unflushed[topic, queue_id]
+        del self._unflushed_queues[topic, queue_id]
         self._flushes += 1
 
 

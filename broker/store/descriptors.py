@@ -9,9 +9,9 @@ from dledger_py.runtime import descriptors
 from dledger_py.storage.segment import READ_FILES_MAX
 
 MEMBER_DESCRIPTORS: Final = 48
-"""The descriptors that a member needs in addition to its two caches of open files. They cover its
-listeners, the files that it appends to, and a few connections to each peer and name server. They
-also include one file per worker thread for snapshots, checkpoints and the key index.
+"""The number of descriptors per member, not counting its two open-file caches. This covers
+listeners, files open for appending, and a few connections to each peer and name server. It also
+includes one file per worker thread for snapshots, checkpoints and the key index.
 """
 
 QUEUE_FILES_SHARE: Final = 4  # Consume queues may use at most a quarter of the descriptor limit.
@@ -20,7 +20,7 @@ _QUEUE_FILES_MAX: Final = ContextVar("maximum open queue files per member", defa
 
 
 def reserve_for_members(members: int) -> None:
-    """Reserve descriptors for the members that this task will start, so clients cannot use them."""
+    """Reserve descriptors for this task's members, so that clients cannot use them up."""
     share = descriptors.file_limit() // QUEUE_FILES_SHARE // members
     _QUEUE_FILES_MAX.set(max(1, min(OPEN_FILES_MAX, share)))
     per_member = queue_files_max() + READ_FILES_MAX + MEMBER_DESCRIPTORS

@@ -71,17 +71,17 @@ class DiskMonitor:
 
         **Raises** `OSError` if the free space cannot be determined.
         """
-        free = self._free_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
+        free_bytes = self._free_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
         floor_bytes = self.floor_bytes
         percent = RECOVERY_PERCENT if self.refusing else 100
-        refusing = free * 100 < floor_bytes * percent
+        refusing = free_bytes * 100 < floor_bytes * percent
         if refusing != self.refusing:
             self.refusing = refusing
             if refusing:
-                log.warning("disk.ran_low", free_bytes=free, floor_bytes=floor_bytes)
+                log.warning("disk.ran_low", free_bytes=free_bytes, floor_bytes=floor_bytes)
             else:
-                log.info("disk.recovered", free_bytes=free, floor_bytes=floor_bytes)
-        electable = free >= (floor_bytes // 2 if self._electable else floor_bytes)
+                log.info("disk.recovered", free_bytes=free_bytes, floor_bytes=floor_bytes)
+        electable = free_bytes >= (floor_bytes // 2 if self._electable else floor_bytes)
         if electable != self._electable:
             self._electable = electable
             self.ledger.set_electable(electable)

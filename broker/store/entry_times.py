@@ -54,4 +54,4 @@ def _read(log: EntrySource, first_index: int, max_bytes: int) -> tuple[Any, ...]
     except LookupError:
         return ()
     except (Corrupt, OSError) as error:
-        raise as_fail_stop(error, f"the log cannot be read: {error}") from error
+        raise as_fail_stop(error, f"cannot read the log: {error}") from error

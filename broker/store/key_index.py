@@ -34,7 +34,7 @@ from dledger_py.storage.formats import entry_crc
 log = structlog.get_logger()
 
 ROUND_INTERVAL_S: Final = 0.05
-"""The length of a round. In each round, the task measures log growth, indexes, and then sleeps."""
+"""The length of a round, in which the task measures log growth, indexes entries and sleeps."""
 
 IDLE_INTERVAL_S: Final = 0.25
 """The length of a round while there is nothing to index."""
@@ -43,11 +43,11 @@ IDLE_TIME_SHARE: Final = 0.25
 LIGHT_LOAD_TIME_SHARE: Final = 0.05
 BUSY_TIME_SHARE: Final = 0.01
 BACKLOG_TIME_SHARE: Final = 0.04
-"""The fraction of time spent on indexing when the broker is idle, lightly loaded, busy, or busy
-with a large indexing backlog. Under a light load, producers wait for each response, so the fraction
-is kept small to avoid adding latency. A fraction of 0.05 indexes about 10 MB/s. With a large
-backlog, a search cannot scan the entire unindexed part of the log, so a busy broker spends slightly
-more time on indexing.
+"""The fraction of time spent on indexing in each of four states: idle, lightly loaded, busy, and
+busy with a large indexing backlog. Under a light load, producers wait for each response, so the
+fraction is kept small to avoid adding latency. A fraction of 0.05 indexes about 10 MB/s. With a
+large backlog, a search cannot scan the entire unindexed part of the log, so a busy broker spends
+slightly more time on indexing.
 """
 
 LIGHT_LOAD_BYTES_PER_S: Final = 16 * 1024
@@ -67,7 +67,7 @@ until the file is full, and because a search reads the entire file.
 """
 
 ERROR_PAUSE_S: Final = 60.0
-"""The pause after an error."""
+"""How long to wait before retrying after an error."""
 
 
 class IndexedLog(LogEntries, Protocol):
@@ -116,7 +116,7 @@ class KeyIndex(SupervisedTask):
 
         **Raises** `OSError` if a file operation fails, and `Corrupt` if the log is corrupt.
         """
-        while self._behind_bytes() >= RANGE_BYTES:
+        while self._backlog_bytes() >= RANGE_BYTES:
             await self._advance()
 
     async def open(self) -> None:
@@ -146,13 +146,13 @@ class KeyIndex(SupervisedTask):
             return
         log.warning("key_index.damaged", file=str(file.path))
         number = self.files.index(file)
-        dropped, self.files = self.files[number:], self.files[:number]
+        dropped_files, self.files = self.files[number:], self.files[:number]
         self.ranges, self._hashes_bytes = [], 0
         self._drop_count += 1
         self.next_index = file.first_index
         # This is an estimate until the next range is read.
         self.next_position = self.broker.ledger.log.first_position
-        for dropped_file in dropped:
+        for dropped_file in dropped_files:
             with suppress(OSError):
                 remove(dropped_file)
 
@@ -173,9 +173,9 @@ class KeyIndex(SupervisedTask):
             bytes_per_s = (applied_position - previous_position) / max(now_s - previous_s, 1e-3)
             previous_position, previous_s = applied_position, now_s
             await self._drop_trimmed_files()
-            share = share_of_time(bytes_per_s=bytes_per_s, behind_bytes=self._behind_bytes())
+            share = share_of_time(bytes_per_s=bytes_per_s, behind_bytes=self._backlog_bytes())
             used_s = 0.0
-            while self._behind_bytes() >= RANGE_BYTES and used_s < share * ROUND_INTERVAL_S:
+            while self._backlog_bytes() >= RANGE_BYTES and used_s < share * ROUND_INTERVAL_S:
                 await self._advance()
                 used_s = trio.current_time() - now_s
             pause_s = max(ROUND_INTERVAL_S, used_s / share) - used_s if used_s else IDLE_INTERVAL_S
@@ -207,7 +207,7 @@ class KeyIndex(SupervisedTask):
         # A hung disk must not prevent the process from exiting.
         return await self.broker.run_in_thread(fn, *arguments, abandon_on_cancel=True)
 
-    def _behind_bytes(self) -> int:
+    def _backlog_bytes(self) -> int:
         return self.broker.applied_index_and_position()[1] - self.next_position
 
     async def _drop_trimmed_files(self) -> None:
@@ -238,7 +238,7 @@ def share_of_time(*, bytes_per_s: float, behind_bytes: int) -> float:
 def _matching_files(
     entries: IndexedLog, files: list[KeyFile], last_index: int
 ) -> tuple[list[KeyFile], int]:
-    """Return the files that belong to this log, and the log position at which they end.
+    """Return the files that belong to this log, and their end position in the log.
 
     The result extends to the last file whose final entry matches the log. It is empty if no file
     matches, or if the log starts before the first file.

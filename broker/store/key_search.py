@@ -1,4 +1,4 @@
-"""Finds messages by key. It scans the newest part of the log, and uses the key index for the rest.
+"""Finds messages by key, scanning the newest part of the log and using the key index for the rest.
 
     log     ├─ files ─────┼─ files ─────┼─ in memory ─┼─ not indexed ─┤ applied
              2. search candidate ranges, newest first   1. scan fully
@@ -37,7 +37,7 @@ MESSAGES_MAX: Final = 64  # RocketMQ's maxMsgsNumBatch
 BYTES_MAX: Final = 4 * 1024 * 1024
 
 SLICE_BYTES: Final = 256 * 1024
-"""The number of log bytes searched per call in a worker thread. A call takes about 0.5 ms."""
+"""The number of bytes of log to search per call in a worker thread. A call takes about 0.5 ms."""
 
 UNINDEXED_BYTES_MAX: Final = 512 * 1024 * 1024
 """The maximum number of unindexed bytes to scan, measured from the end of the log. The scan
@@ -80,7 +80,7 @@ class KeySearch:
     ) -> SearchResult:
         """Find up to `messages_max` records that match the query, newest first.
 
-        Records for which `accepts` returns false are omitted and do not count towards the limit.
+        Records rejected by `accepts` are omitted and do not count towards the limit.
 
         **Raises** `TooManyQueries` if too many searches are waiting, `LogUnreadable` if the log
         cannot be read, and `Reopen` if a message is corrupt.
@@ -146,10 +146,10 @@ class KeySearch:
         positions: deque[int] = deque(maxlen=_MATCHES_MAX)
         searched_bytes = 0
         while first_index <= last_index:
-            matched, first_index, size = await self._read_log(
+            match_positions, first_index, size = await self._read_log(
                 _search_slice, first_index, last_index, query
             )
-            positions += (position for position in matched if position < query.before)
+            positions += (position for position in match_positions if position < query.before)
             searched_bytes += size
         return positions, searched_bytes
 
@@ -251,10 +251,10 @@ def _entry_at(source: IndexedLog, position: int, first_index: int, last_index: i
     while first_index < last_index:
         middle = (first_index + last_index) // 2
         try:
-            before = source.read(middle, 1)[0].payload_position < position
+            is_before = source.read(middle, 1)[0].payload_position < position
         except LookupError:
-            before = True  # Retention has just deleted the entry.
-        if before:
+            is_before = True  # Retention has just deleted the entry.
+        if is_before:
             first_index = middle + 1
         else:
             last_index = middle

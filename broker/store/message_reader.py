@@ -3,8 +3,7 @@
 Invariants: A consumer receives only complete records with intact bodies. The queue offset and the
 physical offset are blank in the log, and are filled in here. At least one message is returned, even
 if it exceeds the size limit. Records that are close together are fetched with a single read. No
-state is kept between calls, so a call that would block the event loop can be repeated unchanged in
-a worker thread.
+state is kept between calls, so a call that would block can be retried in a worker thread.
 
 See also: `consume_queues` finds the units, `dledger_py.remoting.wire.message` parses records, and
 `filters` matches their properties.
@@ -97,7 +96,7 @@ class MessageReader:
         """
         parts = []
         messages = 0
-        for start, length, numbers in _runs(units, selected, messages_max, bytes_max):
+        for start, length, numbers in _plan_reads(units, selected, messages_max, bytes_max):
             buffer = self.log.read_bytes(start, length, nowait=nowait)
             size = _extract_records(buffer, units, numbers, first_offset)
             del buffer[size:]
@@ -129,7 +128,7 @@ class MessageReader:
         parts: list[memoryview] = []
         total = 0
         next_unit = 0
-        for start, length, numbers in _all_runs(units):
+        for start, length, numbers in _plan_all_reads(units):
             buffer = self.log.read_bytes(start, length, nowait=nowait)
             view = memoryview(buffer)
             for number in numbers:
@@ -140,13 +139,13 @@ class MessageReader:
                 if matches(properties.decode(properties_of(view, buffer_offset, size))):
                     total += size
                     if parts and total > bytes_max:
-                        return _fetched(parts, first_offset + number)
+                        return _join_records(parts, first_offset + number)
                     patch_offsets(buffer, buffer_offset, first_offset + number, position)
                     parts.append(view[buffer_offset : buffer_offset + size])
                 next_unit = number + 1
                 if len(parts) >= messages_max or is_enough():
-                    return _fetched(parts, first_offset + next_unit)
-        return _fetched(parts, first_offset + next_unit)
+                    return _join_records(parts, first_offset + next_unit)
+        return _join_records(parts, first_offset + next_unit)
 
     def stored_ms(self, position: int, *, nowait: bool = False) -> int:
         """Return the store time of the record at a position. See `read` for `nowait` and errors."""
@@ -249,7 +248,7 @@ class LogReader:
         except BlockingIOError:
             raise
         except (Corrupt, OSError) as error:
-            raise as_fail_stop(error, f"the log cannot be read: {error}") from error
+            raise as_fail_stop(error, f"cannot read the log: {error}") from error
 
     def position_of(self, index: int) -> int:
         """Return an entry's position. For a missing entry, return the nearest end of the log.
@@ -262,7 +261,7 @@ class LogReader:
         except LookupError:
             entries = ()
         except (Corrupt, OSError) as error:
-            raise as_fail_stop(error, f"the log cannot be read: {error}") from error
+            raise as_fail_stop(error, f"cannot read the log: {error}") from error
         return entries[0].position if entries else log.end_position
 
 
@@ -283,11 +282,11 @@ class IndexedReader:
             if position < self.log.ledger.first_position:
                 raise MessagesTrimmed from error
             raise FailStop(
-                f"a consume queue refers to a position that is not in the log: {error}"
+                f"consume queue refers to a position outside the log: {error}"
             ) from error
 
 
-def _fetched(parts: Sequence[memoryview], next_offset: int) -> FetchedRecords:
+def _join_records(parts: Sequence[memoryview], next_offset: int) -> FetchedRecords:
     return FetchedRecords(body=b"".join(parts), messages=len(parts), next_offset=next_offset)
 
 
@@ -320,11 +319,13 @@ def _extract_records(
     return total
 
 
-def _runs(units: bytes, selected: Sequence[int], messages_max: int, bytes_max: int) -> list[Run]:
+def _plan_reads(
+    units: bytes, selected: Sequence[int], messages_max: int, bytes_max: int
+) -> list[Run]:
     """Group the selected units into reads, up to the limits. At least one unit is included."""
     limits = (messages_max, bytes_max, GAP_BYTES_MAX, READ_BYTES_MAX)
-    if native.compiled and (planned := native.compiled.plan_reads(units, selected, *limits)):
-        return planned
+    if native.compiled and (native_runs := native.compiled.plan_reads(units, selected, *limits)):
+        return native_runs
     runs: list[Run] = []
     start = end = first = count = total = 0
     for number in selected:
@@ -344,21 +345,21 @@ def _runs(units: bytes, selected: Sequence[int], messages_max: int, bytes_max: i
     return runs
 
 
-def _all_runs(units: bytes) -> Iterator[Run]:
+def _plan_all_reads(units: bytes) -> Iterator[Run]:
     """Group all units into reads lazily, because the first batch often fills a response."""
     count = len(units) // UNIT.size
     remaining_bytes = SELECT_BYTES_MAX
     for first in range(0, count, SELECT_UNITS):
         numbers = range(first, min(first + SELECT_UNITS, count))
-        yield from _runs(units, numbers, SELECT_UNITS, remaining_bytes)
+        yield from _plan_reads(units, numbers, SELECT_UNITS, remaining_bytes)
         remaining_bytes -= sum(_unpack_location(units, number * UNIT.size)[1] for number in numbers)
         if remaining_bytes <= 0:
             return
 
 
 def corrupt_record(position: int) -> Reopen:
-    """Return the error for a corrupt message. Reopening the log fetches a copy from a peer."""
-    return Reopen(f"the body of the message at log position {position} is corrupt")
+    """Return the error for a corrupt message. The log is then reopened and repaired."""
+    return Reopen(f"corrupt message body at log position {position}")
 
 
 def _corruption_error(position: int, size: int, buffer: bytearray, buffer_offset: int) -> Reopen:
@@ -367,6 +368,5 @@ def _corruption_error(position: int, size: int, buffer: bytearray, buffer_offset
     if actual_size == size:
         return corrupt_record(position)
     return Reopen(
-        f"expected a record of {size} bytes at log position {position}, but its size field is "
-        f"{actual_size}"
+        f"corrupt record at log position {position}: size field is {actual_size}, expected {size}"
     )

@@ -1,4 +1,4 @@
-"""Reads and writes the units in the consume queue files, with a bounded cache of open files.
+"""Reads and writes the consume queue files, with a bounded cache of open files.
 
     <directory>/<topic>/<queue id>/<20-digit byte offset>        300,000 units of 20 bytes each
     <directory>/.dropped/<20-digit number>/<topic>/...           deleted since the last checkpoint
@@ -48,7 +48,7 @@ class QueueFiles:
 
     directory: Path
     open_files_max: int = OPEN_FILES_MAX
-    _open: OrderedDict[Key, int] = field(factory=OrderedDict, init=False)
+    _descriptors: OrderedDict[Key, int] = field(factory=OrderedDict, init=False)
     _unsynced: IndexedDict[Key, bool] = field(factory=IndexedDict, init=False)
     """The files written since the last sync. The value is true if the file is new."""
     _aside_number: int = field(default=0, init=False)
@@ -56,7 +56,7 @@ class QueueFiles:
     @property
     def open_files(self) -> int:
         """The number of open files."""
-        return len(self._open)
+        return len(self._descriptors)
 
     @property
     def unsynced_files(self) -> int:
@@ -75,7 +75,7 @@ class QueueFiles:
         remove(self.directory)
 
     def create(self, keys: Iterable[Key]) -> None:
-        """Create empty files before they are first written, because creation may block on the disk.
+        """Create empty files in advance, because creating a file may block on the disk.
 
         Any thread may call this. Errors are ignored, because `write` creates missing files and
         reports failures. If the topic has been deleted in the meantime, its files stay empty and
@@ -129,9 +129,9 @@ class QueueFiles:
         directory = self.queue_directory(topic, queue_id)
         first_needed_name = queue_file_name(first_offset)
         try:
-            trimmed = [name for name in os.listdir(directory) if name < first_needed_name]
-            for name in trimmed:
-                descriptor = self._open.pop((topic, queue_id, name), None)
+            obsolete_names = [name for name in os.listdir(directory) if name < first_needed_name]
+            for name in obsolete_names:
+                descriptor = self._descriptors.pop((topic, queue_id, name), None)
                 if descriptor is not None:
                     os.close(descriptor)
                 self._unsynced.pop((topic, queue_id, name), None)
@@ -190,8 +190,8 @@ class QueueFiles:
 
     def mark_unsynced(self, files: Mapping[Key, bool]) -> None:
         """Mark these files as unsynced again, so that `take_unsynced` returns them."""
-        for key, new in files.items():
-            self._unsynced[key] = new or self._unsynced.get(key, False)
+        for key, is_new in files.items():
+            self._unsynced[key] = is_new or self._unsynced.get(key, False)
 
     def topic_directory(self, topic: str) -> Path:
         """Return the directory of a topic."""
@@ -206,17 +206,17 @@ class QueueFiles:
 
     def close(self) -> None:
         """Close all files."""
-        while self._open:
-            os.close(self._open.popitem()[1])
+        while self._descriptors:
+            os.close(self._descriptors.popitem()[1])
 
     def _descriptor(self, key: Key) -> int:
-        descriptor = self._open.get(key)
+        descriptor = self._descriptors.get(key)
         if descriptor is not None:
-            self._open.move_to_end(key)
+            self._descriptors.move_to_end(key)
             return descriptor
-        while len(self._open) >= self.open_files_max:
-            os.close(self._open.popitem(last=False)[1])
-        descriptor = self._open[key] = self._open_or_create(*key)
+        while len(self._descriptors) >= self.open_files_max:
+            os.close(self._descriptors.popitem(last=False)[1])
+        descriptor = self._descriptors[key] = self._open_or_create(*key)
         # The file was created just now, or by `create`.
         if not os.lseek(descriptor, 0, os.SEEK_END):
             self._unsynced[key] = True
@@ -231,8 +231,8 @@ class QueueFiles:
             return os.open(f"{directory}/{name}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
 
     def _close_files(self, topic: str) -> None:
-        for key in [key for key in self._open if key[0] == topic]:
-            os.close(self._open.pop(key))
+        for key in [key for key in self._descriptors if key[0] == topic]:
+            os.close(self._descriptors.pop(key))
 
 
 def remove(directory: Path) -> None:
@@ -250,7 +250,7 @@ def directory_name(topic: str) -> str:
 
     It has the same length as the topic name, so every valid topic name fits.
     """
-    assert _VALID_TOPIC_NAME.fullmatch(topic), f"topic {topic!r} cannot be used as a file name"
+    assert _VALID_TOPIC_NAME.fullmatch(topic), f"invalid file name for topic {topic!r}"
     return topic.translate(_FILE_NAME_TRANSLATION)
 
 

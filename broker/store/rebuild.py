@@ -52,7 +52,7 @@ def rebuild_queues(
         may_start_above_zero = topic not in deletions or state.feature_level.has(LIFECYCLES)
         if base < 0 or (base and not may_start_above_zero):
             raise FailStop(
-                f"the log has {count} messages for queue {queue_id} of topic {topic!r}, but the "
+                f"the log has {count} messages for topic {topic!r}, queue {queue_id}, but the "
                 f"snapshot records a total of {end}; replace this member"
             )
         bases[topic, queue_id] = base
@@ -72,7 +72,7 @@ def rebuild_queues(
 def _count(
     state: ReplicatedState, commands: Iterable[Committed]
 ) -> tuple[Counter[Queue], Counter[str]]:
-    """Count messages per queue and deletions per topic, excluding messages that were deleted."""
+    """Count the surviving messages per queue, and the deletions per topic."""
     counts: Counter[Queue] = Counter()
     deletions: Counter[str] = Counter()
     for effect in _replay(state, commands):
@@ -89,7 +89,7 @@ def _count(
 def _replay(
     state: ReplicatedState, commands: Iterable[Committed]
 ) -> Iterator[IndexMessages | DropQueues]:
-    """Replay the commands and yield their queue effects, whose offsets are not valid."""
+    """Replay the commands and yield their queue effects. The effects' offsets are meaningless."""
     machine = ReplicatedState()
     all_queues = [
         evolve(config, read_queues=QUEUES_MAX, write_queues=QUEUES_MAX, attributes=())
@@ -107,8 +107,8 @@ def _effects(
 ) -> Iterable[Effect]:
     if command.payload[0] not in CONDITIONAL_PUT_DECODERS:
         return machine.apply(command).effects
-    embedded = messages_in(command.payload)
-    if embedded is None or command.position in state.declined_puts:
+    embedded_put = messages_in(command.payload)
+    if embedded_put is None or command.position in state.declined_puts:
         return ()
-    messages_at, messages = embedded
+    messages_at, messages = embedded_put
     return machine.queues.put(messages, machine.topics, command.position + messages_at).effects

@@ -37,45 +37,45 @@ class BrokerStateMachine:
     machine: ReplicatedState
     queues: ConsumeQueues
     apply: Callable[[Committed], Applied] = field(init=False)
-    """Initially `_apply_first`, and then `machine.apply` itself, which saves one call per entry."""
+    """Starts as `_apply_first`, then becomes `machine.apply` to save one call per entry."""
     _started: bool = field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
         self.apply = self._apply_first
 
-    def capture(self, place: StatePlace) -> "PendingSnapshot":
+    def capture(self, point: StatePlace) -> "PendingSnapshot":
         self._ensure_started()  # A member may be stopped before it has applied any entry.
-        captured_at = SnapshotPoint(index=place.index, term=place.term, position=place.position)
+        captured_at = SnapshotPoint(index=point.index, term=point.term, position=point.position)
         return PendingSnapshot(
             capture(self.machine, captured_at).chunks(), self.queues.checkpoint(), self.queues
         )
 
     def restore(self, body: bytes) -> bool:
-        restored, place = self._read(body)
+        restored_state, point = self._read(body)
         ranges = {
             (topic, queue_id): OffsetRange(
-                min_offset=restored.queues.min_offset(topic, queue_id),
-                next_offset=restored.queues.next_offset(topic, queue_id),
+                min_offset=restored_state.queues.min_offset(topic, queue_id),
+                next_offset=restored_state.queues.next_offset(topic, queue_id),
             )
-            for topic in restored.topics.names()
-            for queue_id in restored.queues.queue_ids(topic)
+            for topic in restored_state.topics.names()
+            for queue_id in restored_state.queues.queue_ids(topic)
         }
         try:
-            self.queues.resume(ranges, below=place.position)
+            self.queues.resume(ranges, below=point.position)
         except CannotResume as error:
-            log.warning("snapshot.not_used", index=place.index, reason=str(error))
+            log.warning("snapshot.not_used", index=point.index, reason=str(error))
             return False
         self._started = True
-        self.machine.replace_with(restored)
+        self.machine.replace_with(restored_state)
         return True
 
     def rebuild(self, body: bytes, commands: Callable[[], Iterator[Committed]]) -> None:
-        restored, place = self._read(body)
+        restored_state, point = self._read(body)
         self.queues.clear()
-        rebuild_queues(self.queues, restored, commands)
+        rebuild_queues(self.queues, restored_state, commands)
         self._started = True
-        self.machine.replace_with(restored)
-        log.info("broker.queues_rebuilt", index=place.index)
+        self.machine.replace_with(restored_state)
+        log.info("broker.queues_rebuilt", index=point.index)
 
     def _apply_first(self, committed: Committed) -> Applied:
         self._ensure_started()
@@ -97,7 +97,7 @@ class BrokerStateMachine:
         try:
             return restore_snapshot(body)
         except SnapshotRefused as error:
-            raise FailStop(f"the newest snapshot cannot be used: {error}") from error
+            raise FailStop(f"cannot restore the newest snapshot: {error}") from error
 
 
 @define(eq=False)

@@ -77,10 +77,10 @@ def matches(entries: Sequence[SearchedEntry], query: KeyQuery) -> list[int]:
         if entry.kind != KIND_COMMAND:
             continue
         payload = bytes(entry.payload)
-        if key in payload and (embedded := messages_in(payload)) is not None:
+        if key in payload and (embedded_put := messages_in(payload)) is not None:
             positions += [
                 entry.payload_position + offset
-                for offset in _matching_offsets(payload, *embedded, query)
+                for offset in _matching_offsets(payload, *embedded_put, query)
             ]
     return positions
 
