@@ -37,11 +37,11 @@ from dledger_py.ledger.log_commands import Payload
 from dledger_py.ledger.machine import Applied, Committed
 from dledger_py.storage.formats import PAYLOAD_MAX_BYTES
 
-_TABLES: Final = 4  # Three tables hold `count` messages while the fourth fills.
+_TABLE_COUNT: Final = 4  # Three tables hold `count` messages while the fourth fills.
 
-_SLOTS: Final = 1 << 20
-_SLOT_MASK: Final = _SLOTS - 1
-_GENERATIONS: Final = 255  # A table's generation must fit in one byte.
+_SLOT_COUNT: Final = 1 << 20
+_SLOT_MASK: Final = _SLOT_COUNT - 1
+_GENERATION_MAX: Final = 255  # A table's generation must fit in one byte.
 
 _SIZE_BITS: Final = PAYLOAD_MAX_BYTES.bit_length()
 _SIZE_MASK: Final = (1 << _SIZE_BITS) - 1
@@ -85,37 +85,41 @@ class DeduplicationCache:
     """Whether applied entries are being added to the cache."""
     oldest_position: int = field(default=0, init=False)
     """Messages before this log position are too old to be used for deduplication."""
-    _newest: dict[int, int] = field(factory=dict, init=False)
+    _newest_table: dict[int, int] = field(factory=dict, init=False)
     """The newest table, which maps identities to payload locations. Each location is packed into an
     integer, because the garbage collector skips dicts that contain only numbers. Scanning dicts of
     this size would cost more than all the other work in this class.
     """
-    _second: dict[int, int] = field(factory=dict, init=False)
-    _third: dict[int, int] = field(factory=dict, init=False)
-    _oldest: dict[int, int] = field(factory=dict, init=False)
-    _slots: bytearray = field(factory=partial(bytearray, _SLOTS), init=False)
+    _second_table: dict[int, int] = field(factory=dict, init=False)
+    _third_table: dict[int, int] = field(factory=dict, init=False)
+    _oldest_table: dict[int, int] = field(factory=dict, init=False)
+    _slots: bytearray = field(factory=partial(bytearray, _SLOT_COUNT), init=False)
     """A filter that identifies most new messages with a single lookup. It is indexed by the low
-    bits of an identity. Each slot holds the generation of the newest table containing an identity
-    that maps to the slot.
+    bits of an identity. Each slot records the generation of the table that last wrote to it.
     """
-    _generation: int = field(default=_TABLES, init=False)
+    _generation: int = field(default=_TABLE_COUNT, init=False)
     """The generation of the newest table. The other tables have the preceding generations."""
-    _unread: _UnreadEntry | None = field(default=None, init=False)
+    _unread_entry: _UnreadEntry | None = field(default=None, init=False)
     _reader: IdentityReader = field(factory=IdentityReader, init=False)
 
     def __len__(self) -> int:
         """Return the number of cached messages."""
-        return len(self._newest) + len(self._second) + len(self._third) + len(self._oldest)
+        return (
+            len(self._newest_table)
+            + len(self._second_table)
+            + len(self._third_table)
+            + len(self._oldest_table)
+        )
 
     def __contains__(self, identity: int) -> bool:
         """Check whether the cache may contain this identity."""
-        if self._unread is not None:
+        if self._unread_entry is not None:
             self.read_entry()
-        return self._slots[identity & _SLOT_MASK] > self._generation - _TABLES and (
-            identity in self._newest
-            or identity in self._second
-            or identity in self._third
-            or identity in self._oldest
+        return self._slots[identity & _SLOT_MASK] > self._generation - _TABLE_COUNT and (
+            identity in self._newest_table
+            or identity in self._second_table
+            or identity in self._third_table
+            or identity in self._oldest_table
         )
 
     def filter(self) -> tuple[bytearray, int]:
@@ -124,18 +128,25 @@ class DeduplicationCache:
         An identity is new if the value in its slot does not exceed the threshold. The result is
         valid until the next entry is applied.
         """
-        if self._unread is not None:
+        if self._unread_entry is not None:
             self.read_entry()
-        return self._slots, self._generation - _TABLES
+        return self._slots, self._generation - _TABLE_COUNT
 
     def find(self, identity: int) -> PayloadLocation | None:
         """Return the location of the newest entry that may contain a message with this identity."""
         self.read_entry()
-        for table in (self._newest, self._second, self._third, self._oldest):
-            packed = table.get(identity)
-            if packed is not None:
-                position = packed >> _SIZE_BITS
-                return None if position < self.oldest_position else (position, packed & _SIZE_MASK)
+        for table in (
+            self._newest_table,
+            self._second_table,
+            self._third_table,
+            self._oldest_table,
+        ):
+            location = table.get(identity)
+            if location is not None:
+                position = location >> _SIZE_BITS
+                return (
+                    None if position < self.oldest_position else (position, location & _SIZE_MASK)
+                )
         return None
 
     def start(self) -> None:
@@ -146,32 +157,45 @@ class DeduplicationCache:
     def stop(self) -> None:
         """Clear the cache, and stop adding entries to it."""
         self.enabled, self.oldest_position = False, 0
-        self._unread = None
-        self._newest, self._second, self._third, self._oldest = {}, {}, {}, {}
-        self._slots, self._generation = bytearray(_SLOTS), _TABLES
+        self._unread_entry = None
+        self._newest_table, self._second_table, self._third_table, self._oldest_table = (
+            {},
+            {},
+            {},
+            {},
+        )
+        self._slots, self._generation = bytearray(_SLOT_COUNT), _TABLE_COUNT
 
-    def add_older(self, older: DeduplicationCache) -> None:
-        """Merge in another cache whose messages are all older than the messages in this one.
+    def add_older(self, older_cache: DeduplicationCache) -> None:
+        """Merge in a cache that contains only older messages.
 
         The other cache must not be used afterwards.
         """
         self.read_entry()
-        for table in (self._oldest, self._third, self._second, self._newest):
-            older._add(table)
-        self._newest, self._second = older._newest, older._second
-        self._third, self._oldest = older._third, older._oldest
-        self._slots, self._generation = older._slots, older._generation
+        for table in (
+            self._oldest_table,
+            self._third_table,
+            self._second_table,
+            self._newest_table,
+        ):
+            older_cache._add(table)
+        self._newest_table, self._second_table = (
+            older_cache._newest_table,
+            older_cache._second_table,
+        )
+        self._third_table, self._oldest_table = older_cache._third_table, older_cache._oldest_table
+        self._slots, self._generation = older_cache._slots, older_cache._generation
 
     def applied(self, committed: Committed, outcome: Applied) -> None:
         """Record an applied entry.
 
-        The entry's messages are read lazily. They are not read at all if the proposer supplies
-        their identities first by calling `completed`.
+        The entry's messages are read lazily. If the proposer first supplies their identities with
+        `completed`, they are never read.
         """
         if self.enabled and committed.payload[0] == put_messages.TAG:
-            if self._unread is not None:
+            if self._unread_entry is not None:
                 self.read_entry()
-            self._unread = _UnreadEntry(committed, outcome)
+            self._unread_entry = _UnreadEntry(committed, outcome)
 
     def completed(
         self,
@@ -183,24 +207,24 @@ class DeduplicationCache:
 
         If every message has an identity, the entry does not need to be read.
         """
-        unread = self._unread
-        if unread is None or unread.outcome.reply is not replies:
+        entry = self._unread_entry
+        if entry is None or entry.outcome.reply is not replies:
             return
         if len(replies) == len(identities) + len(others):
-            unread.identities = [*identities, *others]
+            entry.identities = [*identities, *others]
 
     def read_entry(self) -> None:
         """Add the messages of the most recently applied entry, if they have not been added yet."""
-        unread, self._unread = self._unread, None
-        if unread is None:
+        entry, self._unread_entry = self._unread_entry, None
+        if entry is None:
             return
-        committed = unread.committed
+        committed = entry.committed
         location = pack_location(committed.position, len(committed.payload))
-        if unread.identities is not None:
-            self._put_entry(unread.identities, location)
+        if entry.identities is not None:
+            self._put_entry(entry.identities, location)
             return
         payload, position = bytes(committed.payload), committed.position
-        for effect in unread.outcome.effects:
+        for effect in entry.outcome.effects:
             if type(effect) is IndexMessages:
                 records = list(UNIT_LOCATION.iter_unpack(effect.units))
                 identities = self._reader.stored(effect.topic, records, payload, position)
@@ -286,12 +310,14 @@ class DeduplicationCache:
             timestamps_ms.append(stamped_ms)
             location = pack_location(position, size)
             if messages < 2 * queues:
-                scattered = scattered_identities(data, start + HEAD.size, queues, messages, hashes)
-                if scattered is not None:
-                    locations.update(dict.fromkeys(scattered, location))
+                scattered_ids = scattered_identities(
+                    data, start + HEAD.size, queues, messages, hashes
+                )
+                if scattered_ids is not None:
+                    locations.update(dict.fromkeys(scattered_ids, location))
                     continue
             payload = bytes(data[start:end])
-            for name, records in _by_topic(payload, position).items():
+            for name, records in _records_by_topic(payload, position).items():
                 identities = self._reader.stored(name, records, payload, position)
                 locations.update(dict.fromkeys(identities, location))
         return locations, timestamps_ms, read_bytes
@@ -302,29 +328,35 @@ class DeduplicationCache:
         self._rotate_if_full()
         if compiled := native.compiled:
             compiled.add_identities(
-                self._newest, self._slots, self._generation, identities, location
+                self._newest_table, self._slots, self._generation, identities, location
             )
         else:
             self._add(dict.fromkeys(identities, location))
 
     def _rotate_if_full(self) -> None:
         """If the newest table is full, start a new table and drop the oldest."""
-        if len(self._newest) * (_TABLES - 1) >= self.count:
-            self._oldest, self._third, self._second = self._third, self._second, self._newest
-            self._newest = {}
+        if len(self._newest_table) * (_TABLE_COUNT - 1) >= self.count:
+            self._oldest_table, self._third_table, self._second_table = (
+                self._third_table,
+                self._second_table,
+                self._newest_table,
+            )
+            self._newest_table = {}
             self._generation += 1
-            if self._generation > _GENERATIONS:
+            if self._generation > _GENERATION_MAX:
                 self._restart_generations()
 
     def _add(self, locations: Mapping[int, int]) -> None:
         """Add locations to the newest table, even if it is full."""
-        self._newest.update(locations)
-        _mark(self._slots, self._generation, locations)
+        self._newest_table.update(locations)
+        _mark_slots(self._slots, self._generation, locations)
 
     def _restart_generations(self) -> None:
-        self._slots, self._generation = bytearray(_SLOTS), _TABLES
-        for generation, table in enumerate((self._oldest, self._third, self._second), 1):
-            _mark(self._slots, generation, table)
+        self._slots, self._generation = bytearray(_SLOT_COUNT), _TABLE_COUNT
+        for generation, table in enumerate(
+            (self._oldest_table, self._third_table, self._second_table), 1
+        ):
+            _mark_slots(self._slots, generation, table)
 
 
 def pack_location(position: int, size: int) -> int:
@@ -332,7 +364,7 @@ def pack_location(position: int, size: int) -> int:
     return position << _SIZE_BITS | size
 
 
-def _by_topic(payload: bytes, position: int) -> dict[str, list[tuple[int, int]]]:
+def _records_by_topic(payload: bytes, position: int) -> dict[str, list[tuple[int, int]]]:
     """Return the log position and size of each record in a `PutMessages`, grouped by topic."""
     put = decode_put_messages(payload)
     record_position = position + put.records_at
@@ -350,7 +382,7 @@ def _by_topic(payload: bytes, position: int) -> dict[str, list[tuple[int, int]]]
     return records
 
 
-def _mark(slots: bytearray, generation: int, identities: Iterable[int]) -> None:
+def _mark_slots(slots: bytearray, generation: int, identities: Iterable[int]) -> None:
     for identity in identities:
         slots[identity & _SLOT_MASK] = generation
 

@@ -9,7 +9,7 @@ Before a planned handover, the successor loads its cache while the old leader is
 Invariants:
 
 - The loader reads the entries that were applied before the cache started. Later entries are added
-  to the cache as they are applied. The switch happens in a single event-loop step, so no entry is
+  as they are applied. The switch happens in a single event-loop step, so no entry is
   missed.
 - Requests wait until the loaded entries have been merged into the cache.
 - If the cache is stopped during loading, the loaded data is discarded.
@@ -43,7 +43,7 @@ from dledger_py.storage import Corrupt
 log = structlog.get_logger()
 
 SAMPLES_PER_WINDOW = 8
-"""The number of log-end samples per deduplication window."""
+"""How many times the log's end position is sampled per deduplication window."""
 
 PREPARE_TIMEOUT_S = 10.0
 """How long a member keeps a preloaded cache if the expected leadership transfer does not happen."""
@@ -80,7 +80,7 @@ class DeduplicationLoader:
     _end_positions: deque[int] = field(
         factory=lambda: deque(maxlen=SAMPLES_PER_WINDOW + 1), init=False
     )
-    """This term's samples of the log's end position."""
+    """Samples of the log's end position, taken during this term."""
 
     @property
     def loaded(self) -> bool:
@@ -150,13 +150,13 @@ class DeduplicationLoader:
                 self.cache.oldest_position = self._end_positions[0]
 
     async def _load(self) -> None:
-        loaded = self._loaded
+        loaded_event = self._loaded
         raft_log, last_index, end_position = self.ledger.log, self._last_index, self._end_position
         while raft_log.readable_position < end_position:  # noqa: ASYNC110 - no event to wait on
             await trio.sleep(POLL_INTERVAL_S)
-        older = DeduplicationCache(self.cache.count)
+        older_cache = DeduplicationCache(self.cache.count)
         load = partial(
-            older.load,
+            older_cache.load,
             raft_log.first_index,
             last_index,
             partial(payloads_between, raft_log),
@@ -166,16 +166,16 @@ class DeduplicationLoader:
         try:
             await self.host.run_in_thread(load, abandon_on_cancel=True)
         except (Corrupt, OSError) as error:
-            raise as_fail_stop(error, f"the log cannot be read: {error}") from error
-        if loaded is not self._loaded:
+            raise as_fail_stop(error, f"cannot read the log: {error}") from error
+        if loaded_event is not self._loaded:
             return
         log.info(
             "broker.deduplication_cache_loaded",
             term=self._term,
             index=last_index,
-            messages=len(older),
+            messages=len(older_cache),
             took_s=round(trio.current_time() - started_s, 3),
         )
-        self.cache.add_older(older)
-        loaded.set()
+        self.cache.add_older(older_cache)
+        loaded_event.set()
         self.on_loaded()

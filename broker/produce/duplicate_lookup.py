@@ -1,4 +1,4 @@
-"""Detects messages that a producer resends, and gives them the same response as the original.
+"""Detects resent messages, and responds to them as it did to the originals.
 
 A client that gets no response resends its message, even though the original may already be stored
 or in flight. A leader applies all entries from earlier terms before it serves clients, and keeps
@@ -45,7 +45,7 @@ from dledger_py.broker.store.message_lookup import confirmed
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_record, record_size
 
-_SET_BY_BROKERS: Final = frozenset(
+_BROKER_PROPERTIES: Final = frozenset(
     {
         props.MSG_REGION,
         props.TRACE_ON,
@@ -60,12 +60,12 @@ _SET_BY_BROKERS: Final = frozenset(
     }
 )
 
-_BROKER_ORIGIN_PROPERTIES: Final = f"{props.MSG_REGION}\x01"
+_BROKER_ORIGIN_MARKER: Final = f"{props.MSG_REGION}\x01"
 
 
 @frozen(kw_only=True)
 class Original:
-    """The fields of the original message that are needed to respond to a duplicate.
+    """The original message's fields, used to respond to a duplicate.
 
     For a batch, they come from the first message.
     """
@@ -121,7 +121,7 @@ class DuplicateLookup:
     def covers(self, topic: str, sent_properties: str) -> bool:
         """Check whether a message with this topic and these properties is deduplicated."""
         return (
-            _BROKER_ORIGIN_PROPERTIES not in sent_properties
+            _BROKER_ORIGIN_MARKER not in sent_properties
             and bool(props.find(sent_properties, props.UNIQ_KEY))
             and self.is_checked(topic)
         )
@@ -132,7 +132,7 @@ class DuplicateLookup:
         For a batch, pass the first message. `sent_properties` are the properties that the producer
         sent.
         """
-        if _BROKER_ORIGIN_PROPERTIES in sent_properties or props.UNIQ_KEY not in sent_properties:
+        if _BROKER_ORIGIN_MARKER in sent_properties or props.UNIQ_KEY not in sent_properties:
             return 0
         topic, _queue_id, _code, record = message
         destination = destination_topic(record, 0, len(record), topic)
@@ -153,12 +153,12 @@ class DuplicateLookup:
         `skip` is an entry that is already known not to contain the original.
         """
         broker = self.broker
-        pending = broker.put_batch.pending.get(identity)
-        if pending is not None:
-            self._join_pending(identity, as_messages(pending), send)
+        pending_send = broker.put_batch.pending.get(identity)
+        if pending_send is not None:
+            self._join_pending(identity, as_messages(pending_send), send)
             return
-        place = self.cache.find(identity)
-        if place is None or place == skip:
+        location = self.cache.find(identity)
+        if location is None or location == skip:
             send.store(identity)
             return
 
@@ -174,20 +174,22 @@ class DuplicateLookup:
             elif not broker.leadership.leads:  # The leader changed during the disk read.
                 send.failed(NoLeader())
             else:
-                self.look_up(identity, send, skip=place)
+                self.look_up(identity, send, skip=location)
 
         try:
-            candidates = self._read(place, identity, send.messages, nowait=True)
+            candidates = self._read(location, identity, send.messages, nowait=True)
         except BlockingIOError:
             broker.cold_reads.submit(
-                lambda: self._read(place, identity, send.messages), on_read, send.failed
+                lambda: self._read(location, identity, send.messages), on_read, send.failed
             )
         else:
             on_read(candidates)
 
-    def _join_pending(self, identity: int, pending: Sequence[Message], send: IncomingSend) -> None:
+    def _join_pending(
+        self, identity: int, pending_messages: Sequence[Message], send: IncomingSend
+    ) -> None:
         """If the send duplicates the pending messages, wait for them. Otherwise, store it."""
-        originals = [decode_record(message[3]) for message in pending]
+        originals = [decode_record(message[3]) for message in pending_messages]
         if not _are_same(originals, send.messages):
             send.store(0)
             return
@@ -201,7 +203,7 @@ class DuplicateLookup:
 
     def _read(
         self,
-        place: PayloadLocation,
+        location: PayloadLocation,
         identity: int,
         messages: Sequence[Message],
         *,
@@ -212,7 +214,7 @@ class DuplicateLookup:
         Each candidate includes the records that follow it, up to the number of messages in the
         send. This method blocks unless `nowait` is set.
         """
-        position, size = place
+        position, size = location
         try:
             payload = bytes(self.broker.log_reader.read_bytes(position, size, nowait=nowait))
         except LookupError:  # Retention has removed the entry.
@@ -239,10 +241,10 @@ class DuplicateLookup:
         position, records = candidate
         originals: list[Record] = []
         for index, data in enumerate(records):
-            stored = confirmed(self.broker.queues, position, data)
-            if stored is None:
+            stored_record = confirmed(self.broker.queues, position, data)
+            if stored_record is None:
                 return None
-            record = decode_record(stored)
+            record = decode_record(stored_record)
             if index and (record.queue_id, record.queue_offset) != (
                 originals[0].queue_id,
                 originals[0].queue_offset + index,
@@ -253,7 +255,7 @@ class DuplicateLookup:
         if not _are_same(originals, messages):
             return None
         first = originals[0]
-        if state.deletions.deleted_after(_topic(first) or "", first.physical_offset):
+        if state.deletions.deleted_after(_destination_topic(first) or "", first.physical_offset):
             return None
         if (
             first.topic == names.HALF_TOPIC
@@ -267,7 +269,9 @@ class DuplicateLookup:
             return False
         deliver_ms = int(first.property(props.TIMER_OUT_MS) or 0)
         unique_id = first.property(props.UNIQ_KEY) or ""
-        return self.broker.state.moves.recalled(_topic(first) or "", unique_id, deliver_ms)
+        return self.broker.state.moves.recalled(
+            _destination_topic(first) or "", unique_id, deliver_ms
+        )
 
 
 def _are_same(originals: Sequence[Record], messages: Sequence[Message]) -> bool:
@@ -282,12 +286,12 @@ def _is_same(original: Record, record: Record) -> bool:
         original.body == record.body
         and original.flag == record.flag
         and original.reconsume_times == record.reconsume_times
-        and _topic(original) == _topic(record)
+        and _destination_topic(original) == _destination_topic(record)
         and _producer_properties(original) == _producer_properties(record)
     )
 
 
-def _topic(record: Record) -> str | None:
+def _destination_topic(record: Record) -> str | None:
     if record.topic not in STAGING_TOPICS:
         return record.topic
     return record.property(props.REAL_TOPIC)
@@ -295,7 +299,7 @@ def _topic(record: Record) -> str | None:
 
 def _producer_properties(record: Record) -> dict[str, str]:
     properties = props.decode(record.properties)
-    return {key: value for key, value in properties.items() if key not in _SET_BY_BROKERS}
+    return {key: value for key, value in properties.items() if key not in _BROKER_PROPERTIES}
 
 
 def _original(record: Record) -> Original:

@@ -1,8 +1,8 @@
 """The fast path for batch sends, which encodes a batch without creating an object per message.
 
-The fast path handles batches in which every message has ASCII properties and uses no feature other
-than a tag. For any other batch, including a malformed one, the fast path has no side effects. The
-whole batch then goes through `MessageEncoder`, which encodes it or rejects it with a reason.
+The fast path requires every message to have ASCII properties and to use no feature except a tag.
+For any other batch, including a malformed one, the fast path has no side effects. The whole batch
+then goes through `MessageEncoder`, which encodes it or rejects it with a reason.
 """
 
 import re
@@ -35,7 +35,7 @@ _SLOW_PATH_MARKERS: Final = tuple(
 )
 _find_slow_path_marker: Final = re.compile(b"|".join(_SLOW_PATH_MARKERS)).search
 _TAG: Final = f"{props.TAGS}\x01".encode()
-_END: Final = 2
+_PROPERTY_END: Final = 2
 
 
 class SharedFields(NamedTuple):
@@ -52,7 +52,7 @@ class SharedFields(NamedTuple):
 
 
 def fast_batch(
-    batch: bytes, shared: SharedFields, messages_max: int, records_bytes_max: int
+    batch: bytes, fields: SharedFields, messages_max: int, records_bytes_max: int
 ) -> list[Message] | None:
     """Encode a batch for a topic whose filter type is `SINGLE_TAG`.
 
@@ -61,9 +61,9 @@ def fast_batch(
     """
     if compiled := native.compiled:
         return compiled.encode_batch(
-            batch, shared, _SLOW_PATH_MARKERS, messages_max, records_bytes_max
+            batch, fields, _SLOW_PATH_MARKERS, messages_max, records_bytes_max
         )
-    topic, queue_id, common_fields = shared.topic, shared.queue_id, shared[2:]
+    topic, queue_id, common_fields = fields.topic, fields.queue_id, fields[2:]
     name = bytes((len(topic.encode()),)) + topic.encode()
     messages: list[Message] = []
     size = 0
@@ -78,9 +78,9 @@ def fast_batch(
             tag_start = properties.rfind(_TAG)
             code = 0
             if tag_start >= 0:
-                end = properties.find(_END, tag_start)
+                end = properties.find(_PROPERTY_END, tag_start)
                 tag = properties[tag_start + len(_TAG) : end if end >= 0 else None]
-                if not tag or (tag_start and properties[tag_start - 1] != _END):
+                if not tag or (tag_start and properties[tag_start - 1] != _PROPERTY_END):
                     return None
                 code = tags_code(tag.decode())
             crc = crc32(body) & BODY_CRC_MASK

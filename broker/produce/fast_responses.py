@@ -16,7 +16,9 @@ from dledger_py.remoting.commands.send import send_response_template
 from dledger_py.remoting.router import ResponseWriter, refusal, render_head
 from dledger_py.remoting.wire.frame import JSON, head_parts, head_renderer
 
-Rendered = tuple[list[tuple[ResponseWriter, int, int, bytes]], list[tuple[TopicConfig, int, int]]]
+RenderedResponses = tuple[
+    list[tuple[ResponseWriter, int, int, bytes]], list[tuple[TopicConfig, int, int]]
+]
 """The responses to write and the statistics to record, as two lists:
 
 - (connection, number of requests, total request size, encoded responses) for each run of
@@ -38,8 +40,10 @@ class FastResponses:
     def stored(self, sends: Sequence[FastSend], replies: Sequence[MessageReply]) -> None:
         """Respond to the sends with the offsets and ids of their messages."""
         compiled = native.compiled
-        rendered = compiled.render_answers(sends, replies, self._template) if compiled else None
-        by_connection, by_topic = rendered or self._render(sends, replies)
+        native_result = (
+            compiled.render_answers(sends, replies, self._template) if compiled else None
+        )
+        by_connection, by_topic = native_result or self._render(sends, replies)
         for connection, requests, request_bytes, responses in by_connection:
             connection.respond_all(requests, request_bytes, responses)
         rates = self._rates
@@ -51,11 +55,13 @@ class FastResponses:
     def failed(self, sends: Sequence[FastSend], error: Exception) -> None:
         """Respond to all the sends with an error."""
         response = refusal(error)
-        for _at, count, connection, opaque, size, *_rest in sends:
+        for _index, count, connection, opaque, size, *_rest in sends:
             self._rates.put_refused.total += count
             connection.respond_all(1, size, render_head(response, opaque, JSON))
 
-    def _render(self, sends: Sequence[FastSend], replies: Sequence[MessageReply]) -> Rendered:
+    def _render(
+        self, sends: Sequence[FastSend], replies: Sequence[MessageReply]
+    ) -> RenderedResponses:
         render = self._render_success
         by_connection = []
         by_topic: list[tuple[TopicConfig, int, int]] = []
@@ -87,7 +93,7 @@ class FastResponses:
                         "Sequence[tuple[int, int]]", replies[index : index + count]
                     )
                     ids = self._id_separator.join(
-                        [f"{stored_at:016X}" for _offset, stored_at in batch_replies]
+                        [f"{record_position:016X}" for _offset, record_position in batch_replies]
                     )
                 heads.append(render(ids, queue_id, offset, unique_id, opaque))
                 if by_topic and (last := by_topic[-1])[0] is topic:

@@ -73,7 +73,7 @@ _TAG: Final = f"{props.TAGS}\x01"
 
 
 class _FastTopic(NamedTuple):
-    """The topic data that the fast path needs. It is valid until `config` is replaced."""
+    """The topic data that the fast path needs. Valid until `config` is replaced."""
 
     config: TopicConfig
     name: str
@@ -91,7 +91,7 @@ class _Rules(NamedTuple):
     store_host: bytes
     added_properties: bytes
     body_bytes_max: int
-    slow_words: tuple[bytes, ...]
+    slow_path_markers: tuple[bytes, ...]
     find_topic: Callable[[str], _FastTopic | None]
     is_cached: Callable[[int], bool]
     hmac_states: Callable[[bytes], tuple[object, object]]
@@ -133,17 +133,17 @@ class FastSends:
         if self.duplicates is not None:
             self._pending = broker.put_batch.pending
             self._is_cached = self.duplicates.cache.__contains__
-        self._use_settings()
+        self._reload_settings()
         broker.put_batch.set_fast_responder(FastResponses(broker.rates, broker.store_host))
 
-    def _use_settings(self) -> None:
+    def _reload_settings(self) -> None:
         self._config = self._settings.config
         self._topics.clear()
         self._rules = _Rules(
             store_host=self._store_host,
             added_properties=self._added_properties.encode(),
             body_bytes_max=self._config.max_message_bytes,
-            slow_words=tuple(word.encode() for word in _SLOW_PATH_MARKERS),
+            slow_path_markers=tuple(word.encode() for word in _SLOW_PATH_MARKERS),
             find_topic=self._find_topic,
             is_cached=self._is_cached,
             hmac_states=hmac_states,
@@ -157,10 +157,10 @@ class FastSends:
         if not compiled or len(born_host) != 8 or self._disk.refusing or not self._leadership.leads:
             return 0, 0
         if self._settings.config is not self._config:
-            self._use_settings()
+            self._reload_settings()
         cache_filter = self.duplicates.cache.filter() if self.duplicates else _EMPTY_CACHE_FILTER
         guard = self.broker.guard
-        requests, used, record_bytes = compiled.read_sends(
+        requests, bytes_read, record_bytes = compiled.read_sends(
             received,
             connection,
             born_host,
@@ -172,7 +172,7 @@ class FastSends:
             guard.publisher_secret if guard.checks else None,
         )
         batch.record_bytes += record_bytes
-        return requests, used
+        return requests, bytes_read
 
     @fast_path(RequestCode.SEND_MESSAGE_V2)
     def try_handle(self, connection: ResponseWriter, frame: Frame) -> bool:
@@ -182,7 +182,7 @@ class FastSends:
         """
         config = self._settings.config
         if config is not self._config:
-            self._use_settings()
+            self._reload_settings()
         fields = frame.fields
         get = fields.get
         small_int = _SMALL_INTS.get
@@ -219,10 +219,10 @@ class FastSends:
             return False
 
         text = get("i", "")
-        extracted = _unique_id_and_tag_code(text)
-        if extracted is None:
+        id_and_tag = _unique_id_and_tag_code(text)
+        if id_and_tag is None:
             return False
-        unique_id, code = extracted
+        unique_id, code = id_and_tag
         if text[-1] != "\x02":
             text += "\x02"
         properties = (text + self._added_properties).encode()
@@ -271,13 +271,13 @@ class FastSends:
         if config is None:
             return None
         name = config.name
-        encoded = name.encode()
+        encoded_name = name.encode()
         if (
             not config.writable
             or config.filter_type != "SINGLE_TAG"
             or not names.producers_may_send(name)
             or names.is_retry_topic(name)
-            or len(encoded) > TOPIC_SIZE_V1_MAX
+            or len(encoded_name) > TOPIC_SIZE_V1_MAX
             or len(self._store_host) != 8
             or (self._config.check_message_types and not accepts_any_type(config))
         ):
@@ -289,7 +289,7 @@ class FastSends:
             config,
             name,
             config.queues,
-            bytes((len(encoded),)) + encoded,
+            bytes((len(encoded_name),)) + encoded_name,
             hash(name) if is_checked else None,
         )
         self._topics[name] = topic

@@ -1,6 +1,6 @@
 """Encodes half messages and the records derived from them.
 
-A producer's half message is stored in the half topic. The transaction bits of its sysFlag are
+A producer's half message is stored in the half topic. The transaction bits in its sysFlag are
 cleared, and its destination topic is recorded in its properties. As in RocketMQ, a commit stores a
 second record for consumers. That record has the same properties, plus the number of checks.
 
@@ -53,8 +53,7 @@ def is_half(properties: Mapping[str, str], *, is_retry: bool) -> bool:
         return False
     if props.PRODUCER_GROUP not in properties:
         raise IllegalMessage(
-            "a transactional message must have its producer group in property "
-            f"{props.PRODUCER_GROUP}"
+            f"transactional message is missing the producer group (property {props.PRODUCER_GROUP})"
         )
     return True
 
@@ -68,7 +67,7 @@ def added_properties(topic: str, queue_id: int, unique_id: str) -> str:
 
 
 def immunity_ms(properties: Mapping[str, str], timeout_ms: int) -> int:
-    """Return how long, in ms, to wait after a half message is stored before checking it."""
+    """Return the delay, in ms, between storing a half message and first checking it."""
     text = properties.get(props.CHECK_IMMUNITY_TIME_S, "")
     if not (text.isascii() and text.isdecimal() and len(text) <= _IMMUNITY_DIGITS_MAX):
         return timeout_ms
@@ -115,14 +114,14 @@ def with_check_count(text: str, half: PendingHalfMessage) -> str:
     """Return a half message's properties, plus its check count if the count is nonzero."""
     if not half.checks:
         return text
-    extended = props.append(text, props.TRANSACTION_CHECK_TIMES, str(half.checks))
-    return extended if len(extended.encode()) <= props.PROPERTIES_SIZE_MAX else text
+    new_text = props.append(text, props.TRANSACTION_CHECK_TIMES, str(half.checks))
+    return new_text if len(new_text.encode()) <= props.PROPERTIES_SIZE_MAX else text
 
 
 def check_body(record: Record, position: int, half: PendingHalfMessage) -> bytes:
     """Encode the body of a check request: the half message with its destination topic and queue."""
     topic, queue_id = destination_queue(props.decode(record.properties))
-    rewritten = evolve(
+    check_record = evolve(
         record,
         topic=topic,
         queue_id=queue_id,
@@ -131,4 +130,4 @@ def check_body(record: Record, position: int, half: PendingHalfMessage) -> bytes
         queue_offset=half.queue_offset,
         physical_offset=position,
     )
-    return encode_for_client(rewritten)
+    return encode_for_client(check_record)

@@ -55,7 +55,7 @@ stale handle from an earlier delivery. The broker re-adds the other properties.
 """
 
 DELAY_BYTES_MAX: Final = 64
-"""The space reserved in a delayed half message for the properties that its commit adds.
+"""The space reserved in a delayed half message for the properties added at commit.
 """
 
 
@@ -128,25 +128,27 @@ class MessageEncoder:
         broker, config = self.broker, self.broker.config
         topic, queue_id = target.topic, target.queue_id
         text = request.properties
-        parsed = props.decode(text)
-        is_resent = _is_resent(topic.name, parsed)
+        properties = props.decode(text)
+        is_resent = _is_resent(topic.name, properties)
         if not (names.is_retry_topic(topic.name) or names.is_dead_letter_topic(topic.name)):
-            check_supported(parsed)
-        if self._normalise_delivery_time(parsed, is_resent=is_resent):
-            text = props.encode(parsed)
+            check_supported(properties)
+        if self._normalise_delivery_time(properties, is_resent=is_resent):
+            text = props.encode(properties)
         if config.check_message_types:
-            check_type(topic, parsed)
-        half = self._is_half(request, parsed)
-        delay = parse_delay_for_topic(topic.name, parsed, broker.now_ms(), config.delay_levels_ms)
+            check_type(topic, properties)
+        is_half = self._is_half(request, properties)
+        delay = parse_delay_for_topic(
+            topic.name, properties, broker.now_ms(), config.delay_levels_ms
+        )
         spare_bytes = 0
-        if half:
+        if is_half:
             if delay is not None:  # The delay is valid, but it does not start until the commit.
                 delay, spare_bytes = None, DELAY_BYTES_MAX
             text = _without_keys(text, half_records.BROKER_PROPERTIES)
         if delay is not None:
             text = _without_keys(text, DESTINATION | delay.added.keys())
-        unique_id = parsed.get(props.UNIQ_KEY)
-        if props.MSG_REGION in parsed or props.POP_CK in parsed:
+        unique_id = properties.get(props.UNIQ_KEY)
+        if props.MSG_REGION in properties or props.POP_CK in properties:
             text = _without_keys(text, STRIPPED_PROPERTIES)
         if text and not text.endswith("\x02"):
             text += "\x02"
@@ -154,7 +156,7 @@ class MessageEncoder:
         if unique_id is None:
             unique_id = self.new_unique_id()
             text += f"{props.UNIQ_KEY}\x01{unique_id}\x02"
-        if half:
+        if is_half:
             text += half_records.added_properties(topic.name, queue_id, unique_id)
             topic, queue_id = half_records.HALF_TOPIC, 0
         if delay is not None:
@@ -163,15 +165,16 @@ class MessageEncoder:
             )
         encoded_properties = text.encode()
         if len(encoded_properties) + spare_bytes > props.PROPERTIES_SIZE_MAX:
-            fitted = (
-                self._shrink_to_fit(text, body, topic, delay) if is_resent and not half else None
+            fitted_content = (
+                self._shrink_to_fit(text, body, topic, delay) if is_resent and not is_half else None
             )
-            if fitted is None:
+            if fitted_content is None:
                 raise IllegalMessage(
-                    f"the properties are {len(encoded_properties)} bytes, including those that the "
-                    f"broker adds, but the limit is {props.PROPERTIES_SIZE_MAX - spare_bytes}"
+                    f"message properties are too large ({len(encoded_properties)} bytes "
+                    "including broker properties; the limit is "
+                    f"{props.PROPERTIES_SIZE_MAX - spare_bytes})"
                 )
-            (encoded_properties, body), delay = fitted
+            (encoded_properties, body), delay = fitted_content
         if delay is not None:
             delay_queue = delay.waiting
             queue = (delay_queue.topic, delay_queue.queue_id)
@@ -186,7 +189,7 @@ class MessageEncoder:
         record = self._record(
             request, topic, queue, request.flag, born_host, body, encoded_properties
         )
-        return EncodedMessages(unique_id, ((*queue, _tag_code(parsed), record),))
+        return EncodedMessages(unique_id, ((*queue, _tag_code(properties), record),))
 
     def _shrink_to_fit(
         self, text: str, body: bytes, topic: TopicConfig, delay: Delay | None
@@ -202,8 +205,10 @@ class MessageEncoder:
             content = delayed_record_content(properties, body, self.broker.state.feature_level)
             if content is not None:
                 return content, delay
-        encoded = fit_properties(properties)  # Dropping the delay is better than losing the retry.
-        return None if encoded is None else (Content(encoded, body), None)
+        encoded_properties = fit_properties(
+            properties
+        )  # Dropping the delay is better than losing the retry.
+        return None if encoded_properties is None else (Content(encoded_properties, body), None)
 
     def _is_half(self, request: SendMessage, properties: dict[str, str]) -> bool:
         """Check whether the message should be stored as a half message.
@@ -214,15 +219,15 @@ class MessageEncoder:
         is_retry = names.is_retry_topic(request.topic) or (
             request.reconsume_times > 0 and parse_delay_level(properties) > 0
         )
-        half = half_records.is_half(properties, is_retry=is_retry)
-        if half:
+        is_half = half_records.is_half(properties, is_retry=is_retry)
+        if is_half:
             self.broker.half_messages.admit()
         elif request.sys_flag & records.TRANSACTION_MASK and not is_retry:
             raise IllegalMessage(
                 "sysFlag marks the message as transactional, but property "
                 f"{props.TRANSACTION_PREPARED} is not true"
             )
-        return half
+        return is_half
 
     # --- batches -------------------------------------------------------------------------------
 
@@ -246,26 +251,25 @@ class MessageEncoder:
         size = 0
         for item in _items(body):
             try:
-                parsed = props.decode(item.properties.decode())
+                properties = props.decode(item.properties.decode())
             except UnicodeDecodeError as error:
                 raise IllegalMessage(
-                    "the batch cannot be read because a message's properties are not valid "
-                    f"UTF-8: {error}"
+                    f"malformed batch: message properties are not valid UTF-8: {error}"
                 ) from error
-            check_supported(parsed)
-            convert_start_deliver_time(parsed)
-            if parse_delay(parsed, broker.now_ms()) is not None:
+            check_supported(properties)
+            convert_start_deliver_time(properties)
+            if parse_delay(properties, broker.now_ms()) is not None:
                 raise IllegalMessage(
                     "a batch cannot contain delayed messages; send each delayed message separately"
                 )
-            if half_records.is_marked_as_half(parsed):
+            if half_records.is_marked_as_half(properties):
                 raise IllegalMessage(HALF_MESSAGE_IN_BATCH)
             if config.check_message_types:
-                check_type(topic, parsed)
+                check_type(topic, properties)
             record = self._record(
                 request, topic, queue, item.flag, born_host, item.body, item.properties
             )
-            messages.append((*queue, _tag_code(parsed), record))
+            messages.append((*queue, _tag_code(properties), record))
             size += len(record)
             if size > BATCH_RECORDS_BYTES_MAX:
                 raise IllegalMessage(
@@ -289,7 +293,7 @@ class MessageEncoder:
         ):
             return None
         cleared_flags = records.MULTI_TAGS | records.BORN_HOST_IPV6 | records.STORE_HOST_IPV6
-        shared = SharedFields(
+        shared_fields = SharedFields(
             topic=topic.name,
             queue_id=queue_id,
             sys_flag=request.sys_flag & ~cleared_flags,
@@ -299,7 +303,7 @@ class MessageEncoder:
             store_host=store_host,
             reconsume_times=request.reconsume_times,
         )
-        return fast_batch(body, shared, BATCH_MESSAGES_MAX, BATCH_RECORDS_BYTES_MAX)
+        return fast_batch(body, shared_fields, BATCH_MESSAGES_MAX, BATCH_RECORDS_BYTES_MAX)
 
     def _record(
         self,
@@ -311,7 +315,7 @@ class MessageEncoder:
         body: bytes,
         properties: bytes,
     ) -> bytes:
-        """Encode the record of a message that is sent to `topic` and stored in `queue`."""
+        """Encode a message that is addressed to `topic` and stored in `queue`."""
         sys_flag = request.sys_flag & ~(records.MULTI_TAGS | records.TRANSACTION_MASK)
         if topic.filter_type == "MULTI_TAG":
             sys_flag |= records.MULTI_TAGS
@@ -348,7 +352,7 @@ def _items(body: bytes) -> list[records.BatchItem]:
     try:
         items = records.split_batch_body(body)
     except records.MalformedRecord as error:
-        raise IllegalMessage(f"the batch cannot be read: {error}") from error
+        raise IllegalMessage(f"malformed batch: {error}") from error
     if not items:
         raise IllegalMessage("the batch contains no messages")
     if len(items) > BATCH_MESSAGES_MAX:

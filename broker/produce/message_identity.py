@@ -9,8 +9,8 @@ Invariants:
 - An identity is based on Python's string hashes, so it is valid only within one process.
 - Messages without a unique id do not have an identity. Neither do retries and dead letters, because
   consumers resend the same message on purpose.
-- The identity of a delayed or half message uses its destination topic, not the internal topic in
-  which it is stored.
+- The identity of a delayed or half message uses its destination topic, not the internal topic that
+  holds it.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -26,7 +26,7 @@ from dledger_py.remoting.wire import properties as props
 
 _UNIQUE_ID: Final = f"{props.UNIQ_KEY}\x01".encode()
 _REAL_TOPIC: Final = f"{props.REAL_TOPIC}\x01".encode()
-_END: Final = b"\x02"
+_PROPERTY_END: Final = b"\x02"
 _NAME_BYTES: Final = len(_UNIQUE_ID)
 
 _body_crc: Final[Callable[[bytes | bytearray, int], tuple[int]]] = Struct(">8xI").unpack_from
@@ -51,7 +51,7 @@ def identity_of(data: bytes, start: int, end: int, topic: str) -> int:
 def unique_id_in(data: _Bytes, record_start: int, end: int) -> _Bytes:
     """Return the encoded unique id property of a record, or empty bytes if it has none."""
     start = data.rfind(_UNIQUE_ID, record_start, end)
-    return data[start : data.find(_END, start, end) + 1 or end] if start >= 0 else data[:0]
+    return data[start : data.find(_PROPERTY_END, start, end) + 1 or end] if start >= 0 else data[:0]
 
 
 def destination_topic(data: bytes, record_start: int, end: int, topic: str) -> str | None:
@@ -61,16 +61,16 @@ def destination_topic(data: bytes, record_start: int, end: int, topic: str) -> s
         if start < 0:
             return None
         start += len(_REAL_TOPIC)
-        topic = data[start : data.find(_END, start, end)].decode("utf-8", "replace")
+        topic = data[start : data.find(_PROPERTY_END, start, end)].decode("utf-8", "replace")
     if names.is_retry_topic(topic) or names.is_dead_letter_topic(topic):
         return None
     return topic
 
 
-def identified_records(payload: bytes, containing: bytes = b"") -> Iterator[tuple[int, int]]:
+def identified_records(payload: bytes, substring: bytes = b"") -> Iterator[tuple[int, int]]:
     """Yield the identity and payload offset of each record in a `PutMessages` command.
 
-    Records are included only if `containing` occurs in their bytes.
+    Records are included only if `substring` occurs in their bytes.
     """
     if payload[0] != put_messages.TAG:
         return
@@ -78,7 +78,7 @@ def identified_records(payload: bytes, containing: bytes = b"") -> Iterator[tupl
     start = put.records_at
     for number, size, _tags_code in MESSAGE.iter_unpack(put.table):
         end = start + size
-        if payload.find(containing, start, end) >= 0:
+        if payload.find(substring, start, end) >= 0:
             topic = destination_topic(payload, start, end, put.queues[number][0])
             identity = 0 if topic is None else identity_of(payload, start, end, topic)
             if identity:
@@ -102,45 +102,45 @@ class IdentityReader:
     """The length of the most recently seen unique id property."""
 
     def stored(
-        self, topic: str, places: list[tuple[int, int]], payload: bytes, position: int
+        self, topic: str, locations: list[tuple[int, int]], payload: bytes, position: int
     ) -> list[int]:
         """Return the identities of records that are stored in a topic.
 
-        `places` contains the log position and size of each record. `position` is the log position
-        of the payload.
+        `locations` contains the log position and size of each record. `position` is the log
+        position of the payload.
         """
         if topic in STAGING_TOPICS or topic.startswith("%"):
-            return _identities_by_destination(topic, places, payload, position)
+            return _identities_by_destination(topic, locations, payload, position)
         id_bytes, shift = self._id_bytes, position + self._id_to_end
-        ids = [payload[(begin := at + size - shift) : begin + id_bytes] for at, size in places]
-        joined = b"".join(ids)
-        if not _are_unique_ids(joined, len(ids), id_bytes):
-            return self._search(topic, places, payload, position)
+        ids = [payload[(begin := at + size - shift) : begin + id_bytes] for at, size in locations]
+        joined_ids = b"".join(ids)
+        if not _are_unique_ids(joined_ids, len(ids), id_bytes):
+            return self._search(topic, locations, payload, position)
         crc_at, crc_end = position - 8, position - 12
-        crcs = b"".join([payload[at - crc_at : at - crc_end] for at, _size in places])
-        return _combine(topic, joined, crcs, id_bytes)
+        crcs = b"".join([payload[at - crc_at : at - crc_end] for at, _size in locations])
+        return _combine(topic, joined_ids, crcs, id_bytes)
 
     def for_new_records(self, topic: str, records: Sequence[bytes]) -> list[int]:
         """Return the identities of records about to be stored in their destination topic."""
         id_to_end, id_bytes = self._id_to_end, self._id_bytes
         ids = [record[-id_to_end : id_bytes - id_to_end] for record in records]
-        joined = b"".join(ids)
-        if id_to_end <= id_bytes or not _are_unique_ids(joined, len(ids), id_bytes):
+        joined_ids = b"".join(ids)
+        if id_to_end <= id_bytes or not _are_unique_ids(joined_ids, len(ids), id_bytes):
             return [
                 identity
                 for record in records
                 for identity in self._search(topic, [(0, len(record))], record, 0)
             ]
         crcs = b"".join([record[8:12] for record in records])
-        return _combine(topic, joined, crcs, id_bytes)
+        return _combine(topic, joined_ids, crcs, id_bytes)
 
     def _search(
-        self, topic: str, places: list[tuple[int, int]], payload: bytes, position: int
+        self, topic: str, locations: list[tuple[int, int]], payload: bytes, position: int
     ) -> list[int]:
         """Like `stored`, but search each record for its unique id."""
         identities = []
-        for at, size in places:
-            start = at - position
+        for record_position, size in locations:
+            start = record_position - position
             end = start + size
             unique_id = unique_id_in(payload, start, end)
             if unique_id:
@@ -151,7 +151,7 @@ class IdentityReader:
 
 
 def scattered_identities(
-    data: bytearray, at: int, queues: int, messages: int, hashes: dict[bytes, int | None]
+    data: bytearray, offset: int, queues: int, messages: int, hashes: dict[bytes, int | None]
 ) -> list[int] | None:
     """Return the identities in a `PutMessages` command that has few messages per queue.
 
@@ -160,9 +160,9 @@ def scattered_identities(
     """
     topics = []
     for _ in range(queues):
-        at += QUEUE.size
-        name = bytes(data[at : at + data[at - 1]])
-        at += len(name)
+        offset += QUEUE.size
+        name = bytes(data[offset : offset + data[offset - 1]])
+        offset += len(name)
         if name not in hashes:
             hashes[name] = _hash_of_topic(name)
         topic_hash = hashes[name]
@@ -170,8 +170,8 @@ def scattered_identities(
             return None
         topics.append(topic_hash)
     identities = []
-    start = at + messages * MESSAGE.size
-    for number, size, _tags_code in MESSAGE.iter_unpack(bytes(data[at:start])):
+    start = offset + messages * MESSAGE.size
+    for number, size, _tags_code in MESSAGE.iter_unpack(bytes(data[offset:start])):
         unique_id = unique_id_in(data, start, start + size)
         if unique_id:
             identities.append(_hash_of_id(unique_id) ^ _body_crc(data, start)[0] ^ topics[number])
@@ -181,7 +181,7 @@ def scattered_identities(
 
 def _hash_of_id(unique_id: bytes | bytearray) -> int:
     """Extract the id from an encoded unique id property, and return its hash."""
-    return hash(unique_id[_NAME_BYTES:].rstrip(_END).decode("latin-1"))
+    return hash(unique_id[_NAME_BYTES:].rstrip(_PROPERTY_END).decode("latin-1"))
 
 
 def _hash_of_topic(topic: bytes) -> int | None:
@@ -190,34 +190,34 @@ def _hash_of_topic(topic: bytes) -> int | None:
     return None if name in STAGING_TOPICS or name.startswith("%") else hash(name)
 
 
-def _combine(topic: str, joined: bytes, crcs: bytes, id_bytes: int) -> list[int]:
+def _combine(topic: str, joined_ids: bytes, crcs: bytes, id_bytes: int) -> list[int]:
     """Compute identities from the records' concatenated unique id properties and CRCs."""
-    text, topic_hash = joined.decode("latin-1"), hash(topic)
+    text, topic_hash = joined_ids.decode("latin-1"), hash(topic)
     starts = range(_NAME_BYTES, len(text), id_bytes)
-    id_size = id_bytes - _NAME_BYTES - len(_END)
+    id_size = id_bytes - _NAME_BYTES - len(_PROPERTY_END)
     return [
         hash(text[start : start + id_size]) ^ crc ^ topic_hash
         for start, crc in zip(starts, unpack(f">{len(crcs) // 4}I", crcs), strict=True)
     ]
 
 
-def _are_unique_ids(joined: bytes, count: int, id_bytes: int) -> bool:
+def _are_unique_ids(joined_ids: bytes, count: int, id_bytes: int) -> bool:
     """Check whether the bytes consist of exactly `count` unique id properties of this length."""
     return (
-        len(joined) == id_bytes * count
-        and joined.count(_UNIQUE_ID) == joined.count(_END) == count
-        and joined[8::id_bytes] == b"\x01" * count
-        and joined[id_bytes - 1 :: id_bytes] == _END * count
+        len(joined_ids) == id_bytes * count
+        and joined_ids.count(_UNIQUE_ID) == joined_ids.count(_PROPERTY_END) == count
+        and joined_ids[8::id_bytes] == b"\x01" * count
+        and joined_ids[id_bytes - 1 :: id_bytes] == _PROPERTY_END * count
     )
 
 
 def _identities_by_destination(
-    topic: str, places: list[tuple[int, int]], payload: bytes, position: int
+    topic: str, locations: list[tuple[int, int]], payload: bytes, position: int
 ) -> list[int]:
     """Return the identities of records whose destination topic must be looked up individually."""
     identities = []
-    for at, size in places:
-        start = at - position
+    for record_position, size in locations:
+        start = record_position - position
         destination = destination_topic(payload, start, start + size, topic)
         if destination is not None:
             identity = identity_of(payload, start, start + size, destination)

@@ -25,7 +25,7 @@ DELAY: Final = "DELAY"
 TRANSACTION: Final = "TRANSACTION"
 MIXED: Final = "MIXED"
 
-_DELAYS: Final = (
+_DELAY_PROPERTIES: Final = (
     props.DELAY,
     props.TIMER_DELIVER_MS,
     props.TIMER_DELAY_SEC,
@@ -40,7 +40,7 @@ def message_type(properties: Mapping[str, str]) -> str:
     """
     if is_marked_as_half(properties):
         return TRANSACTION
-    if any(key in properties for key in _DELAYS):
+    if any(key in properties for key in _DELAY_PROPERTIES):
         return DELAY
     return FIFO if props.SHARDING_KEY in properties else NORMAL
 
@@ -48,7 +48,7 @@ def message_type(properties: Mapping[str, str]) -> str:
 def accepts_any_type(topic: TopicConfig) -> bool:
     """Check whether the topic accepts messages of any type.
 
-    Retry and dead-letter topics do, because consumers send back messages of all types.
+    This is true of retry and dead-letter topics, because consumers send back messages of all types.
     """
     return (
         names.is_retry_topic(topic.name)

@@ -92,9 +92,9 @@ class PutBatch:
         """Store these messages consecutively and atomically.
 
         `completed` receives one reply per message once the messages are durable on a quorum and
-        applied. Otherwise, `failed` receives the error to send to the client. `identity` is the
-        identity of the first message, and it must not already be pending. `others` contains the
-        known identities of the remaining messages.
+        applied. Otherwise, `failed` receives the error to send to the client. `identity` belongs to
+        the first message, and must not already be pending. `others` contains the known identities
+        of the remaining messages.
         """
         size = sum([len(message[3]) for message in messages])
         batch = self.messages
@@ -172,7 +172,7 @@ class PutBatch:
         def completed() -> None:
             if durations is not None:
                 durations.add(started_ms, count)
-            sends.extend(self._end_pending(identities))
+            sends.extend(self._remove_pending(identities))
 
         def applied(replies: Sequence[MessageReply]) -> None:
             completed()
@@ -187,12 +187,14 @@ class PutBatch:
             completed()
             if fast_sends:
                 self._fast_responder.failed(fast_sends, error)
-            for _at, _messages, _completed, failed_send in sends:
+            for _index, _messages, _completed, failed_send in sends:
                 failed_send(error)
 
         self._pipeline.propose(payload, applied, failed)
 
-    def _end_pending(self, identities: dict[int, int]) -> list[tuple[int, int, Completed, Failed]]:
+    def _remove_pending(
+        self, identities: dict[int, int]
+    ) -> list[tuple[int, int, Completed, Failed]]:
         """Remove these identities from `pending`, and return the duplicates that were waiting.
 
         The result has the same format as `_sends`.

@@ -1,6 +1,6 @@
 """Request-reply messaging: pushes a consumer's reply to the producer that is waiting for it.
 
-A request is an ordinary message that carries its sender's client id in a property. The consumer
+A request is an ordinary message with the sender's client id in a property. The consumer
 copies that id into its reply, and sends the reply to `<cluster>_REPLY_TOPIC` on any broker in the
 cluster. The broker looks up the requester among the connected producers and pushes the reply to
 that client.
@@ -44,7 +44,7 @@ from dledger_py.remoting.wire.message import unpack_host
 _PLACEHOLDER_MESSAGE_ID: Final = "0"  # Java clients fail if a response has no message id.
 
 RECONNECT_TIMEOUT_S: Final = 1.0
-"""How long to wait for a requester to reconnect after its member becomes unreachable. A member that
+"""How long to wait for a disconnected requester to reconnect. A member that
 is shutting down closes its idle connections within half a second, and the requester then reconnects
 to the stable address.
 """
@@ -67,10 +67,7 @@ class ReplyHandler:
         self._validate(request, context)
         client_id = props.find(request.properties, props.REPLY_TO_CLIENT)
         if client_id is None:
-            raise Refused(
-                f"the reply cannot be delivered because it has no {props.REPLY_TO_CLIENT} "
-                "property to identify the requester"
-            )
+            raise Refused(f"cannot deliver the reply: missing {props.REPLY_TO_CLIENT} property")
         with self.calls.track_in_flight(context.frame.size):
             client = await self._requester(client_id)
             if client is None:
@@ -84,17 +81,17 @@ class ReplyHandler:
                 return forwarded_response
             if not self.broker.guard.may_receive_replies(client.connection, client_id):
                 raise NotPermitted(
-                    "the reply was not delivered because producers of different users share the "
-                    f"client id <{client_id}>; give each client a unique id"
+                    "cannot deliver the reply: producers of different users share the client id "
+                    f"{client_id!r}; give each client a unique id"
                 )
             try:
                 push = self._push(request, context)
                 response = await self.calls.call(client, push, context.frame.body)
             except (ClientTimedOut, ClientUnreachable) as error:
-                raise Refused(f"push reply message fail: {error.remark}") from error
+                raise Refused(f"cannot deliver the reply: {error.remark}") from error
         if response.code != ResponseCode.SUCCESS:
             raise Refused(
-                f"push reply message to <{client_id}> fail: the client responded with code "
+                f"cannot deliver the reply: client {client_id!r} responded with code "
                 f"{response.code} ({response.remark or 'no remark'})"
             )
         return Response(
@@ -127,7 +124,7 @@ class ReplyHandler:
             raise NotPermitted(f"Sending message to topic[{request.topic}] is forbidden.")
         topic = known_topic(broker.state, request.topic)
         if not topic.writable:
-            raise NotPermitted(f"the topic[{request.topic}] is read only")
+            raise NotPermitted(f"topic {request.topic!r} is read only")
         if request.queue_id >= topic.queues:
             raise QueueNotFound(topic.name, request.queue_id, topic.queues)
         size, size_max = len(context.frame.body), broker.config.max_message_bytes
@@ -154,6 +151,6 @@ class ReplyHandler:
         )
 
 
-def _format_host(packed: bytes) -> str:
-    host, port = unpack_host(packed)
+def _format_host(packed_host: bytes) -> str:
+    host, port = unpack_host(packed_host)
     return f"{host}:{port}"

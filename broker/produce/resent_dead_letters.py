@@ -19,8 +19,7 @@ from dledger_py.remoting.wire import properties as props
 def is_resent(request: SendMessage) -> bool:
     """Check whether a send to a retry topic is a resent dead letter.
 
-    A consumer's retry can be told apart because it has an incremented retry count or requests a
-    delay.
+    Unlike a dead letter, a consumer's retry has a nonzero retry count or requests a delay.
     """
     return (
         request.reconsume_times == 0
@@ -45,16 +44,16 @@ def pop_retry_topic_for(
         return None
     if topic not in state.topics:
         raise InvalidParameter(
-            f"group {group.name!r} cannot receive this dead letter: its topic {topic!r:.130} "
-            f"does not exist on {broker.config.broker_name}. Create the topic there, or send the "
+            f"group {group.name!r} cannot receive this dead letter: topic {topic!r:.130} does "
+            f"not exist on {broker.config.broker_name}; create the topic there, or send the "
             "message to another topic"
         )
     consumed_topics = state.offsets.topics_of(group.name)
     if topic not in consumed_topics and any(map(names.is_dead_letter_topic, consumed_topics)):
         raise InvalidParameter(
-            f"group {group.name!r} cannot receive this dead letter: it pops dead letters but "
-            f"does not pop the original topic {topic!r:.130}. Send the message to a topic that "
-            "the group pops"
+            f"group {group.name!r} cannot receive this dead letter: the group consumes dead "
+            f"letters but not the original topic {topic!r:.130}; send the message to a topic "
+            "that the group consumes"
         )
     default_config = pop_retry_topic(group.name, topic, state.feature_level)
     return state.topics.get(default_config.name) or default_config
@@ -70,9 +69,9 @@ def _uses_pop(broker: BrokerContext, group: GroupConfig, topic: str, *, was_popp
     mode = state.request_modes.get(topic, group.name)
     if mode is not None and mode.mode == POP:
         return True
-    connected = broker.client_table.consumer_group(group.name)
-    if connected is not None and connected.clients:
-        return connected.consume_type is ConsumeType.CONSUME_POP or any(
-            client.behind_proxy for client in connected.clients.values()
+    consumer_group = broker.client_table.consumer_group(group.name)
+    if consumer_group is not None and consumer_group.clients:
+        return consumer_group.consume_type is ConsumeType.CONSUME_POP or any(
+            client.behind_proxy for client in consumer_group.clients.values()
         )
     return was_popped

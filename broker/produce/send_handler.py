@@ -36,12 +36,12 @@ from dledger_py.remoting.commands.send import (
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 from dledger_py.remoting.wire import message as records
 
-_REPLY: Final = send_reply_template(REGION, trace_on=True)
+_REPLY_TEMPLATE: Final = send_reply_template(REGION, trace_on=True)
 
 RESENT_BODY_BYTES_MAX: Final = MESSAGE_BYTES_LIMIT + 64 * 1024
-"""The body size limit for a message that a consumer sends back to its retry topic. It is
-independent of the configured limit, which may have been higher when the message was first stored.
-Java consumers also compress the body again, which makes an incompressible body slightly larger.
+"""The body size limit for a message that a consumer sends back to its retry topic. The configured
+limit does not apply, because it may have been higher when the message was first stored. Java
+consumers also compress the body again, which makes an incompressible body slightly larger.
 """
 
 
@@ -146,19 +146,23 @@ class _Send:
         If the topic is new, first wait for it to be registered with the name servers, because
         consumers will request its route next.
         """
-        broker, target, encoded = self.handler.broker, self.target, self.encoded
+        broker, target, encoded_messages = self.handler.broker, self.target, self.encoded
         if isinstance(replies[0], Reason):
             self.failed(rejected_put_error(replies[0], target.topic, target.queue_id))
             return
         rates = broker.rates
         rates.put.total += len(replies)
         rates.put_bytes.total += self.body_bytes
-        rates.stored(encoded.messages[0][0], len(replies), self.body_bytes)
+        rates.stored(encoded_messages.messages[0][0], len(replies), self.body_bytes)
         if names.is_dead_letter_topic(target.topic.name):
             group = target.topic.name.removeprefix(names.DEAD_LETTER_PREFIX)
             rates.dead_letters_by_group.of((names.retry_topic_name(group), group)).total += 1
         response = _success_response(
-            replies, broker.store_host, target.queue_id, encoded.unique_id, encoded.recall_handle
+            replies,
+            broker.store_host,
+            target.queue_id,
+            encoded_messages.unique_id,
+            encoded_messages.recall_handle,
         )
         if self.topic_is_new:
             broker.registrar.when_registered(lambda: self.deferred.respond(response))
@@ -213,4 +217,6 @@ def _success_response(
                 trace_on=True,
             )
         )
-    return Response(rendered=render_send_reply(_REPLY, ids.encode(), queue_id, offset, unique_id))
+    return Response(
+        rendered=render_send_reply(_REPLY_TEMPLATE, ids.encode(), queue_id, offset, unique_id)
+    )

@@ -55,7 +55,7 @@ class TopicChecks:
     """Finds the target of each message, and creates missing topics and consumer groups."""
 
     broker: BrokerContext
-    _creating: dict[str, TopicConfig] = field(factory=dict, init=False)
+    _pending_topics: dict[str, TopicConfig] = field(factory=dict, init=False)
     """The topics that have been proposed but not yet applied. Concurrent sends to a new topic share
     one proposal.
     """
@@ -71,7 +71,7 @@ class TopicChecks:
             raise NotPermitted(f"Sending message to topic[{name}] is forbidden.")
         if names.is_retry_topic(name):
             return self._retry_target(request, context)
-        topic = broker.state.topics.get(name) or self._creating.get(name)
+        topic = broker.state.topics.get(name) or self._pending_topics.get(name)
         if topic is not None:
             return SendTarget(topic, self._writable_queue(topic, request.queue_id))
         topic = self._topic_from_template(request)
@@ -80,7 +80,7 @@ class TopicChecks:
 
     def is_new(self, topic: str) -> bool:
         """Check whether the topic is being created."""
-        return topic in self._creating
+        return topic in self._pending_topics
 
     def create(self, creation: Creation) -> None:
         """Propose the creation of a topic or consumer group.
@@ -88,11 +88,11 @@ class TopicChecks:
         If the creation fails, the messages that follow it in the log are rejected.
         """
         topics = creation.topics if isinstance(creation, EnsureTopics) else ()
-        self._creating.update((topic.name, topic) for topic in topics)
+        self._pending_topics.update((topic.name, topic) for topic in topics)
 
         def completed(_outcome: object) -> None:
             for topic in topics:
-                self._creating.pop(topic.name, None)
+                self._pending_topics.pop(topic.name, None)
 
         self.broker.proposer.submit(encode_command(creation), completed, completed)
 
@@ -115,23 +115,23 @@ class TopicChecks:
         """Return the requested queue id, or a random one if the client lets the broker choose."""
         if not topic.writable:
             raise NotPermitted(
-                f"the broker[{self.broker.config.broker_name}] topic[{topic.name}] is read only"
+                f"topic {topic.name!r} is read only on broker {self.broker.config.broker_name}"
             )
         if queue_id >= topic.queues:
             raise QueueNotFound(topic.name, queue_id, topic.queues)
         if queue_id >= 0:
             return queue_id
         if not topic.write_queues:
-            raise NotPermitted(f"the topic[{topic.name}] has no writable queues")
+            raise NotPermitted(f"topic {topic.name!r} has no writable queues")
         return random.randrange(topic.write_queues)
 
     def _retry_target(self, request: SendMessage, context: RequestContext) -> SendTarget:
-        """Return the target of a message that a consumer sends directly to its group's retry topic.
+        """Return the target for a message sent directly to a group's retry topic.
 
         The message goes to the dead-letter topic if it has been retried too many times. The same
         applies if the group consumes in order, because ordered consumers retry locally and send a
-        message back only after giving up on it. A dead letter that an operator resends goes to the
-        retry topic that its consumer group reads.
+        message back only after giving up on it. A resent dead letter goes to whichever retry topic
+        the consumer group reads.
         """
         broker = self.broker
         group_name = request.topic.removeprefix(names.RETRY_PREFIX)
@@ -168,16 +168,16 @@ class TopicChecks:
         return SendTarget(dead_letters, 0, creations)
 
 
-def max_retries(group: GroupConfig, requested: int | None, context: RequestContext) -> int:
+def max_retries(group: GroupConfig, requested_max: int | None, context: RequestContext) -> int:
     """Return the number of times that a message is retried before it becomes a dead letter."""
     # Clients older than 3.5.9 send a meaningless default value.
-    if requested is not None and context.version >= VERSION_MAX_RECONSUME_TIMES:
-        return requested
+    if requested_max is not None and context.version >= VERSION_MAX_RECONSUME_TIMES:
+        return requested_max
     return group.retry_max_times
 
 
 def rejected_put_error(reason: Reason, topic: TopicConfig, queue_id: int) -> Refused:
-    """Return the error for a message whose topic or queue was removed before it could be stored."""
+    """Return the error for a send whose topic or queue was removed in the meantime."""
     if reason is Reason.UNKNOWN_QUEUE:
         return QueueNotFound(topic.name, queue_id, topic.queues)
     return TopicNotFound(topic.name)

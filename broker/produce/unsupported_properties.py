@@ -12,13 +12,13 @@ from typing import Final
 from dledger_py.broker.errors import IllegalMessage
 
 _PRIORITY: Final = "_SYS_MSG_PRIORITY_"
-_FROM_PROXY: Final = "__BORNHOST"
+_PROXY_MARKER: Final = "__BORNHOST"
 
 UNSUPPORTED: Final = {
-    "INNER_MULTI_DISPATCH": "light message queues. Send the message to each topic instead",
-    "__LITE_TOPIC": "lite topics. Use a topic, a tag or a message group instead",
-    _PRIORITY: "delivery by priority. Use one topic for each priority instead",
-    "TIMER_DEL_UNIQKEY": "deleting a delayed message by sending another message. Recall it instead",
+    "INNER_MULTI_DISPATCH": "light message queues; send the message to each topic instead",
+    "__LITE_TOPIC": "lite topics; use a topic, a tag or a message group instead",
+    _PRIORITY: "delivery by priority; use one topic for each priority instead",
+    "TIMER_DEL_UNIQKEY": "deleting a delayed message by sending another message; recall it instead",
 }
 """For each property, the unsupported feature and a suggested alternative."""
 
@@ -32,7 +32,7 @@ def check_supported(properties: Mapping[str, str]) -> None:
     **Raises** `IllegalMessage` if a property would be ignored.
     """
     for key, feature in UNSUPPORTED.items():
-        if key in properties and not (key == _PRIORITY and _FROM_PROXY in properties):
+        if key in properties and not (key == _PRIORITY and _PROXY_MARKER in properties):
             raise IllegalMessage(
                 f"property {key} is {properties[key][:40]!r}, but this broker does not support"
                 f" {feature}"
