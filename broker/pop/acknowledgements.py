@@ -6,7 +6,7 @@ A receipt handle becomes outdated when its message is acknowledged, redelivered 
 invisible time. As in RocketMQ, an acknowledgement with an outdated handle succeeds, because the
 consumer would have no way to act on an error. In contrast, an attempt to change the invisible time
 with an outdated handle fails. A `RENEWABLE` handle stays valid when the invisible time changes.
-This holds even for requests that are in flight when the change is applied.
+Even requests that are already in flight can still use the handle.
 
 Source: docs/development/protocol/transactions-delays-pop.md; AckMessageProcessor.java,
 ChangeInvisibleTimeProcessor.java.
@@ -76,14 +76,14 @@ class AckHandler:
             return broker.leadership.relay(context)
         request, handle = self._resolve(request)
         deferred = context.deferred()
-        self._propose_ack(request, self._renewed(request, handle) or handle, deferred)
+        self._propose_ack(request, self._renewed_handle(request, handle) or handle, deferred)
         return deferred
 
     def _propose_ack(
         self, request: AckMessage, handle: Handle, deferred: DeferredResponse[Any]
     ) -> None:
         def on_applied() -> None:
-            if renewed_handle := self._renewed(request, handle):
+            if renewed_handle := self._renewed_handle(request, handle):
                 self._propose_ack(request, renewed_handle, deferred)
             else:
                 deferred.respond(Response())
@@ -104,7 +104,7 @@ class AckHandler:
         acks: list[Ack] = []
         messages = 0
         for row in rows:
-            for ack in self._acks_of(row):
+            for ack in self._acks_in_row(row):
                 acks.append(ack)
                 messages += count_offsets(ack[-1])
             if messages > BATCH_MAX:
@@ -123,7 +123,7 @@ class AckHandler:
         """Set a new invisible time for a message, measured from the current time.
 
         An invisible time of 0 makes the message available again immediately. `suspend` is ignored
-        below feature level 3.
+        at feature levels 1 and 2.
         """
         broker = self.broker
         if not broker.leadership.leads:
@@ -131,7 +131,7 @@ class AckHandler:
         request, handle = self._resolve(request)
         check_invisible_time(request.invisible_time, least_ms=0)
         deferred = context.deferred()
-        self._propose_change(request, self._renewed(request, handle) or handle, deferred)
+        self._propose_change(request, self._renewed_handle(request, handle) or handle, deferred)
         return deferred
 
     def _propose_change(
@@ -142,7 +142,7 @@ class AckHandler:
     ) -> None:
         def on_changed(outcome: Reason | int) -> None:
             if isinstance(outcome, Reason):
-                if renewed_handle := self._renewed(request, handle):
+                if renewed_handle := self._renewed_handle(request, handle):
                     self._propose_change(request, renewed_handle, deferred)
                 else:
                     deferred.refuse(_change_error(outcome, request))
@@ -168,7 +168,9 @@ class AckHandler:
         else:
             self.broker.pop_batch.change(change, on_changed, deferred.refuse)
 
-    def _renewed(self, request: AckMessage | ChangeInvisibleTime, handle: Handle) -> Handle | None:
+    def _renewed_handle(
+        self, request: AckMessage | ChangeInvisibleTime, handle: Handle
+    ) -> Handle | None:
         """Return the handle that has replaced a renewable handle, if any.
 
         A redelivered message has a new offset, so a later handle for the same offset must belong to
@@ -206,8 +208,8 @@ class AckHandler:
             raise
         is_v2 = handle.origin is Origin.RETRY_V2 or handle.revive_qid == RETRY_V2_QID
         if is_v2 and not names.is_retry_topic(request.topic):
-            stored_in = names.pop_retry_topic_name(request.consumer_group, request.topic)
-            request = evolve(request, topic=stored_in)
+            stored_topic = names.pop_retry_topic_name(request.consumer_group, request.topic)
+            request = evolve(request, topic=stored_topic)
             if handle.revive_qid not in (IN_ORDER, RENEWABLE):
                 handle = evolve(handle, revive_qid=RETRY_V2_QID)
         self._check_location(request)
@@ -228,7 +230,7 @@ class AckHandler:
         topic, queue_id = known_topic(broker.state, request.topic), request.queue_id
         if not 0 <= queue_id < topic.queues:
             raise IllegalMessage(
-                f"queueId[{queue_id}] is illegal, topic:[{topic.name}] has {topic.queues} queues"
+                f"invalid queue id {queue_id}: topic {topic.name!r} has {topic.queues} queues"
             )
         first = broker.queues.min_offset(topic.name, queue_id)
         end = broker.queues.next_offset(topic.name, queue_id)
@@ -238,7 +240,7 @@ class AckHandler:
                 f" store:{first}~{end}"
             )
 
-    def _acks_of(self, row: BatchAck) -> Iterable[Ack]:
+    def _acks_in_row(self, row: BatchAck) -> Iterable[Ack]:
         """Yield the acknowledgements in one row of a batch, or nothing if the row is invalid."""
         try:
             topic = real_topic(row.group, row.topic, Origin(row.origin))
@@ -265,5 +267,5 @@ def _ack(group: str, topic: str, queue_id: int, handle: Handle, offset: int) -> 
 
 def _change_error(reason: Reason, request: ChangeInvisibleTime) -> Refused:
     if reason is Reason.TABLE_FULL:
-        return Refused("cannot change the invisible time because too many messages are in flight")
+        return Refused("cannot change the invisible time: too many messages are in flight")
     return HandleOutdated(request.topic, request.queue_id, request.offset)

@@ -80,7 +80,7 @@ class PopBatch:
         self._acks += acks
         self._ack_callbacks.append((on_done, on_error))
         self.is_due = True
-        self._propose_acks_if_many()
+        self._propose_acks_if_full()
 
     def change(
         self, change: HandleChange, on_changed: ChangeCallback, on_error: ErrorCallback
@@ -88,7 +88,7 @@ class PopBatch:
         """Add an invisible time change to the batch."""
         self._changes.append((change, on_changed, on_error))
         self.is_due = True
-        self._propose_acks_if_many()
+        self._propose_acks_if_full()
 
     def suspend(
         self, change: HandleChange, on_changed: ChangeCallback, on_error: ErrorCallback
@@ -117,7 +117,7 @@ class PopBatch:
         if self._pops:
             self._propose_pops()
 
-    def _propose_acks_if_many(self) -> None:
+    def _propose_acks_if_full(self) -> None:
         if len(self._acks) + len(self._changes) >= ACKS_MAX:
             self._propose_acks()
 

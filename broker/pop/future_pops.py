@@ -1,8 +1,8 @@
-"""Expires pops whose invisible time was computed with a clock that was ahead.
+"""Expires pops whose invisible time was computed with a fast clock.
 
-If the group's clock is later set back, such a pop would hide its messages for too long, by the size
-of the correction. It would also block its queue if the queue is consumed in order. To prevent this,
-the pop's invisible time restarts when the clock is corrected.
+If the group's clock is later set back, such a pop would hide its messages for longer than
+requested. An ordered pop would also block its queue. To prevent this, the pop's invisible time
+restarts when the clock is corrected.
 """
 
 from collections.abc import Iterable
@@ -30,7 +30,9 @@ class FuturePops(Scheduler[Pop]):
         if not state.feature_level.has(LIFECYCLES):
             return
         for key, queue in state.pops.queues():
-            ordered_handles = dict.fromkeys((0, held.pop_ms) for held in queue.order.held.values())
+            ordered_handles = dict.fromkeys(
+                (0, message.pop_ms) for message in queue.order.held.values()
+            )
             for handle in (*queue.checkpoints, *ordered_handles):
                 if handle[1] > now_ms:
                     yield key, handle
@@ -61,5 +63,5 @@ def _until_ms(queue: PopQueue, handle: Handle) -> int:
     """Return when the pop's last message becomes visible, or 0 if none is in flight."""
     if (checkpoint := queue.checkpoints.get(handle)) is not None:
         return checkpoint.until_ms
-    held = queue.order.held.values()
-    return max((message.until_ms for message in held if message.pop_ms == handle[1]), default=0)
+    messages = queue.order.held.values()
+    return max((message.until_ms for message in messages if message.pop_ms == handle[1]), default=0)

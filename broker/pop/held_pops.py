@@ -1,8 +1,8 @@
 """Suspends pops until a message may be available in the topic or the group's retry topic.
 
 Each pop waits on two keys (see `consume.long_polls`), one for its topic and one for its retries.
-When either key wakes the pop, both waits end. A new message ends the wait only for the pop that
-receives it. The first pop claims the message, and the next one finds nothing and keeps waiting.
+When either key wakes the pop, both waits end. A new message completes only one pop. The first pop
+claims the message, and the next one finds nothing and keeps waiting.
 
 Invariant: A pop never claims a message after its consumer has left the consumer group or
 unsubscribed from the topic, even if the connection stays open.
@@ -21,7 +21,7 @@ from dledger_py.remoting.router import Connection, RequestContext
 
 _CLOSE_CALLBACK_KEY: Final = "held pops watch"
 _DEPARTURES_KEY: Final = "departures from groups"
-"""The key of a connection attribute that records which consumer groups the client has left.
+"""The key of the connection attribute that lists the consumer groups the client has left.
 
 For each group, the attribute stores the value of `HeldPops.departures` when the client left, and
 the topics that the client still subscribes to.

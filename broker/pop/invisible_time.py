@@ -6,7 +6,7 @@ hours, and also accepts 0 in a request to change the invisible time. The invisib
 the leader's timestamp for the pop. The resulting deadline is part of the replicated state (see
 `state.pops`).
 
-The invisible time ends early if the consumer acknowledges the message, sets a new time for it
+The invisible time ends early if the consumer acknowledges the message, sets a new time
 (`AckHandler.change`), or leaves the consumer group (see `owners`). If the time expires before the
 message is acknowledged, the message is redelivered (see `redelivery`).
 """
@@ -29,6 +29,6 @@ def check_invisible_time(invisible_ms: int, *, least_ms: int = 1) -> None:
     """
     if not least_ms <= invisible_ms <= INVISIBLE_MS_MAX:
         raise InvalidParameter(
-            f"invisibleTime must be between {least_ms} and {INVISIBLE_MS_MAX} ms, not "
+            f"invisibleTime must be between {least_ms} and {INVISIBLE_MS_MAX} ms, got "
             f"{invisible_ms}"
         )

@@ -6,12 +6,12 @@
   has reconnected by then.
 
 Only the leader tracks owners. A consumer is tracked only if its heartbeats and pop requests use the
-same connection. A proxy pops on behalf of many consumers and sends no heartbeats for them. They may
-still be running when the proxy's connection closes. Their messages stay hidden until the invisible
-time expires. The same is true of all messages after a leader change.
+same connection. A proxy pops on behalf of many consumers and sends no heartbeats for them. Those
+consumers may still be running when the proxy's connection closes. Their messages stay hidden until
+the invisible time expires. The same is true of all messages after a leader change.
 
-If a response cannot be delivered because the connection has closed or the consumer has left, its
-messages are released immediately, and the delivery does not count as an attempt.
+A response cannot be delivered if the connection has closed or the consumer has left. The messages
+are then released immediately, and the delivery does not count as an attempt.
 
 Invariants:
 - A handle is valid until its message is moved to the retry topic, so a late acknowledgement still
@@ -68,26 +68,28 @@ class PopOwners:
     """Tracks the owners of popped messages. Each member has a single instance."""
 
     broker: BrokerContext
-    _owned: IndexedDict[tuple[int, str], _OwnedPops] = field(factory=IndexedDict, init=False)
+    _owned_pops: IndexedDict[tuple[int, str], _OwnedPops] = field(factory=IndexedDict, init=False)
     """The pops, keyed by connection id and consumer group."""
-    _orphaned: list[_OrphanedPops] = field(factory=list, init=False)
+    _orphaned_pops: list[_OrphanedPops] = field(factory=list, init=False)
     """The pops of disconnected clients, ordered by `due_ms`."""
 
     def record_pops(self, connection: Connection, group: str, pops: Iterable[OwnedPop]) -> None:
         """Record that a connection has popped messages."""
         if CLOSE_CALLBACK_KEY not in connection.attributes:  # The client sends no heartbeats.
             return
-        owned = self._owned.setdefault((connection.id, group), _OwnedPops(PRUNE_THRESHOLD))
-        owned.pops += pops
-        if len(owned.pops) >= owned.prune_threshold:
-            owned.pops = [pop for pop in owned.pops if self._in_flight(pop)]
-            owned.prune_threshold = max(PRUNE_THRESHOLD, 2 * len(owned.pops))
+        owned_pops = self._owned_pops.setdefault(
+            (connection.id, group), _OwnedPops(PRUNE_THRESHOLD)
+        )
+        owned_pops.pops += pops
+        if len(owned_pops.pops) >= owned_pops.prune_threshold:
+            owned_pops.pops = [pop for pop in owned_pops.pops if self._in_flight(pop)]
+            owned_pops.prune_threshold = max(PRUNE_THRESHOLD, 2 * len(owned_pops.pops))
 
     def left(self, connection: Connection, group: str) -> None:
         """Release the messages of a consumer that is leaving its group."""
-        owned = self._owned.pop((connection.id, group), None)
-        if owned is not None:
-            self.release(owned.pops)
+        owned_pops = self._owned_pops.pop((connection.id, group), None)
+        if owned_pops is not None:
+            self.release(owned_pops.pops)
 
     def closed(self, connection: Connection) -> None:
         """Schedule a closed connection's messages for release.
@@ -95,21 +97,21 @@ class PopOwners:
         This must be called before the connection's clients are removed from the client table.
         """
         due_ms = self.broker.monotonic_ms() + RECONNECT_GRACE_MS
-        for key in self._owned.keys_with(0, connection.id):
-            pops = self._owned.pop(key).pops
+        for key in self._owned_pops.keys_with(0, connection.id):
+            pops = self._owned_pops.pop(key).pops
             group = self.broker.client_table.consumer_group(key[1])
             client_id = group.consumer_id_on(connection) if group is not None else None
             if client_id is not None:
-                self._orphaned.append(_OrphanedPops(due_ms, client_id, key[1], pops))
+                self._orphaned_pops.append(_OrphanedPops(due_ms, client_id, key[1], pops))
 
     def release_expired(self) -> None:
         """Release the messages of clients that have not reconnected in time."""
         now_ms = self.broker.monotonic_ms()
-        while self._orphaned and self._orphaned[0].due_ms <= now_ms:
-            orphaned = self._orphaned.pop(0)
-            group = self.broker.client_table.consumer_group(orphaned.group)
-            if group is None or orphaned.client_id not in group.clients:
-                self.release(orphaned.pops)
+        while self._orphaned_pops and self._orphaned_pops[0].due_ms <= now_ms:
+            orphaned_pops = self._orphaned_pops.pop(0)
+            group = self.broker.client_table.consumer_group(orphaned_pops.group)
+            if group is None or orphaned_pops.client_id not in group.clients:
+                self.release(orphaned_pops.pops)
 
     def release(self, pops: Iterable[OwnedPop]) -> None:
         """Expire the invisible time of these messages, if they are still in flight."""

@@ -93,7 +93,7 @@ class PeekHandler:
         handles.
         """
         self.pop_queues.check(request, request.max_msg_nums)
-        parts, remaining = self._next(request)
+        parts, remaining_count = self._select_next(request)
         deferred: DeferredResponse[Any] = context.deferred()
 
         def read(*, nowait: bool) -> bytes:
@@ -108,18 +108,18 @@ class PeekHandler:
             if requester := self.broker.guard.restricted_requester(context):
                 body = MessageAccess(self.broker, context, requester, SUB).visible_records(body)
             code = ResponseCode.SUCCESS if body else ResponseCode.PULL_NOT_FOUND
-            deferred.respond(Response(PopReply(rest_num=remaining), body=body, code=code))
+            deferred.respond(Response(PopReply(rest_num=remaining_count), body=body, code=code))
 
         self.broker.cold_reads.read(read, on_read, deferred.refuse)
         return deferred
 
-    def _next(self, request: PeekMessage) -> tuple[list[SelectedMessages], int]:
+    def _select_next(self, request: PeekMessage) -> tuple[list[SelectedMessages], int]:
         """Return the messages that a pop would claim, and the number that would remain."""
         messages_left, bytes_left = max(1, request.max_msg_nums), BYTES_MAX
         parts: list[SelectedMessages] = []
-        remaining = 0
+        remaining_count = 0
         for query in islice(self.pop_queues.queries(request, None), COUNTED_QUEUES_MAX):
-            remaining += self.pop_queues.selection.count_left(query)
+            remaining_count += self.pop_queues.selection.count_left(query)
             if messages_left <= 0 or bytes_left <= 0:
                 continue
             try:
@@ -130,5 +130,5 @@ class PeekHandler:
                 parts.append(part)
                 messages_left -= len(part.chosen)
                 bytes_left -= part.size
-                remaining -= len(part.chosen)
-        return parts, max(0, remaining)
+                remaining_count -= len(part.chosen)
+        return parts, max(0, remaining_count)

@@ -97,7 +97,7 @@ class _Pop:
     departures: int
     """The value of `HeldPops.departures` when the request arrived."""
     lost_races: int = 0
-    held: list[HeldPull] = field(factory=list)
+    held_pulls: list[HeldPull] = field(factory=list)
     search: _Search | None = None
     """An interrupted search that should be resumed."""
 
@@ -184,12 +184,12 @@ class PopHandler:
             if blocked_until_ms is not None:
                 free_in_ms = max(0, blocked_until_ms - broker.now_ms())
                 deadline_ms = min(deadline_ms, broker.monotonic_ms() + free_in_ms)
-            pop.held = broker.held_pops.hold(
+            pop.held_pulls = broker.held_pops.hold(
                 pop.request,
                 pop.context,
                 deadline_ms,
                 lambda: self._try_held(pop),
-                lambda: self._woken(pop),
+                lambda: self._resume(pop),
             )
 
     def _try_held(self, pop: _Pop) -> bool:
@@ -200,24 +200,24 @@ class PopHandler:
         if not broker.leadership.leads:
             if not self.pop_queues.available(pop.request):
                 return False
-            broker.held_pops.release(pop.held)
+            broker.held_pops.release(pop.held_pulls)
             self._relay(pop)
             return True
         if self._empty_searches.get(pop.key) == broker.held_pops.arrivals:
             return False
         if self._try_claim(pop) is not None:
             return False
-        broker.held_pops.release(pop.held)
+        broker.held_pops.release(pop.held_pulls)
         return True
 
-    def _woken(self, pop: _Pop) -> None:
+    def _resume(self, pop: _Pop) -> None:
         """Continue a suspended pop whose wait is over.
 
         This happens when the pop times out, a queue is unblocked, the topic changes, or the leader
         changes.
         """
         broker = self.broker
-        broker.held_pops.release(pop.held)
+        broker.held_pops.release(pop.held_pulls)
         if pop.is_finished:
             return
         if broker.held_pops.ending or broker.monotonic_ms() >= pop.until_ms:
@@ -330,7 +330,7 @@ class PopHandler:
         """Propose a pop of the selected messages, and respond once it is applied."""
 
         def on_result(stamped_ms: int, outcomes: Outcomes) -> None:
-            lost_races = any(isinstance(outcome, Reason) for outcome in outcomes)
+            lost_race = any(isinstance(outcome, Reason) for outcome in outcomes)
             results = [
                 PopResponse(part=part, counts=outcome)
                 for part, outcome in zip(parts, outcomes, strict=True)
@@ -347,12 +347,12 @@ class PopHandler:
             elif Reason.UNKNOWN_GROUP in outcomes and pop.lost_races:
                 # The group does not exist, and the attempt to create it has failed.
                 pop.deferred.refuse(GroupNotFound(pop.request.consumer_group))
-            elif lost_races and pop.lost_races >= LOST_RACES_MAX:
+            elif lost_race and pop.lost_races >= LOST_RACES_MAX:
                 self._respond_empty(
                     pop, ResponseCode.POLLING_TIMEOUT, "other consumers popped the messages first"
                 )
             else:
-                pop.lost_races += lost_races
+                pop.lost_races += lost_race
                 self._search_again(pop)
 
         self._propose(pop.request, parts, on_result, pop.deferred.refuse)
@@ -445,9 +445,9 @@ class PopHandler:
             if broker.guard.checks:
                 for result, body in zip(results, bodies, strict=True):
                     require_popped(broker, pop.context, result.part.key[1], body)
-            remaining = self.pop_queues.count_left(request, pop.message_filter)
+            remaining_count = self.pop_queues.count_left(request, pop.message_filter)
             response = build_response(
-                request, broker.config.broker_name, stamped_ms, results, bodies, remaining
+                request, broker.config.broker_name, stamped_ms, results, bodies, remaining_count
             )
             self._count_popped(pop, results, len(response.body))
             pop.deferred.respond(response)
@@ -474,4 +474,4 @@ def _no_read() -> None:
 
 
 def _ignore(_error: Exception) -> None:
-    """Ignore the error, because the next pop will make the same proposal."""
+    """Ignore the error, because the next pop will propose the same skip."""

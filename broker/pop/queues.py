@@ -42,8 +42,8 @@ MESSAGES_MAX: Final = 32
 
 
 COUNTED_QUEUES_MAX: Final = 4_096
-"""The maximum number of queues to examine when counting the remaining messages. A topic can have
-65,536 queues, and even this many take a few milliseconds to examine.
+"""The maximum number of queues to examine when counting the remaining messages. Examining this many
+takes a few milliseconds, and a topic can have 65,536.
 """
 
 ATTEMPT_ID_MAX: Final = 256
@@ -67,7 +67,7 @@ class PopQueues:
 
     broker: BrokerContext
     selection: PopSelection
-    _warned: set[tuple[str, str]] = field(factory=set, init=False)
+    _warned_pairs: set[tuple[str, str]] = field(factory=set, init=False)
 
     def admit(self, request: PopMessage) -> MessageFilter:
         """Validate the request, in the same order as RocketMQ, and return its filter.
@@ -77,7 +77,7 @@ class PopQueues:
         check_invisible_time(request.invisible_time)
         if len(request.attempt_id or "") > ATTEMPT_ID_MAX:
             raise InvalidParameter(
-                f"attemptId is longer than the limit of {ATTEMPT_ID_MAX} characters"
+                f"attemptId is too long (the limit is {ATTEMPT_ID_MAX} characters)"
             )
         self.check(request, request.max_msg_nums)
         if not request.order:
@@ -89,11 +89,11 @@ class PopQueues:
 
     def _warn_if_fifo(self, group: str, topic: str) -> None:
         """Log a warning, once, if a consumer group makes unordered pops on a FIFO topic."""
-        if not is_fifo(self.broker.state.topics.get(topic)) or (group, topic) in self._warned:
+        if not is_fifo(self.broker.state.topics.get(topic)) or (group, topic) in self._warned_pairs:
             return
-        if len(self._warned) >= REMEMBERED_WARNINGS_MAX:
-            self._warned.clear()
-        self._warned.add((group, topic))
+        if len(self._warned_pairs) >= REMEMBERED_WARNINGS_MAX:
+            self._warned_pairs.clear()
+        self._warned_pairs.add((group, topic))
         log.warning(
             "group.order_ignored",
             group=group,
@@ -112,7 +112,7 @@ class PopQueues:
         """
         if max_msg_nums > MESSAGES_MAX:
             raise InvalidParameter(
-                f"the request asks for {max_msg_nums} messages, but the limit is {MESSAGES_MAX}"
+                f"too many messages requested: {max_msg_nums} (the limit is {MESSAGES_MAX})"
             )
         queue_id = None if request.queue_id == ANY_QUEUE else request.queue_id
         check_readable(self.broker.state, request.topic, queue_id, verb="popping")
@@ -121,8 +121,7 @@ class PopQueues:
         if not names.is_retry_topic(request.topic) and len(retry_topic) > DERIVED_TOPIC_LENGTH_MAX:
             # Only dead-letter topics have names long enough to exceed the limit.
             raise InvalidParameter(
-                "cannot pop this topic because the name of its retry topic would be too long: "
-                f"{retry_topic!r:.60}…"
+                f"cannot pop this topic: retry topic name {retry_topic!r:.60}… would be too long"
             )
         if group is None:
             ensure_group(self.broker, request.consumer_group)
@@ -175,16 +174,16 @@ class PopQueues:
         name, legacy_name = names.pop_retry_topic_names(group, topic)
         return [
             QueueQuery(
-                key=(group, stored_in, queue_id),
+                key=(group, stored_topic, queue_id),
                 origin=origin,
-                message_filter=own_retries_filter(state, group, stored_in),
+                message_filter=own_retries_filter(state, group, stored_topic),
                 init_mode=FROM_FIRST,
                 ordered=ordered,
                 attempt_id=attempt_id,
             )
-            for stored_in, origin in ((legacy_name, Origin.RETRY), (name, Origin.RETRY_V2))
-            if stored_in in state.topics
-            for queue_id in self._unconsumed_queue_ids(group, stored_in)
+            for stored_topic, origin in ((legacy_name, Origin.RETRY), (name, Origin.RETRY_V2))
+            if stored_topic in state.topics
+            for queue_id in self._unconsumed_queue_ids(group, stored_topic)
         ]
 
     def available(self, request: PopMessage | Notification) -> bool:
@@ -192,7 +191,7 @@ class PopQueues:
         return any(self.selection.available(query) for query in self.queries(request, None))
 
     def blocked_until_ms(self, request: Notification) -> float:
-        """Return when the first blocked ordered queue times out, or infinity if none is blocked."""
+        """Return the earliest time at which an ordered queue is unblocked, or infinity."""
         queries = self.queries(request, None) if request.order else ()
         queues = (self.broker.state.pops.get(query.key) for query in queries)
         return min(
@@ -219,14 +218,14 @@ class PopQueues:
             broker.queues.of_topic(topic),
             broker.state.offsets.of_topic(group, topic),
         )
-        unfinished = [
+        queue_ids = [
             queue_id
             for queue_id, queue in queues.items()
             if offsets.get(queue_id) != queue.next_offset
         ]
         if not offsets.keys() <= queues.keys():  # An unused queue has an offset.
-            unfinished += offsets.keys() - queues.keys()
-        first = random.randrange(len(unfinished)) if unfinished else 0
-        for queue_id in chain(islice(unfinished, first, None), islice(unfinished, first)):
+            queue_ids += offsets.keys() - queues.keys()
+        first = random.randrange(len(queue_ids)) if queue_ids else 0
+        for queue_id in chain(islice(queue_ids, first, None), islice(queue_ids, first)):
             if queue_id < config.read_queues:
                 yield queue_id

@@ -2,8 +2,8 @@
 
 The leader reads these messages and proposes moving them to the retry topic,
 `%RETRY%<group>+<topic>`. Messages that have been retried too many times go to the consumer group's
-dead-letter topic instead. Messages that are in the same queue and due at the same time share a log
-entry. Each queue has at most one entry in flight.
+dead-letter topic instead. Messages from one queue share a log entry if they are due at the same
+time. Each queue has at most one entry in flight.
 
 Invariants:
 - This task keeps no essential state, so a new leader derives everything from the replicated state.
@@ -133,18 +133,18 @@ class Redelivery(Scheduler[PopKey]):
 
     def begin(self, key: PopKey, now_ms: int) -> None:
         """Read the due messages of a queue, and then propose moving them."""
-        due = self._due(key, now_ms)
-        if due is None:
+        batch = self._due_batch(key, now_ms)
+        if batch is None:
             self.finish(key)  # The messages were acknowledged, or the clock went back.
             return
         self.broker.cold_reads.read(
-            partial(self._read, due),
-            partial(self._propose, due),
+            partial(self._read, batch),
+            partial(self._propose, batch),
             lambda _error: self._finish(key, pause_ms=PAUSE_MS),
         )
 
-    def _due(self, key: PopKey, now_ms: int) -> _DueBatch | None:
-        """Return the oldest pops whose invisible time has expired, with their pending messages."""
+    def _due_batch(self, key: PopKey, now_ms: int) -> _DueBatch | None:
+        """Return the oldest expired pops and their unacknowledged messages."""
         queue = self.broker.state.pops.get(key)
         if queue is None:
             return None
@@ -174,7 +174,7 @@ class Redelivery(Scheduler[PopKey]):
             key=key, checkpoints=tuple(checkpoints), units=b"".join(units), deliveries=deliveries
         )
 
-    def _read(self, due: _DueBatch, *, nowait: bool) -> list[Record]:
+    def _read(self, batch: _DueBatch, *, nowait: bool) -> list[Record]:
         """Read the records of the due messages.
 
         This method blocks unless `nowait` is set, and it can run in any thread.
@@ -182,18 +182,18 @@ class Redelivery(Scheduler[PopKey]):
         **Raises** `FailStop` if the log is corrupt or cannot be read, or `MessagesTrimmed` if the
         messages have been trimmed.
         """
-        indexes = range(len(due.deliveries))
-        fetched = self.broker.reader.read(
-            due.units, 0, indexes, messages_max=len(indexes), bytes_max=1 << 62, nowait=nowait
+        indexes = range(len(batch.deliveries))
+        result = self.broker.reader.read(
+            batch.units, 0, indexes, messages_max=len(indexes), bytes_max=1 << 62, nowait=nowait
         )
-        return decode_records(fetched.body)
+        return decode_records(result.body)
 
-    def _propose(self, due: _DueBatch, records: Sequence[Record]) -> None:
+    def _propose(self, batch: _DueBatch, records: Sequence[Record]) -> None:
         broker = self.broker
         if not broker.leadership.leads:
-            self._finish(due.key)
+            self._finish(batch.key)
             return
-        group, topic, queue_id = due.key
+        group, topic, queue_id = batch.key
         now_ms = broker.now_ms()
         settings = broker.state.groups.get(group) or GroupConfig(name=group)
         original_topic = names.popped_topic(group, topic)
@@ -203,7 +203,7 @@ class Redelivery(Scheduler[PopKey]):
         retry_filter = own_retries_filter(broker.state, group, topic)
         messages: list[Message] = []
         dead_letter_count = 0
-        for record, delivery in zip(records, due.deliveries, strict=True):
+        for record, delivery in zip(records, batch.deliveries, strict=True):
             if retry_filter is not None and not retry_filter.matches(
                 props.decode(record.properties)
             ):
@@ -226,20 +226,20 @@ class Redelivery(Scheduler[PopKey]):
             else:
                 messages.append(self._copy(record, retry_topic, pop_ms, now_ms))
         if not self._ensure_topics({target for target, *_ in messages}, group, now_ms):
-            self._finish(due.key, pause_ms=LONG_PAUSE_MS)
+            self._finish(batch.key, pause_ms=LONG_PAUSE_MS)
             return
         due_messages = DueMessages(
             stamped_ms=now_ms,
             group=group,
             topic=topic,
             queue_id=queue_id,
-            checkpoints=due.checkpoints,
+            checkpoints=batch.checkpoints,
         )
 
         def complete(outcome: object) -> None:
             if isinstance(outcome, Declined):
-                log.debug("redelivery.declined", queue=due.key, reason=outcome.detail)
-                self._finish(due.key, pause_ms=PAUSE_MS)
+                log.debug("redelivery.declined", queue=batch.key, reason=outcome.detail)
+                self._finish(batch.key, pause_ms=PAUSE_MS)
             else:
                 self.dead_lettered += dead_letter_count
                 if dead_letter_count:
@@ -247,10 +247,10 @@ class Redelivery(Scheduler[PopKey]):
                         (original_topic, group)
                     ).total += dead_letter_count
                 self.retried += len(messages) - dead_letter_count
-                self._finish(due.key)
+                self._finish(batch.key)
 
         def on_error(_error: Exception) -> None:
-            self._finish(due.key, pause_ms=PAUSE_MS)
+            self._finish(batch.key, pause_ms=PAUSE_MS)
 
         broker.proposer.submit(encode_redelivery(due_messages, messages), complete, on_error)
 

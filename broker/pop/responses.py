@@ -55,7 +55,7 @@ class PopResponse:
         part = self.part
         if part.fetched is not None:
             return part.fetched.body
-        fetched = reader.read(
+        result = reader.read(
             part.units,
             part.first_unit_offset,
             part.chosen,
@@ -63,7 +63,7 @@ class PopResponse:
             bytes_max=_NO_BYTE_LIMIT,
             nowait=nowait,
         )
-        return fetched.body
+        return result.body
 
 
 def build_response(
@@ -72,7 +72,7 @@ def build_response(
     stamped_ms: int,
     results: Sequence[PopResponse],
     bodies: Sequence[bytes],
-    remaining: int,
+    remaining_count: int,
 ) -> Response[PopReply]:
     """Build the response from the claimed messages and their encoded records."""
     revive_qid = IN_ORDER if request.order else 0
@@ -81,7 +81,7 @@ def build_response(
     def client_records(result: PopResponse, body: bytes) -> bytes:
         if result.part.origin is Origin.TOPIC or result.part.key[1] == request.topic:
             return body
-        encoded = []
+        encoded_records = []
         for index, record in enumerate(decode_records(body)):
             handle = Handle(
                 first_offset=result.part.offsets[0],
@@ -106,14 +106,14 @@ def build_response(
             client_record = evolve(
                 record, topic=request.topic, properties=text, reconsume_times=attempts
             )
-            encoded.append(encode_for_client(client_record))
-        return b"".join(encoded)
+            encoded_records.append(encode_for_client(client_record))
+        return b"".join(encoded_records)
 
     header = PopReply(
         pop_time=stamped_ms,
         invisible_time=request.invisible_time,
         revive_qid=revive_qid,
-        rest_num=remaining,
+        rest_num=remaining_count,
         start_offset_info=start_offsets(queues),
         msg_offset_info=message_offsets(queues),
         order_count_info=order_counts(queues) if request.order else None,

@@ -1,11 +1,10 @@
 """Selects the messages for a pop. The state machine then decides whether the pop gets them.
 
 A consumer group's next offset advances when a pop is applied, but another pop may be proposed
-before that happens. A *cursor* predicts what the next offset will be once all proposals are
-applied. The prediction can be wrong, for example because another leader wrote to the log first or
-an operator reset the group. In that case the state machine declines the pop, the cursor is dropped,
-and the selection is repeated. A lost or incorrect cursor therefore costs time, but never loses a
-message.
+before that happens. A *cursor* predicts the next offset after all proposals have been applied. The
+prediction can be wrong, for example because another leader wrote to the log first or an operator
+reset the group. In that case the state machine declines the pop, the cursor is dropped, and the
+selection is repeated. A lost or incorrect cursor therefore costs time, but never loses a message.
 
 Messages that do not match the filter are skipped. Skipping advances the consumer group's offset
 just as a pop does. However, the broker defers proposing a skip until a message matches, many
@@ -167,7 +166,7 @@ class PopSelection:
     def reader_for(self, query: QueueQuery) -> Callable[[], object]:
         """Return a function that loads the uncached records that `select` needs.
 
-        Run it in a worker thread before calling `select` again.
+        Run the function in a worker thread before calling `select` again.
         """
         _group, topic, queue_id = query.key
         offset = self._next_offset(query.key, query.init_mode)
@@ -243,7 +242,11 @@ class PopSelection:
         cursor = self._cursors.get(key)
         if cursor is None:
             if len(self._cursors) >= CURSORS_MAX:
-                self._cursors = {k: c for k, c in self._cursors.items() if c.in_flight > 0}
+                self._cursors = {
+                    other_key: other
+                    for other_key, other in self._cursors.items()
+                    if other.in_flight > 0
+                }
             cursor = self._cursors[key] = Cursor(0)
         return cursor
 
@@ -279,7 +282,7 @@ class PopSelection:
             return None
         scan_count = limit if query.message_filter is None else SCANNED_MAX
         units = self.broker.queues.range(topic, queue_id, scanned_to, scan_count)
-        selected_indexes, next_offset, fetched = self._matching(
+        selected_indexes, next_offset, fetched = self._apply_filter(
             query.message_filter, units, scanned_to, limit, bytes_max
         )
         if not selected_indexes:
@@ -306,11 +309,11 @@ class PopSelection:
             units=units,
             first_unit_offset=scanned_to,
             chosen=selected_indexes,
-            size=_size(units, selected_indexes),
+            size=_total_size(units, selected_indexes),
             fetched=fetched,
         )
 
-    def _matching(
+    def _apply_filter(
         self, message_filter: MessageFilter, units: bytes, offset: int, limit: int, bytes_max: int
     ) -> tuple[Sequence[int], int, FetchedRecords | None]:
         """Apply the filter and the limits to the units.
@@ -333,7 +336,7 @@ class PopSelection:
             indexes = [record.queue_offset - offset for record in decode_records(fetched.body)]
             return indexes, fetched.next_offset, fetched
         indexes = list(matching(units, message_filter))
-        selected_indexes = _within_limits(units, indexes, limit, bytes_max)
+        selected_indexes = _truncate_to_limits(units, indexes, limit, bytes_max)
         if len(selected_indexes) < len(indexes):
             return selected_indexes, offset + selected_indexes[-1] + 1, None
         return selected_indexes, offset + len(units) // UNIT.size, None
@@ -352,7 +355,7 @@ class PopSelection:
         held_offsets = tuple(queue.order.held)[:limit]
         first = held_offsets[0]
         units = broker.queues.range(topic, queue_id, first, held_offsets[-1] - first + 1)
-        selected_indexes = _within_limits(
+        selected_indexes = _truncate_to_limits(
             units, [offset - first for offset in held_offsets], limit, bytes_max
         )
         offsets = [first + index for index in selected_indexes]
@@ -370,7 +373,7 @@ class PopSelection:
             units=units,
             first_unit_offset=first,
             chosen=selected_indexes,
-            size=_size(units, selected_indexes),
+            size=_total_size(units, selected_indexes),
             follows_failure=until_ms > 0,  # `until_ms` is 0 if the pop reuses the attempt id.
         )
 
@@ -380,7 +383,7 @@ class PopSelection:
         return queue.order.blocked_until_ms()
 
 
-def _within_limits(
+def _truncate_to_limits(
     units: bytes, indexes: Sequence[int], limit: int, bytes_max: int
 ) -> Sequence[int]:
     """Return the longest prefix of the indexes that fits the limits (at least one index)."""
@@ -394,5 +397,5 @@ def _within_limits(
     return selected_indexes
 
 
-def _size(units: bytes, selected_indexes: Sequence[int]) -> int:
+def _total_size(units: bytes, selected_indexes: Sequence[int]) -> int:
     return sum(UNIT_LOCATION.unpack_from(units, index * UNIT.size)[1] for index in selected_indexes)
