@@ -3,7 +3,7 @@
 The request mode determines whether a consumer group pulls or pops a topic.
 
 Any member can compute an assignment from the replicated request modes and its own table of
-connected clients. It asks the name servers for the queues of other broker groups. If the member
+connected clients. The queues of other broker groups come from the name servers. If the member
 does not know the client yet, or no name server responds, the response is empty and the client keeps
 its current queues.
 
@@ -43,7 +43,7 @@ from dledger_py.remoting.commands.pop import ANY_QUEUE
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
-_UNSET: Final = Mode()
+_DEFAULT_MODE: Final = Mode()
 
 
 @define(eq=False)
@@ -57,7 +57,9 @@ class AssignmentHandler:
     async def assignment(self, request: QueryAssignment, context: RequestContext) -> Response[None]:
         """Return the queues of a topic that are assigned to the client."""
         query = decode_body(AssignmentQuery, context.frame.body)
-        mode = self.broker.state.request_modes.get(query.topic, query.consumer_group) or _UNSET
+        mode = (
+            self.broker.state.request_modes.get(query.topic, query.consumer_group) or _DEFAULT_MODE
+        )
         queues = await self.topic_queues.of(query.topic)
         assigned_queues = None if queues is None else self._assigned_queues(query, queues, mode)
         if assigned_queues is None:

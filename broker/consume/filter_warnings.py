@@ -23,7 +23,7 @@ cleared and all subscriptions are checked again.
 class FilterWarnings:
     """Warns about suspicious tag filters. Each member has a single instance."""
 
-    _checked: set[int] = field(factory=set, init=False)
+    _checked_subscriptions: set[int] = field(factory=set, init=False)
 
     def check(
         self, group: str, topic: str, expression_type: str | None, expression: str | None
@@ -32,11 +32,11 @@ class FilterWarnings:
         if not expression or expression == "*":
             return
         key = hash((group, topic, expression_type, expression))
-        if key in self._checked:
+        if key in self._checked_subscriptions:
             return
-        if len(self._checked) >= CHECKED_SUBSCRIPTIONS_MAX:
-            self._checked.clear()
-        self._checked.add(key)
+        if len(self._checked_subscriptions) >= CHECKED_SUBSCRIPTIONS_MAX:
+            self._checked_subscriptions.clear()
+        self._checked_subscriptions.add(key)
         if is_by_tag(expression_type) and (advice := tag_filter_advice(expression)):
             log.warning(
                 "group.tag_filter_suspected",

@@ -37,7 +37,7 @@ class LockHandler:
     def lock(self, request: LockQueues, context: RequestContext) -> DeferredResponse[Any]:
         """Lock queues for a client, and respond with the queues that the client now owns.
 
-        If the client did not get all the queues it requested, it tries again after 20 s.
+        A client that does not get all of its requested queues retries after 20 s.
         """
         broker = self.broker
         if not broker.leadership.leads:
@@ -90,7 +90,7 @@ class LockHandler:
         body = decode_body(QueueLockBody, context.frame.body)
         if not 0 < len(body.client_id) <= CLIENT_ID_CHARACTERS_MAX:
             raise InvalidParameter(
-                f"clientId must have 1 to {CLIENT_ID_CHARACTERS_MAX} characters, but it has "
+                f"clientId must have 1 to {CLIENT_ID_CHARACTERS_MAX} characters, got "
                 f"{len(body.client_id)}"
             )
         if len(body.mq_set) > QUEUES_MAX:

@@ -48,9 +48,9 @@ class LongPollStatistics:
 class HeldPull:
     """A suspended pull. Calling `resume` reruns it.
 
-    `tag_codes` is the pull's tag filter, or None if any tag matches. A pull with another kind of
-    filter sets `has_match`, a callback that checks the messages that have arrived since the
-    previous call. `has_match` may return false positives.
+    `tag_codes` is the pull's tag filter, or None if any tag matches. Other kinds of filter use the
+    `has_match` callback, which checks the messages received since the previous call. `has_match`
+    may return false positives.
     """
 
     topic: str
@@ -84,13 +84,13 @@ class LongPolls:
     _postponed: deque[HeldPull] = field(factory=deque)
     _wakeups: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot)
     _sequence: int = 0
-    _held: int = 0
-    _woken: int = 0
-    _expired: int = 0
+    _held_count: int = 0
+    _woken_count: int = 0
+    _expired_count: int = 0
 
     def has_room(self) -> bool:
         """Check whether there is room to suspend another pull."""
-        return self._held < HELD_MAX
+        return self._held_count < HELD_MAX
 
     def waits(self, topic: str, queue_id: int) -> bool:
         """Check whether any pull is waiting on this queue."""
@@ -113,8 +113,8 @@ class LongPolls:
         self._by_owner.setdefault(pull.owner, {}).setdefault(pull.group, set()).add(pull)
         self._sequence += 1
         heapq.heappush(self._by_deadline, (pull.deadline_ms, self._sequence, pull))
-        self._held += 1
-        if len(self._by_deadline) > 2 * self._held + FINISHED_PULLS_MAX:
+        self._held_count += 1
+        if len(self._by_deadline) > 2 * self._held_count + FINISHED_PULLS_MAX:
             # On a busy queue, pulls finish long before their deadlines, so remove them from the
             # heap early.
             self._by_deadline = [entry for entry in self._by_deadline if not entry[2].ended]
@@ -218,18 +218,20 @@ class LongPolls:
     def expire(self, now_ms: int) -> None:
         """Resume the pulls that have timed out."""
         heap = self._by_deadline
-        expired = []
+        expired_pulls = []
         while heap and (heap[0][2].ended or heap[0][0] <= now_ms):
             pull = heapq.heappop(heap)[2]
             if not pull.ended:
                 self._remove_from_queue(pull)
                 pull.expired = True
-                expired.append(pull)
-        self._end_waits(expired)
+                expired_pulls.append(pull)
+        self._end_waits(expired_pulls)
 
     def statistics(self) -> LongPollStatistics:
         """Return the counters that are exported as metrics."""
-        return LongPollStatistics(held=self._held, woken=self._woken, expired=self._expired)
+        return LongPollStatistics(
+            held=self._held_count, woken=self._woken_count, expired=self._expired_count
+        )
 
     def _end_waits(self, pulls: Iterable[HeldPull]) -> None:
         """Resume the pulls regardless of their filters, postponing all but the first batch."""
@@ -248,9 +250,9 @@ class LongPolls:
         if not pull.ended:  # Resuming an earlier pull may have released this one.
             self._forget(pull)
             if pull.expired:
-                self._expired += 1
+                self._expired_count += 1
             else:
-                self._woken += 1
+                self._woken_count += 1
             pull.resume()
 
     def _remove_from_queue(self, pull: HeldPull) -> None:
@@ -264,7 +266,7 @@ class LongPolls:
 
     def _forget(self, pull: HeldPull) -> None:
         pull.ended = True
-        self._held -= 1
+        self._held_count -= 1
         by_group = self._by_owner[pull.owner]
         by_group[pull.group].discard(pull)
         if not by_group[pull.group]:

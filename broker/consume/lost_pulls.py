@@ -1,4 +1,4 @@
-"""Restarts the pulls that a Go consumer lost when its previous connection broke.
+"""Restarts a Go consumer's pulls after they were lost with a broken connection.
 
 The Go client does not fail outstanding requests when its connection breaks. After a member dies,
 the client waits 30 s for each suspended pull to time out. However, the client reconnects through
@@ -7,8 +7,8 @@ pull again, but a rebalance has that effect. This member therefore triggers a re
 sending the client a consumer list that omits the client itself. The consumer releases its queues,
 acquires them again, and starts new pulls. The other consumers in the consumer group see no change.
 
-The C++ client also loses its pulls, but this workaround must not be applied to it. In version
-1.0.1, that client never pulls from a queue again if it gives up the queue while a pull is lost.
+The C++ client also loses its pulls, but this workaround must not be applied to it. If version 1.0.1
+releases a queue that has a lost pull, it never pulls from that queue again.
 
 A consumer queries its offset whenever it acquires a queue. If a commit arrives without an earlier
 query on the same connection, the consumer must have acquired the queue on a previous connection.
@@ -30,7 +30,7 @@ from dledger_py.remoting.commands.heartbeats import ConsumeType
 from dledger_py.remoting.router import Connection, RequestContext
 
 PLACEHOLDER_CONSUMER_ID: Final = "restarting-lost-pulls"
-"""The only id in the consumer list that is sent while pulls are being restarted."""
+"""While pulls are being restarted, the consumer list contains only this id."""
 
 OMISSION_DURATION_S: Final = (
     0.1  # Long enough for a rebalance. A slower client gets another attempt.

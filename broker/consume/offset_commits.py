@@ -37,8 +37,8 @@ class OffsetCommits:
     _pipeline: Pipeline = field(init=False)
     gathered: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
     """The offsets in the current batch, keyed by consumer group, topic and queue id."""
-    _waiting: list[CommitCallback] = field(factory=list, init=False)
-    _since_ms: int = field(default=0, init=False)
+    _callbacks: list[CommitCallback] = field(factory=list, init=False)
+    _batch_started_ms: int = field(default=0, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._pipeline = Pipeline(self._proposer)
@@ -57,10 +57,10 @@ class OffsetCommits:
         and the callback runs once the commit is durable on a quorum and has been applied.
         """
         if not self.gathered:
-            self._since_ms = self._monotonic_ms()
+            self._batch_started_ms = self._monotonic_ms()
         self.gathered[group, topic, queue_id] = offset
         if on_committed is not None:
-            self._waiting.append(on_committed)
+            self._callbacks.append(on_committed)
         if len(self.gathered) >= BATCH_SIZE_MAX:
             self.propose()
 
@@ -87,8 +87,8 @@ class OffsetCommits:
 
         This is called at the end of each event-loop iteration.
         """
-        if self._waiting or (
-            self.gathered and self._monotonic_ms() - self._since_ms >= BATCH_DELAY_MS
+        if self._callbacks or (
+            self.gathered and self._monotonic_ms() - self._batch_started_ms >= BATCH_DELAY_MS
         ):
             self.propose()
 
@@ -99,10 +99,10 @@ class OffsetCommits:
         failed.
         """
         if on_committed is not None:
-            self._waiting.append(on_committed)
+            self._callbacks.append(on_committed)
         commits = tuple((*key, offset) for key, offset in self.gathered.items())
-        callbacks = self._waiting
-        self.gathered, self._waiting = {}, []
+        callbacks = self._callbacks
+        self.gathered, self._callbacks = {}, []
 
         def complete_all(error: Exception | None) -> None:
             for callback in callbacks:

@@ -28,7 +28,7 @@ from dledger_py.remoting.commands.offsets import (
 )
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
-_OFFSET: Final = b'{"offset":"%d"}'
+_OFFSET_TEMPLATE: Final = b'{"offset":"%d"}'
 
 ReadBarrier = Callable[[Callable[[object], None]], None]
 
@@ -78,14 +78,14 @@ class OffsetHandler:
         self.broker.lost_pulls.offset_queried(context, request.consumer_group, request.topic)
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
-        return self._linearized(context, lambda: self._committed(request))
+        return self._respond_after_barrier(context, lambda: self._committed_offset(request))
 
-    def _committed(self, request: QueryConsumerOffset) -> Response[OffsetReply]:
+    def _committed_offset(self, request: QueryConsumerOffset) -> Response[OffsetReply]:
         broker = self.broker
         topic, queue_id = request.topic, request.queue_id
         offset = broker.state.offsets.get(request.consumer_group, topic, queue_id)
         if offset is not None:
-            return Response(rendered=_OFFSET % offset)
+            return Response(rendered=_OFFSET_TEMPLATE % offset)
         topic_config = broker.state.topics.get(topic)
         first = broker.state.deletions.first_offset(topic, queue_id)
         if (
@@ -97,7 +97,7 @@ class OffsetHandler:
             # If the queue has never been trimmed, a new consumer group starts at the first offset.
             # This includes empty queues. After a "not found" response the client would query the
             # end of the queue, and would miss any messages sent between the two requests.
-            return Response(rendered=_OFFSET % first)
+            return Response(rendered=_OFFSET_TEMPLATE % first)
         raise OffsetNotFound
 
     @handles(GetMaxOffset)
@@ -109,10 +109,11 @@ class OffsetHandler:
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         known_queue(broker.state, request.topic, request.queue_id)
-        return self._linearized(
+        return self._respond_after_barrier(
             context,
             lambda: Response(
-                rendered=_OFFSET % broker.queues.next_offset(request.topic, request.queue_id)
+                rendered=_OFFSET_TEMPLATE
+                % broker.queues.next_offset(request.topic, request.queue_id)
             ),
         )
 
@@ -121,7 +122,8 @@ class OffsetHandler:
         """Return the offset of the first message that can still be read."""
         known_queue(self.broker.state, request.topic, request.queue_id)
         return Response(
-            rendered=_OFFSET % self.broker.queues.min_offset(request.topic, request.queue_id)
+            rendered=_OFFSET_TEMPLATE
+            % self.broker.queues.min_offset(request.topic, request.queue_id)
         )
 
     @handles(SearchOffset)
@@ -147,10 +149,10 @@ class OffsetHandler:
         stored_ms = await self.broker.stored_times.of(request.topic, request.queue_id, first)
         return Response(TimestampReply(timestamp=-1 if stored_ms is None else stored_ms))
 
-    def _linearized(
+    def _respond_after_barrier(
         self, context: RequestContext, build_response: Callable[[], Response[OffsetReply]]
     ) -> DeferredResponse[OffsetReply]:
-        """Respond once all writes that were acknowledged before this request have been applied.
+        """Respond once all previously acknowledged writes have been applied.
 
         Pending commits are applied first. One-way commits are included, because a departing
         consumer sends one just before its successor queries the offset. A successful commit also

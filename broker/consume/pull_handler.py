@@ -1,8 +1,8 @@
 """The pull handler, which returns messages from a queue or suspends the pull until one arrives.
 
 Any member can serve a pull from its local state, which contains only committed messages. A
-suspended pull is rerun once, after a timeout, a new message or another event wakes it. Records in
-the page cache are read immediately, and other records are read in a worker thread.
+suspended pull is rerun once, when it times out or is woken by a new message or another event.
+Records in the page cache are read immediately, and other records are read in a worker thread.
 
 Filtering by tag requires only the index. For an SQL92 expression, each pull reads and evaluates a
 limited range of records, and `nextBeginOffset` points past the records that did not match. A
@@ -18,8 +18,8 @@ Invariants:
   check.
 - A response with code 0 never has an empty body, because an empty body crashes the ali-ons and Java
   clients.
-- A member reports that an offset is past the end of the queue only after confirming its own
-  leadership. A follower may be lagging, and its response would send consumers back to messages that
+- A member confirms its leadership before reporting that an offset is past the end of the queue. A
+  follower may be lagging, and its response would send consumers back to messages that
   they have already received. Similarly, only the leader announces offset resets (see
   `state.resets`), because other members may not know that a reset has completed.
 
@@ -80,7 +80,7 @@ from dledger_py.remoting.wire.message import decode_records
 
 SCANNED_MAX: Final = 800  # Index entries per pull. This bounds the cost of filtering.
 NON_PYTHON_MESSAGES_MAX: Final = 32
-"""The maximum number of messages per pull for non-Python clients, regardless of the request.
+"""The maximum number of messages per pull for non-Python clients, even if they request more.
 RocketMQ's brokers never return more, and clients size their buffers and flow control accordingly.
 """
 
@@ -94,14 +94,14 @@ NOT_FOUND, RETRY, MOVED = (
     ResponseCode.PULL_OFFSET_MOVED,
 )
 
-_FIELDS: Final = (
+_FIELDS_TEMPLATE: Final = (
     b'{"maxOffset":"%d","minOffset":"%d","nextBeginOffset":"%d","suggestWhichBrokerId":"0"}'
 )
 
 NO_MATCH: Final = "NO_MATCHED_MESSAGE"
 
-_DROPS_HELD_PULLS: Final = "drops held pulls when it closes"
-_ANNOUNCED_RESETS: Final = "announced resets"
+_CLOSE_CALLBACK_KEY: Final = "drops held pulls when it closes"
+_ANNOUNCED_RESETS_KEY: Final = "announced resets"
 
 
 @define(eq=False)
@@ -233,9 +233,9 @@ class PullHandler:
     def _run_reset(self, pull: _Pull, connection: Connection, outcome: object) -> None:
         """Notify the consumer of its new offset, or complete the reset.
 
-        The reset is complete when the consumer pulls from the new offset, or when it pulls from any
-        offset after being notified. (RocketMQ notifies the consumer once and does not check that
-        the response arrived.)
+        The reset is complete when the consumer pulls from the new offset. Once the consumer has
+        been notified, a pull from any offset also completes the reset. (RocketMQ notifies the
+        consumer once and does not check that the response arrived.)
         """
         request = pull.request
         reset = self._pending_reset(request)
@@ -246,7 +246,7 @@ class PullHandler:
         else:
             queue = (request.consumer_group, request.topic, request.queue_id)
             announced_resets: dict[tuple[str, str, int], Reset] = connection.attributes.setdefault(
-                _ANNOUNCED_RESETS, {}
+                _ANNOUNCED_RESETS_KEY, {}
             )
             offset, _stamped_ms = reset
             was_announced = announced_resets.get(queue) == reset
@@ -294,18 +294,18 @@ class PullHandler:
             )
 
         try:
-            fetched = read(nowait=True)
+            result = read(nowait=True)
         except BlockingIOError:
             started_ms = broker.monotonic_ms()
 
-            def on_read(fetched: FetchedRecords) -> None:
+            def on_read(result: FetchedRecords) -> None:
                 elapsed_ms = broker.monotonic_ms() - started_ms
                 broker.rates.longest_read_ms = max(broker.rates.longest_read_ms, elapsed_ms)
-                self._respond(pull, fetched)
+                self._respond(pull, result)
 
             broker.cold_reads.submit(lambda: read(nowait=False), on_read, pull.deferred.refuse)
             return
-        self._respond(pull, fetched)
+        self._respond(pull, result)
 
     def _select(
         self,
@@ -331,34 +331,34 @@ class PullHandler:
             nowait=nowait,
         )
 
-    def _respond(self, pull: _Pull, fetched: FetchedRecords) -> None:
+    def _respond(self, pull: _Pull, result: FetchedRecords) -> None:
         request, rates = pull.request, self.broker.rates
         if pull.access_context is not None:
             try:
-                fetched = self._permitted(pull, pull.access_context, fetched)
+                result = self._filter_by_permission(pull, pull.access_context, result)
             except Refused as error:
                 pull.deferred.refuse(error)
                 return
-        if not fetched.body:  # The filter had to read the records, and none of them matched.
-            self._respond_empty(pull, RETRY, NO_MATCH, fetched.next_offset)
+        if not result.body:  # The filter had to read the records, and none of them matched.
+            self._respond_empty(pull, RETRY, NO_MATCH, result.next_offset)
             return
         rates.pulls_found.total += 1
         rates.count_delivered(
-            request.topic, request.consumer_group, fetched.messages, len(fetched.body)
+            request.topic, request.consumer_group, result.messages, len(result.body)
         )
         self.broker.client_table.pulled(
-            request.consumer_group, request.topic, request.queue_id, fetched.next_offset
+            request.consumer_group, request.topic, request.queue_id, result.next_offset
         )
         pull.deferred.respond(
             Response(
-                body=fetched.body,
+                body=result.body,
                 remark="FOUND",
-                rendered=self._fields(request, fetched.next_offset),
+                rendered=self._fields(request, result.next_offset),
             )
         )
 
-    def _permitted(
-        self, pull: _Pull, context: RequestContext, fetched: FetchedRecords
+    def _filter_by_permission(
+        self, pull: _Pull, context: RequestContext, result: FetchedRecords
     ) -> FetchedRecords:
         """Return the messages that match the filter and that the user is allowed to consume.
 
@@ -375,13 +375,13 @@ class PullHandler:
         retry_filter = own_retries_filter(broker.state, request.consumer_group, request.topic)
         parts: list[bytes] = []
         end, next_offset = 0, pull.offset
-        for record in decode_records(fetched.body):
+        for record in decode_records(result.body):
             start, end = end, end + record.size
             missing_permission = access.missing(record) if access else None
             properties = props.decode(record.properties)
             if missing_permission is None:
                 if matches(pull.message_filter, properties):
-                    parts.append(fetched.body[start:end])
+                    parts.append(result.body[start:end])
             elif is_own_topic and matches(retry_filter, properties):
                 if next_offset == pull.offset:
                     raise RetryWithheld(record, missing_permission)
@@ -432,8 +432,8 @@ class PullHandler:
         # `on_close` would run its callback immediately, before the pull has been suspended.
         if connection.closed:
             return
-        if _DROPS_HELD_PULLS not in connection.attributes:
-            connection.attributes[_DROPS_HELD_PULLS] = True
+        if _CLOSE_CALLBACK_KEY not in connection.attributes:
+            connection.attributes[_CLOSE_CALLBACK_KEY] = True
             connection.on_close(lambda: broker.long_polls.drop(connection.id))
         wait_ms = max(0, min(request.suspend_timeout_millis, HOLD_MS_MAX))
         held_pull = HeldPull(
@@ -464,13 +464,13 @@ class PullHandler:
         """
         units = self.broker.queues.range(request.topic, request.queue_id, offset, SCANNED_MAX)
         try:
-            fetched = self._select(units, offset, message_filter, 1, nowait=True)
+            result = self._select(units, offset, message_filter, 1, nowait=True)
         except (BlockingIOError, Refused):
             return True, offset
-        if fetched.messages or not units:
+        if result.messages or not units:
             return True, offset
         end = self.broker.queues.next_offset(request.topic, request.queue_id)
-        return fetched.next_offset < end, fetched.next_offset
+        return result.next_offset < end, result.next_offset
 
     def _respond_empty(
         self, pull: _Pull, code: ResponseCode, status: str, next_offset: int
@@ -483,7 +483,7 @@ class PullHandler:
     def _fields(self, request: PullMessage, next_offset: int) -> bytes:
         first = self.broker.queues.min_offset(request.topic, request.queue_id)
         end = self.broker.queues.next_offset(request.topic, request.queue_id)
-        return _FIELDS % (end, first, next_offset)
+        return _FIELDS_TEMPLATE % (end, first, next_offset)
 
     # --- admission -----------------------------------------------------------------------------
 
@@ -549,5 +549,7 @@ class _FilteredScan:
     offset: int
 
     def scan(self) -> bool:
-        on_read, self.offset = self.handler.scan(self.request, self.message_filter, self.offset)
-        return on_read
+        should_resume, self.offset = self.handler.scan(
+            self.request, self.message_filter, self.offset
+        )
+        return should_resume

@@ -1,6 +1,6 @@
 """Filters that separate each consumer group's messages in a shared retry topic.
 
-Below feature level 3, `%RETRY%a_b_c` contains the pop retries of consumer group `a` for topic
+At feature levels 1 and 2, `%RETRY%a_b_c` contains the pop retries of consumer group `a` for topic
 `b_c`, the pop retries of group `a_b` for topic `c`, and the pull retries of group `a_b_c`. Each
 group has its own offset in that topic, and uses the record properties to skip other groups'
 retries.
@@ -20,43 +20,47 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.remoting.wire import properties as props
 
 
-def own_retries_filter(state: ReplicatedState, group: str, stored_in: str) -> SqlFilter | None:
+def own_retries_filter(state: ReplicatedState, group: str, stored_topic: str) -> SqlFilter | None:
     """Return the filter that a consumer group needs for one of its retry topics, or None."""
-    if stored_in == names.retry_topic_name(group):
+    if stored_topic == names.retry_topic_name(group):
         prefixes = (group[:index] for index, letter in enumerate(group) if letter == "_")
-        others = frozenset(prefix for prefix in prefixes if prefix in state.groups)
-        if not others:
+        other_groups = frozenset(prefix for prefix in prefixes if prefix in state.groups)
+        if not other_groups:
             return None
-        return SqlFilter(f"pull retries of {group}", partial(_is_pull_retry, stored_in, others))
-    if stored_in.startswith(names.legacy_pop_retry_topic_name(group, "")):
-        return SqlFilter(f"pop retries of {group}", partial(_is_pop_retry_of, stored_in, group))
+        return SqlFilter(
+            f"pull retries of {group}", partial(_is_pull_retry, stored_topic, other_groups)
+        )
+    if stored_topic.startswith(names.legacy_pop_retry_topic_name(group, "")):
+        return SqlFilter(f"pop retries of {group}", partial(_is_pop_retry_of, stored_topic, group))
     return None
 
 
-def _is_pull_retry(stored_in: str, others: frozenset[str], properties: Mapping[str, str]) -> bool:
-    return _popped_by(stored_in, properties) not in others
+def _is_pull_retry(
+    stored_topic: str, other_groups: frozenset[str], properties: Mapping[str, str]
+) -> bool:
+    return _owning_group(stored_topic, properties) not in other_groups
 
 
-def _is_pop_retry_of(stored_in: str, group: str, properties: Mapping[str, str]) -> bool:
-    return not _was_sent_back(stored_in, properties) and (
-        _popped_by(stored_in, properties) in (group, None)
+def _is_pop_retry_of(stored_topic: str, group: str, properties: Mapping[str, str]) -> bool:
+    return not _was_sent_back(stored_topic, properties) and (
+        _owning_group(stored_topic, properties) in (group, None)
     )
 
 
-def _was_sent_back(stored_in: str, properties: Mapping[str, str]) -> bool:
+def _was_sent_back(stored_topic: str, properties: Mapping[str, str]) -> bool:
     """Check whether the record is a pull retry.
 
     Unlike other records, a pull retry starts out as a delayed message, so its `REAL_TOPIC` property
     names the retry topic.
     """
-    return properties.get(props.REAL_TOPIC) == stored_in
+    return properties.get(props.REAL_TOPIC) == stored_topic
 
 
-def _popped_by(stored_in: str, properties: Mapping[str, str]) -> str | None:
+def _owning_group(stored_topic: str, properties: Mapping[str, str]) -> str | None:
     """Return the consumer group that owns a pop retry, or None for any other record."""
-    if props.FIRST_POP_TIME not in properties or _was_sent_back(stored_in, properties):
+    if props.FIRST_POP_TIME not in properties or _was_sent_back(stored_topic, properties):
         return None
     suffix = f"_{properties.get(props.RETRY_TOPIC)}"
-    if not stored_in.endswith(suffix):
+    if not stored_topic.endswith(suffix):
         return None
-    return stored_in.removeprefix(names.RETRY_PREFIX).removesuffix(suffix)
+    return stored_topic.removeprefix(names.RETRY_PREFIX).removesuffix(suffix)

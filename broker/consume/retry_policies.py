@@ -1,4 +1,4 @@
-"""Retry policies, which set the delay before a consumer group's failed message is retried.
+"""Retry policies, which set the delay before a failed message is retried.
 
 An operator sets the policy as JSON, and the broker stores the JSON unchanged:
 
@@ -78,14 +78,14 @@ def policy_of(text: str) -> Policy | None:
         raise InvalidParameter("groupRetryPolicy must be a JSON object")
     match document.get("type", "CUSTOMIZED"):
         case "CUSTOMIZED":
-            options = _object(document, "customizedRetryPolicy")
-            return None if options is None else CustomizedPolicy(_pauses(options.get("next")))
+            options = _parse_object(document, "customizedRetryPolicy")
+            return None if options is None else CustomizedPolicy(_parse_delays(options.get("next")))
         case "EXPONENTIAL":
-            options = _object(document, "exponentialRetryPolicy")
-            return None if options is None else _exponential(options)
+            options = _parse_object(document, "exponentialRetryPolicy")
+            return None if options is None else _parse_exponential(options)
         case kind:
             raise InvalidParameter(
-                f"groupRetryPolicy: type must be CUSTOMIZED or EXPONENTIAL, not {kind!r:.40}"
+                f"groupRetryPolicy: type must be CUSTOMIZED or EXPONENTIAL, got {kind!r:.40}"
             )
 
 
@@ -100,37 +100,37 @@ def stored_policy_of(text: str) -> Policy | None:
         return None
 
 
-def _object(document: dict[str, Any], name: str) -> dict[str, Any] | None:
+def _parse_object(document: dict[str, Any], name: str) -> dict[str, Any] | None:
     value = document.get(name)
     if value is not None and not isinstance(value, dict):
         raise InvalidParameter(f"groupRetryPolicy: {name} must be a JSON object")
     return value
 
 
-def _pauses(delays: Any) -> tuple[int, ...]:
+def _parse_delays(delays: Any) -> tuple[int, ...]:
     if not isinstance(delays, list) or not 0 < len(delays) <= DELAYS_MAX:
         raise InvalidParameter(
             f"groupRetryPolicy: next must be a list of 1 to {DELAYS_MAX} delays in milliseconds"
         )
-    return tuple(_number("next", delay, 0, PAUSE_MS_MAX) for delay in delays)
+    return tuple(_parse_integer("next", delay, 0, PAUSE_MS_MAX) for delay in delays)
 
 
-def _exponential(options: dict[str, Any]) -> ExponentialPolicy:
+def _parse_exponential(options: dict[str, Any]) -> ExponentialPolicy:
     return ExponentialPolicy(
-        initial_ms=_number(
+        initial_ms=_parse_integer(
             "initial", options.get("initial", DEFAULT_INITIAL_DELAY_MS), 0, PAUSE_MS_MAX
         ),
-        multiplier=_number(
+        multiplier=_parse_integer(
             "multiplier", options.get("multiplier", DEFAULT_MULTIPLIER), 1, MULTIPLIER_MAX
         ),
-        longest_ms=_number("max", options.get("max", DEFAULT_MAX_DELAY_MS), 0, PAUSE_MS_MAX),
+        longest_ms=_parse_integer("max", options.get("max", DEFAULT_MAX_DELAY_MS), 0, PAUSE_MS_MAX),
     )
 
 
-def _number(name: str, value: Any, minimum: int, maximum: int) -> int:
+def _parse_integer(name: str, value: Any, minimum: int, maximum: int) -> int:
     if type(value) is not int or not minimum <= value <= maximum:
         raise InvalidParameter(
-            f"groupRetryPolicy: {name} must be an integer from {minimum} to {maximum}, not "
+            f"groupRetryPolicy: {name} must be an integer from {minimum} to {maximum}, got "
             f"{value!r:.40}"
         )
     return value

@@ -1,4 +1,5 @@
-"""The send-back handler, which stores copies of messages that push consumers failed to process.
+"""The send-back handler, which stores a copy of a message after a push consumer fails to process
+it.
 
 The message is read from the log and copied to the consumer group's retry topic. The delay grows
 with each retry, according to either the delay levels or the group's retry policy. If the message
@@ -126,7 +127,7 @@ class SendBackHandler:
         require_original_topics(broker, context, record, SUB)
         if record.reconsume_times >= retries_max or request.delay_level < 0:
             topic, queue_id = self._dead_letter_topic(group), 0
-            message = self._copy(self._marked_if_popped(record, group), topic, queue_id, NO_DELAY)
+            message = self._copy(self._mark_if_popped(record, group), topic, queue_id, NO_DELAY)
         else:
             topic = self._retry_topic(group)
             queue_id = random.randrange(min(group.retry_queues, topic.write_queues))
@@ -145,7 +146,7 @@ class SendBackHandler:
 
         broker.put_batch.add((message,), on_stored, deferred.refuse)
 
-    def _marked_if_popped(self, record: Record, group: GroupConfig) -> Record:
+    def _mark_if_popped(self, record: Record, group: GroupConfig) -> Record:
         """Set `FIRST_POP_TIME` on a dead letter if the consumer group uses pop mode.
 
         `resent_dead_letters` uses this property to tell popped messages from pulled ones.

@@ -64,9 +64,9 @@ class TopicQueues:
 
     async def _queue_counts(self, topic: str) -> QueueCounts | None:
         now_ms = self.broker.monotonic_ms()
-        cached = self._cache.get(topic)
-        if cached is not None and now_ms - cached[0] < ROUTE_CACHE_TTL_MS:
-            return cached[1]
+        cache_entry = self._cache.get(topic)
+        if cache_entry is not None and now_ms - cache_entry[0] < ROUTE_CACHE_TTL_MS:
+            return cache_entry[1]
         try:
             counts = _counts(await self.broker.registrar.ask(GetRoute(topic=topic)))
         except ResponseError as error:
