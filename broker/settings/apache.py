@@ -1,4 +1,4 @@
-"""Reads the `broker.conf` of a RocketMQ broker.
+"""Reads RocketMQ's `broker.conf`.
 
 The keys that describe addresses are translated as follows:
 
@@ -42,27 +42,27 @@ GROUP_EXAMPLE: Final = (
 )
 
 ROCKETMQ_STORE_FILES: Final = ("commitlog", "config/topics.json")
-"""The files that identify a directory as the store of a RocketMQ broker."""
+"""The files that identify a directory as a RocketMQ store."""
 
 LOCAL_HOSTS: Final = ("localhost", "0.0.0.0", "::", "[::]", "::1", "[::1]")
 _PEER: Final = re.compile(r"([^-\s]+)-(\S+:\d+)")
 
 
-def _flush(text: str) -> str:
+def _parse_flush_mode(text: str) -> str:
     flush_mode = {"SYNC_FLUSH": "sync", "ASYNC_FLUSH": "async"}.get(text.strip().upper())
     if flush_mode is None:
         raise ValueError("expected SYNC_FLUSH or ASYNC_FLUSH")
     return flush_mode
 
 
-def _register_period(text: str) -> int:
+def _parse_register_period(text: str) -> int:
     """Convert milliseconds to whole seconds, limited to the range 10 to 60 as in RocketMQ."""
     return min(max(number(text) // 1000, 10), RANGES["register_period_s"][1])
 
 
 KEY_MAPPINGS: Final[Mapping[str, KeyMapping]] = {
     "brokerClusterName": KeyMapping("cluster_name"),
-    "flushDiskType": KeyMapping("flush", _flush),
+    "flushDiskType": KeyMapping("flush", _parse_flush_mode),
     "autoCreateTopicEnable": KeyMapping("auto_create_topics", flag),
     "autoCreateSubscriptionGroup": KeyMapping("auto_create_groups", flag),
     "messageDelayLevel": KeyMapping("delay_levels"),
@@ -76,7 +76,7 @@ KEY_MAPPINGS: Final[Mapping[str, KeyMapping]] = {
     "transactionTimeOut": KeyMapping("transaction_timeout_ms", number),
     "transactionCheckInterval": KeyMapping("transaction_check_interval_ms", number),
     "transactionCheckMax": KeyMapping("transaction_check_max", number),
-    "registerNameServerPeriod": KeyMapping("register_period_s", _register_period),
+    "registerNameServerPeriod": KeyMapping("register_period_s", _parse_register_period),
     "preferredLeaderId": KeyMapping("preferred_leader"),
     "mappedFileSizeCommitLog": KeyMapping("ledger.segment_size_bytes", number),
     "mapedFileSizeCommitLog": KeyMapping("ledger.segment_size_bytes", number),  # Before 4.8.
@@ -247,7 +247,7 @@ def broker_conf(
 ) -> PropertyFormat:
     """Return the file format. `environ` and `address` supply the defaults for this machine."""
     return PropertyFormat(
-        name="the broker.conf of a RocketMQ broker",
+        name="RocketMQ's broker.conf",
         key_mappings=KEY_MAPPINGS,
         combined=COMBINED_KEYS,
         combine=partial(_combine, environ=environ, address=address),
@@ -258,7 +258,7 @@ def broker_conf(
 def _combine(
     properties: Properties, *, environ: Mapping[str, str], address: Callable[[], str]
 ) -> None:
-    _refuse_unsupported(properties)
+    _reject_unsupported(properties)
     for key in ("aclEnable", "authenticationEnabled", "authorizationEnabled"):
         if properties.read(key, flag, False):
             properties.set_value("access.mode", "enforcing", key)
@@ -267,9 +267,9 @@ def _combine(
         properties.notes.append(
             f"{', '.join(roles)}: the members of a broker group elect their leader"
         )
-    _name_servers(properties, environ)
-    _data_directory(properties)
-    peers = _peers(properties)
+    _configure_name_servers(properties, environ)
+    _configure_data_directory(properties)
+    peers = _parse_peers(properties)
     node = properties.text("dLegerSelfId", "n0") if peers else "n0"
     if peers:
         if node not in peers:
@@ -280,7 +280,7 @@ def _combine(
         properties.set_value("node", node, "dLegerSelfId")
         properties.set_value("ledger.peers", peers, "dLegerPeers")
         properties.set_value("learn_members", len(peers) > 1, "dLegerPeers")
-    _group_name(properties, with_peers=bool(peers))
+    _configure_group_name(properties, with_peers=bool(peers))
     port = str(properties.read("listenPort", number, LISTEN_PORT))
     host = properties.text("brokerIP1")
     if not host:
@@ -296,10 +296,10 @@ def _combine(
     if bind_host == "0.0.0.0":  # In Java, this address includes IPv6.
         bind_host = any_address(host if ":" in host or is_ip(host) else address())
     properties.set_value("listen", f"{bind_host}:{port}", "listenPort")
-    _metrics(properties, bind_host)
+    _configure_metrics(properties, bind_host)
 
 
-def _metrics(properties: Properties, bind_host: str) -> None:
+def _configure_metrics(properties: Properties, bind_host: str) -> None:
     kind = properties.text("metricsExporterType").upper()
     if kind == "DISABLE":
         properties.set_value("metrics.enabled", False, "metricsExporterType")
@@ -313,7 +313,7 @@ def _metrics(properties: Properties, bind_host: str) -> None:
         )
 
 
-def _refuse_unsupported(properties: Properties) -> None:
+def _reject_unsupported(properties: Properties) -> None:
     """Raise ValueError if a setting needs a feature that this broker does not have."""
     if properties.read("enableControllerMode", flag, False):
         raise ValueError(
@@ -322,9 +322,8 @@ def _refuse_unsupported(properties: Properties) -> None:
         )
     if properties.text("brokerConfigPaths"):
         raise ValueError(
-            "brokerConfigPaths: running brokers from several files in one process is not "
-            "supported; start one process for each file, or list several groups in a TOML file "
-            "(groups)"
+            "brokerConfigPaths is not supported; start one process for each file, or list "
+            "several groups in a TOML file (groups)"
         )
     if properties.read("enableDLegerCommitLog", flag, False):
         return
@@ -344,7 +343,7 @@ def _refuse_unsupported(properties: Properties) -> None:
         )
 
 
-def _name_servers(properties: Properties, environ: Mapping[str, str]) -> None:
+def _configure_name_servers(properties: Properties, environ: Mapping[str, str]) -> None:
     addresses = words(properties.text("namesrvAddr"))
     if addresses:
         properties.set_value("namesrv", addresses, "namesrvAddr")
@@ -352,7 +351,7 @@ def _name_servers(properties: Properties, environ: Mapping[str, str]) -> None:
         properties.set_value("namesrv", words(environ[NAMESRV_VARIABLE]), NAMESRV_VARIABLE)
 
 
-def _data_directory(properties: Properties) -> None:
+def _configure_data_directory(properties: Properties) -> None:
     root = properties.read("storePathRootDir", path, "")
     log = properties.read("storePathCommitLog", path, "")
     if root:
@@ -371,32 +370,31 @@ def _data_directory(properties: Properties) -> None:
         )
         if store_file is not None:
             raise ValueError(
-                f"{directory} contains {store_file}, so it is the store of a RocketMQ broker. "
-                "This broker cannot read those messages and must not share the directory; use "
-                "an empty directory instead"
+                f"{directory} belongs to a RocketMQ broker (found {store_file}), and this broker "
+                "cannot read or share it; use an empty directory instead"
             )
 
 
-def _peers(properties: Properties) -> dict[str, str]:
+def _parse_peers(properties: Properties) -> dict[str, str]:
     """Return the replication address of each member, or an empty dict for a single broker."""
     if not properties.read("enableDLegerCommitLog", flag, False):
         return {}
     for key in ("dLegerPeers", "dLegerSelfId"):
         if not properties.text(key):
-            raise ValueError(f"enableDLegerCommitLog needs {key}, for example {GROUP_EXAMPLE}")
+            raise ValueError(f"enableDLegerCommitLog requires {key}, for example {GROUP_EXAMPLE}")
     peers: dict[str, str] = {}
     for word in words(properties.text("dLegerPeers")):
         match = _PEER.fullmatch(word)
         if not match or match[1] in peers:
             raise ValueError(
-                f"dLegerPeers: {word!r} is not of the form name-host:port, or the name is listed "
-                f"twice; a valid example is {GROUP_EXAMPLE}"
+                f"dLegerPeers: invalid or duplicate entry {word!r} (expected name-host:port); a "
+                f"valid example is {GROUP_EXAMPLE}"
             )
         peers[match[1]] = match[2]
     return peers
 
 
-def _group_name(properties: Properties, *, with_peers: bool) -> None:
+def _configure_group_name(properties: Properties, *, with_peers: bool) -> None:
     name, group = properties.text("brokerName"), properties.text("dLegerGroup")
     if name or (group and with_peers):
         properties.set_value("broker_name", name or group, "brokerName" if name else "dLegerGroup")

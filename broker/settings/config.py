@@ -108,7 +108,7 @@ class LedgerSettings:
 
     @property
     def tls(self) -> TlsFiles | None:
-        """The files of this member's certificate, or None if it has no certificate.
+        """This member's certificate files, or None if no certificate is configured.
 
         **Raises** ValueError if only some of the files are configured.
         """
@@ -389,7 +389,7 @@ class BrokerConfig:
             name = group.broker_name
             check_name("groups: broker_name", name, example="broker-a")
             if name in names:
-                raise ValueError(f"groups: two groups are named {name!r}")
+                raise ValueError(f"groups: duplicate group name {name!r}")
             names.add(name)
 
     def _fill_in_addresses(self) -> None:
@@ -418,7 +418,7 @@ class BrokerConfig:
         object.__setattr__(self, "listen", addresses.listen.get("", self.listen or LISTEN))
 
     def by_group(self) -> tuple["BrokerConfig", ...]:
-        """Return a configuration for each broker group that this node is a member of."""
+        """Return a configuration for each of this node's broker groups."""
         if not self.groups:
             return (self,)
         return tuple(self._config_for(group) for group in self.groups if self.node in group.members)

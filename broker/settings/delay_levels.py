@@ -23,8 +23,8 @@ def parse_levels(text: str) -> tuple[int, ...]:
     words = text.split()
     if not 1 <= len(words) <= LEVELS_MAX:
         raise ValueError(
-            f"delay_levels has {len(words)} levels, but must have 1 to {LEVELS_MAX}, for example "
-            f"{DEFAULT!r}"
+            f"delay_levels must have 1 to {LEVELS_MAX} levels, got {len(words)}; for example, "
+            f"use {DEFAULT!r}"
         )
     return tuple(map(_duration_ms, words))
 
@@ -34,7 +34,7 @@ def _duration_ms(word: str) -> int:
     duration_ms = int(match[1]) * UNITS_MS[match[2]] if match else 0
     if not 0 < duration_ms <= DURATION_MS_MAX:
         raise ValueError(
-            f"delay_levels: {word!r} is not a duration between 1 second and 366 days; write a "
+            f"delay_levels: invalid duration {word!r} (expected 1 second to 366 days); use a "
             "number followed by s, m, h or d, such as '30s'"
         )
     return duration_ms

@@ -1,11 +1,11 @@
 """Checks that a data directory belongs to the configured broker group.
 
-A member whose settings list no other members creates a single-member group. If several such members
-were later configured as one group, their logs would differ, and the elected leader would overwrite
-messages that the others have acknowledged. To prevent this, each data directory records the initial
-members of its group in `founders.json`. If that file is missing, the check reads the log instead.
-The log contains a configuration entry if the group was created with several members or a member was
-added later.
+If the settings list no other members, a member creates a single-member group. If several such
+members were later configured as one group, their logs would differ, and the elected leader would
+overwrite messages that the others have acknowledged. To prevent this, each data directory records
+the initial members of its group in `founders.json`. If that file is missing, the check reads the
+log instead. The log contains a configuration entry if the group was created with several members or
+a member was added later.
 
 See also: docs/operations/members.md describes how to add members.
 """
@@ -53,17 +53,16 @@ def check_initial_members(config: BrokerConfig) -> None:
     if not _bootstrapped_alone(directory, node):
         return
     raise WrongSettings(
-        f"members lists {', '.join(peers)}, but {node} was created as a single-member group, so the"
-        f" log in data_dir = '{directory}' differs from the others' logs. List only {node} in"
-        " members here, and add the others with empty data directories (docs/operations/members.md,"
-        ' "From one member to three"). If the stored data is not needed, you can instead delete the'
-        " data directories of all members"
+        f"members lists {', '.join(peers)}, but {node} was created as a single-member group, so "
+        f"its log in {directory} differs from the other members' logs. List only {node} in "
+        "members here, and add the others with empty data directories "
+        '(docs/operations/members.md, "From one member to three"). If the stored data is not '
+        "needed, you can instead delete the data directories of all members"
     )
 
 
 def record_initial_members(config: BrokerConfig) -> None:
-    """Write `founders.json`. Call this after `check_initial_members` and before the group is
-    created.
+    """Write `founders.json`. Call this between `check_initial_members` and group creation.
 
     **Durability**: the file is durable on return. **Raises** OSError if it cannot be written.
     """

@@ -29,13 +29,13 @@ FILE_NAME: Final = "settings.json"
 FILE_BYTES_MAX: Final = 64 * 1024
 
 
-def _flag(text: str) -> bool:
+def _parse_flag(text: str) -> bool:
     if text.lower() not in ("true", "false"):
         raise ValueError("expected true or false")
     return text.lower() == "true"
 
 
-def _number(text: str) -> int:
+def _parse_number(text: str) -> int:
     if not text.removeprefix("-").isdecimal() or len(text) > 18:
         raise ValueError("expected an integer")
     return int(text)
@@ -50,19 +50,19 @@ class RuntimeSetting:
 
 
 RUNTIME_SETTINGS: Final[Mapping[str, RuntimeSetting]] = {
-    "autoCreateSubscriptionGroup": RuntimeSetting("auto_create_groups", _flag),
-    "autoCreateTopicEnable": RuntimeSetting("auto_create_topics", _flag),
-    "defaultTopicQueueNums": RuntimeSetting("default_topic_queues", _number),
-    "diskFloorBytes": RuntimeSetting("disk_floor_bytes", _number),
-    "enableMixedMessageType": RuntimeSetting("mixed_topics", _flag),
-    "enableTopicMessageTypeCheck": RuntimeSetting("check_message_types", _flag),
-    "fileReservedTime": RuntimeSetting("retention_hours", _number),
-    "maxMessageSize": RuntimeSetting("max_message_bytes", _number),
-    "retentionBytes": RuntimeSetting("retention_bytes", _number),
-    "transactionCheckInterval": RuntimeSetting("transaction_check_interval_ms", _number),
-    "transactionCheckMax": RuntimeSetting("transaction_check_max", _number),
-    "transactionTimeOut": RuntimeSetting("transaction_timeout_ms", _number),
-    "useServerSideResetOffset": RuntimeSetting("server_side_reset", _flag),
+    "autoCreateSubscriptionGroup": RuntimeSetting("auto_create_groups", _parse_flag),
+    "autoCreateTopicEnable": RuntimeSetting("auto_create_topics", _parse_flag),
+    "defaultTopicQueueNums": RuntimeSetting("default_topic_queues", _parse_number),
+    "diskFloorBytes": RuntimeSetting("disk_floor_bytes", _parse_number),
+    "enableMixedMessageType": RuntimeSetting("mixed_topics", _parse_flag),
+    "enableTopicMessageTypeCheck": RuntimeSetting("check_message_types", _parse_flag),
+    "fileReservedTime": RuntimeSetting("retention_hours", _parse_number),
+    "maxMessageSize": RuntimeSetting("max_message_bytes", _parse_number),
+    "retentionBytes": RuntimeSetting("retention_bytes", _parse_number),
+    "transactionCheckInterval": RuntimeSetting("transaction_check_interval_ms", _parse_number),
+    "transactionCheckMax": RuntimeSetting("transaction_check_max", _parse_number),
+    "transactionTimeOut": RuntimeSetting("transaction_timeout_ms", _parse_number),
+    "useServerSideResetOffset": RuntimeSetting("server_side_reset", _parse_flag),
 }
 
 HINTS: Final[Mapping[str, str]] = {
@@ -127,26 +127,26 @@ class LiveSettings:
         value is invalid, and OSError if the file cannot be written. In all three cases, nothing is
         changed.
         """
-        changed = self._merged(changes)
-        config = self.with_changes(changed)
-        content = msgspec.json.encode(dict(sorted(changed.items())))
+        overrides = self._merged(changes)
+        config = self.with_changes(overrides)
+        content = msgspec.json.encode(dict(sorted(overrides.items())))
         directory = str(self.start.data_dir)
         await self.host.run_in_thread(
             lambda: replace_file(self.files, directory, FILE_NAME, content)
         )
-        self.changed, self.config = changed, config
+        self.changed, self.config = overrides, config
         log.info("settings.changed", **changes)
         for listener in self._listeners:
             listener(config)
 
-    def with_changes(self, changed: Mapping[str, str]) -> BrokerConfig:
-        """Return the startup configuration with `changed` applied.
+    def with_changes(self, overrides: Mapping[str, str]) -> BrokerConfig:
+        """Return the startup configuration with `overrides` applied.
 
         **Raises** NotPermitted if a setting cannot be changed at runtime, and InvalidParameter if a
         value is invalid.
         """
         values: dict[str, Any] = {}
-        for name, text in changed.items():
+        for name, text in overrides.items():
             setting = RUNTIME_SETTINGS.get(name)
             if setting is None:
                 raise NotPermitted(
@@ -163,8 +163,10 @@ class LiveSettings:
             raise InvalidParameter(str(error)) from error
 
     def _merged(self, changes: Mapping[str, str]) -> dict[str, str]:
-        merged = {**self.changed, **changes}
-        return {name: text for name, text in merged.items() if text or name not in RUNTIME_SETTINGS}
+        overrides = {**self.changed, **changes}
+        return {
+            name: text for name, text in overrides.items() if text or name not in RUNTIME_SETTINGS
+        }
 
     def _load(self) -> dict[str, str]:
         directory = str(self.start.data_dir)

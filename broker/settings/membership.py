@@ -96,23 +96,23 @@ def resolve(
     own_groups = [group for group in groups if node in group.members or not group.name]
     if not own_groups:
         raise ValueError(f"groups: this node, {node!r}, is not a member of any group")
-    listen = {group.name: _listen(node, group) for group in own_groups}
+    listen = {group.name: _client_listen_address(node, group) for group in own_groups}
     if learn_members and node not in peers:
         raise ValueError(f"learn_members: ledger.peers must list every node, including {node!r}")
     _check_peers(node, groups, peers, allow_missing=join or learn_members)
-    derived = _derived_peers(groups) if not peers else {}
-    if join and len(peers or derived) < 2:
+    default_peers = _derived_peers(groups) if not peers else {}
+    if join and len(peers or default_peers) < 2:
         raise ValueError(
             f"ledger.join: members must list {node!r} and at least one existing member, for "
             f"example {EXAMPLE}"
         )
-    if derived and not peer_listen:
+    if default_peers and not peer_listen:
         peer_listen = _peer_listen(node, own_groups, listen)
-    addresses = Addresses(listen=listen, peers=peers or derived, peer_listen=peer_listen)
+    addresses = Addresses(listen=listen, peers=peers or default_peers, peer_listen=peer_listen)
     if peer_listen:
         parse_address(peer_listen, of="ledger.listen")
     _check_own_ports(node, addresses, vip=vip)
-    _check_distinct(_claims(node, groups, addresses, derived=bool(derived), vip=vip))
+    _check_distinct(_claims(node, groups, addresses, derived=bool(default_peers), vip=vip))
     return addresses
 
 
@@ -150,21 +150,21 @@ def normalise_host(host: str) -> str:
     host = host.lower().removesuffix(".")
     if _is_ip(host):
         ip = ip_address(host)
-        mapped = ip.ipv4_mapped if isinstance(ip, IPv6Address) else None
-        host = (mapped or ip).compressed
+        ipv4_address = ip.ipv4_mapped if isinstance(ip, IPv6Address) else None
+        host = (ipv4_address or ip).compressed
     return LOOPBACK if host in LOOPBACK_NAMES else host
 
 
 # --- derived addresses ---------------------------------------------------------------------------
 
 
-def _listen(node: str, group: GroupAddresses) -> str:
+def _client_listen_address(node: str, group: GroupAddresses) -> str:
     listen = group.listen or group.members.get(node) or LISTEN
     host, _ = parse_address(listen, of="listen")
     if node not in group.members and host in ANY_ADDRESS:
         raise ValueError(
             f"listen = {listen!r} is not an address that clients can connect to; add one for "
-            f"{node!r} to members, for example {_table({node: '10.0.0.1:10911'})}"
+            f"{node!r} to members, for example {_toml_table({node: '10.0.0.1:10911'})}"
         )
     return listen
 
@@ -248,7 +248,7 @@ def _check_peers(
             f"{_peers_advice(groups)}"
         )
     if members and members != set(peers) and not allow_missing:
-        missing = [
+        problems = [
             f"{setting} does not list {', '.join(map(repr, sorted(names)))}"
             for setting, names in (
                 ("ledger.peers", members - set(peers)),
@@ -257,7 +257,7 @@ def _check_peers(
             if names
         ]
         raise ValueError(
-            f"members and ledger.peers must list the same nodes: {' and '.join(missing)}. "
+            f"members and ledger.peers must list the same nodes: {' and '.join(problems)}. "
             f"{_peers_advice(groups)}"
         )
     for name, address in peers.items():
@@ -278,9 +278,9 @@ def _parse_entry(setting: str, name: str, address: str) -> tuple[str, int]:
 
 def _peers_advice(groups: Sequence[GroupAddresses]) -> str:
     """Return advice for an inconsistent `ledger.peers`, which can usually be omitted."""
-    derived = _derived_peers(groups)
-    if derived:
-        return f"If you omit ledger.peers, it defaults to {_table(derived)}"
+    default_peers = _derived_peers(groups)
+    if default_peers:
+        return f"If you omit ledger.peers, it defaults to {_toml_table(default_peers)}"
     return f"List every node in members, for example {EXAMPLE}; ledger.peers is derived from it"
 
 
@@ -302,7 +302,7 @@ def _check_own_ports(node: str, addresses: Addresses, *, vip: bool) -> None:
             if port == other_port != 0 and _overlap(host, other_host):
                 raise ValueError(
                     f"{other} and {owner} both use port {port} on {node!r}; each listener needs "
-                    "its own port, and with vip a client listener also uses its port - 2"
+                    "its own port (with vip, a client listener also uses its port minus 2)"
                 )
 
 
@@ -342,7 +342,7 @@ def _check_distinct(claims: Iterator[_Claim]) -> None:
         if other is not claim and endpoint[1]:  # With port 0, the system chooses a free port.
             raise ValueError(
                 f"{other.setting} = {other.address!r} and {claim.setting} = {claim.address!r} "
-                f"are the same address; each member needs its own, for example {EXAMPLE}; for "
+                f"are the same address; give each member its own, for example {EXAMPLE}. For "
                 "members on one machine, choose ports that are ten apart"
             )
 
@@ -359,7 +359,7 @@ def _overlap(host: str, other: str) -> bool:
     return normalise_host(host) == normalise_host(other) or bool(ANY_ADDRESS & {host, other})
 
 
-def _table(addresses: Mapping[str, str]) -> str:
+def _toml_table(addresses: Mapping[str, str]) -> str:
     """Format the addresses as a TOML inline table."""
     return "{ " + ", ".join(f'{name} = "{address}"' for name, address in addresses.items()) + " }"
 

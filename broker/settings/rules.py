@@ -21,8 +21,8 @@ FORBIDDEN_IN_NAMES: Final = frozenset("/\\:;,\"'`<>")
 """The characters that a cluster or broker group name must not contain.
 
 Clients, tools and name servers use some of them as separators, and directories are named after
-broker groups. A quotation mark usually means that someone quoted a value in a file format that does
-not use quotes.
+broker groups. A quotation mark is usually a mistake, made in a file format that does not use
+quotes.
 """
 
 DAY_MS: Final = 24 * 3_600_000
@@ -65,7 +65,7 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
 }
 """The valid range of each numeric setting.
 
-A value that is out of range was often given in the wrong unit.
+An out-of-range value often means that the wrong unit was used.
 """
 
 
@@ -86,19 +86,19 @@ def check_name(setting: str, name: str, *, example: str, blanks: bool = False) -
         raise ValueError(f"{setting} = {name!r}: must not be empty; use a name such as {example!r}")
     if len(name.encode()) > NAME_BYTES_MAX:
         raise ValueError(
-            f"{setting} = {name!r:.40}…: the name is {len(name.encode())} bytes long, but the "
-            f"maximum is {NAME_BYTES_MAX}"
+            f"{setting} = {name!r:.40}…: the name is too long ({len(name.encode())} bytes, the "
+            f"maximum is {NAME_BYTES_MAX})"
         )
     if not name.strip("."):
         raise ValueError(
             f"{setting} = {name!r}: must be usable as a directory name, such as {example!r}"
         )
-    forbidden = next((character for character in name if _is_forbidden(character)), None)
-    if forbidden is None and " " in (name if not blanks else name[0] + name[-1]):
-        forbidden = " "
-    if forbidden is not None:
+    bad_character = next((character for character in name if _is_forbidden(character)), None)
+    if bad_character is None and " " in (name if not blanks else name[0] + name[-1]):
+        bad_character = " "
+    if bad_character is not None:
         raise ValueError(
-            f"{setting} = {name!r}: the name must not contain {forbidden!r}; use letters, "
+            f"{setting} = {name!r}: the name must not contain {bad_character!r}; use letters, "
             f"digits, - and _, as in {example!r}"
         )
 

@@ -21,8 +21,8 @@ def check_stable_address(address: str, member_addresses: Iterable[str]) -> None:
     members = [normalise_address(member) for member in member_addresses]
     if len(members) > 1 and normalise_address(address) in members:
         raise ValueError(
-            f"stable_address = {address!r} is the address of a member, so it would fail with that"
-            " member; set the address of a load balancer in front of all members"
+            f"stable_address = {address!r} is the address of a member and would be unavailable "
+            "if that member failed; set the address of a load balancer in front of all members"
         )
 
 

@@ -93,7 +93,7 @@ def check_start(config: BrokerConfig) -> None:
 
 
 def proxy_settings_error(config: BrokerConfig) -> str | None:
-    """Return an error message if these settings prevent opening the gRPC port, or None."""
+    """Return an error message if the gRPC port cannot be opened with these settings."""
     if config.tls.mode == "enforcing" and not config.tls.connect:
         return (
             "the proxy connects to this broker as a client, and the broker enforces TLS; set "
@@ -186,7 +186,7 @@ def _check_node(config: BrokerConfig) -> None:
 
 
 def _other_node_here(config: BrokerConfig) -> str | None:
-    """Return the other member that has this machine's address, or None if there is none."""
+    """Return the name of another member whose address is on this machine, or None."""
     own_host = _advertised(config).host
     if is_local_host(own_host):
         return None
@@ -217,12 +217,14 @@ def _warn_if_loopback_advertised(config: BrokerConfig) -> None:
     if not is_loopback(host):
         return
     others = [address for node, address in config.members.items() if node != config.node]
-    remote = [server for server in (*config.namesrv, *others) if not _is_this_machine(server)]
-    if remote:
+    remote_servers = [
+        server for server in (*config.namesrv, *others) if not _is_this_machine(server)
+    ]
+    if remote_servers:
         log.warning(
             "broker.reached_from_here_only",
             registered=config.advertised,
-            told=remote,
+            told=remote_servers,
             advice=f"{config.node} can be reached at {host} only from this machine; give it an "
             "address in members that other machines can connect to",
         )
@@ -269,27 +271,26 @@ def _check_directory(directory: Path) -> None:
     """Check that this process can use or create the data directory."""
     lock = directory / LOCK_NAME
     try:
-        existing = next(
+        existing_path = next(
             path for path in (directory, *directory.absolute().parents) if os.path.exists(path)
         )
-        if not existing.is_dir():
-            raise _unusable(directory, f"{existing} is a file")
-        if not os.access(existing, os.W_OK | os.X_OK):
-            raise _unusable(
-                directory, f"the user {getpass.getuser()} has no permission to write to {existing}"
+        if not existing_path.is_dir():
+            raise _directory_error(directory, f"{existing_path} is a file")
+        if not os.access(existing_path, os.W_OK | os.X_OK):
+            raise _directory_error(
+                directory, f"user {getpass.getuser()} has no permission to write to {existing_path}"
             )
         if os.path.exists(lock):
             RealFiles().lock(str(lock)).release()
     except DirectoryInUse as error:
         holder = lock_owner(lock) or "another process"
         raise FailStop(
-            f"the data directory is in use by {holder}: data_dir = '{directory}'; each broker "
-            "needs its own directory"
+            f"data directory {directory} is in use by {holder}; each broker needs its own data_dir"
         ) from error
     except OSError as error:
-        raise _unusable(directory, error.strerror or str(error)) from error
+        raise _directory_error(directory, error.strerror or str(error)) from error
 
 
-def _unusable(directory: Path, reason: str) -> FailStop:
-    verb = "used" if os.path.exists(directory) else "created"
-    return FailStop(f"the data directory cannot be {verb}: data_dir = '{directory}': {reason}")
+def _directory_error(directory: Path, reason: str) -> FailStop:
+    verb = "use" if os.path.exists(directory) else "create"
+    return FailStop(f"cannot {verb} data directory {directory} (data_dir): {reason}")
