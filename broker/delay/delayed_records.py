@@ -4,7 +4,7 @@ The record needs additional properties for the message's destination, but the ex
 may already be at the size limit. In that case, the message is *packed*: its properties are moved to
 the start of the body, and the record's properties contain only the destination.
 
-Invariant: Records are not packed until every member is able to unpack them.
+Invariant: Records are packed only once every member can unpack them.
 
 See also: `record_copies` defines which properties are dropped first.
 """
@@ -20,7 +20,7 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
 
 PACKED: Final = "__PACKED_PROPERTIES_BYTES"
-"""The property that gives the size in bytes of the packed properties at the start of the body."""
+"""The property that holds the size, in bytes, of the packed properties."""
 
 DESTINATION: Final = frozenset({props.REAL_TOPIC, props.REAL_QUEUE_ID, props.TIMER_OUT_MS})
 """The properties that specify where and when a delayed message is delivered. The broker sets these
@@ -47,18 +47,22 @@ def delayed_record_content(
     feature level does not allow that yet.
     """
     properties = {key: value for key, value in properties.items() if key != PACKED}
-    encoded = fit_properties(properties, required=_REQUIRED_PROPERTIES)
-    if encoded is not None:
-        return Content(encoded, body)
+    encoded_properties = fit_properties(properties, required=_REQUIRED_PROPERTIES)
+    if encoded_properties is not None:
+        return Content(encoded_properties, body)
     if not level.has(PACKED_PROPERTIES):
         return None
-    inner = fit_properties(properties)
-    if inner is None:
+    packed_properties = fit_properties(properties)
+    if packed_properties is None:
         return None
     destination = {key: value for key, value in properties.items() if key in _DELIVERY_PROPERTIES}
-    outer = fit_properties({**destination, PACKED: str(len(inner))}, required=DESTINATION)
-    assert outer is not None  # The broker wrote the destination, so it is known to be short.
-    return Content(outer, inner + body)
+    record_properties = fit_properties(
+        {**destination, PACKED: str(len(packed_properties))}, required=DESTINATION
+    )
+    assert (
+        record_properties is not None
+    )  # The broker wrote the destination, so it is known to be short.
+    return Content(record_properties, packed_properties + body)
 
 
 def unpacked(record: Record, properties: Mapping[str, str]) -> Record:

@@ -1,14 +1,14 @@
 """The leader's task that moves delayed messages to their destination topics when they are due.
 
 Delayed messages are stored like any other message, in the queues of two internal *delay topics*.
-Only the due time of the first message in each of these queues is kept in memory. When that time
+For each queue, only the first message's due time is kept in memory. When that time
 arrives, the task reads the first messages of the queue, encodes them for their destination topics,
 and proposes them as one `MoveMessages` command. Each queue has at most one entry in flight. A queue
 uses a few hundred bytes of memory, even if millions of messages are waiting in it.
 
 If a message's delivery time is still in the future, the message moves to another delay queue (see
-`state.timer_wheel`). A message is dropped if it was recalled, if it has no destination topic, or if
-that topic was deleted after the message was sent (even if the topic has since been re-created).
+`state.timer_wheel`). A message is dropped if it was recalled or has no destination topic. It is
+also dropped if the topic was deleted after the send, even if the topic has since been re-created.
 
 Invariants:
 
@@ -187,69 +187,69 @@ class Deliveries(Scheduler[Queue]):
         if not count:  # The clock was set back, or the messages were already moved.
             self.finish(queue)
             return
-        due = _DueRange(queue, first, units[: count * UNIT.size], first + count)
+        due_range = _DueRange(queue, first, units[: count * UNIT.size], first + count)
         self._unproposed_offsets[queue] = first
         broker.cold_reads.read(
-            partial(self._read, due),
-            partial(self._propose, due),
+            partial(self._read, due_range),
+            partial(self._propose, due_range),
             lambda _error: self._finish(queue, pause=True),
         )
 
-    def _read(self, due: _DueRange, *, nowait: bool) -> list[Record]:
+    def _read(self, due_range: _DueRange, *, nowait: bool) -> list[Record]:
         """Read the records of the due messages.
 
         This method blocks unless `nowait` is set, and it can run in any thread.
 
         **Raises** `FailStop` if the log is corrupt or cannot be read.
         """
-        indexes = range(len(due.units) // UNIT.size)
+        indexes = range(len(due_range.units) // UNIT.size)
         try:
-            fetched = self.broker.reader.read(
-                due.units,
-                due.first_offset,
+            result = self.broker.reader.read(
+                due_range.units,
+                due_range.first_offset,
                 indexes,
                 messages_max=len(indexes),
                 bytes_max=1 << 62,
                 nowait=nowait,
             )
         except MessagesTrimmed:
-            log.exception("deliveries.gone", queue=due.queue, offset=due.first_offset)
+            log.exception("deliveries.gone", queue=due_range.queue, offset=due_range.first_offset)
             return []
-        return decode_records(fetched.body)
+        return decode_records(result.body)
 
-    def _propose(self, due: _DueRange, records: list[Record]) -> None:
+    def _propose(self, due_range: _DueRange, records: list[Record]) -> None:
         broker = self.broker
         if not broker.leadership.leads:
-            self._finish(due.queue)
+            self._finish(due_range.queue)
             return
         now_ms = broker.now_ms()
         copies = _MoveBuilder(machine=broker.state, now_ms=now_ms)
         for record in records:
             copies.add(record)
-        topic, queue_id = due.queue
+        topic, queue_id = due_range.queue
         move = Move(
             stamped_ms=now_ms,
             topic=topic,
             queue_id=queue_id,
-            first_offset=due.first_offset,
-            next_offset=due.next_offset,
+            first_offset=due_range.first_offset,
+            next_offset=due_range.next_offset,
             soonest_ms=min(copies.times_ms, default=0),
             latest_ms=max(copies.times_ms, default=0),
             recalls_seen=broker.state.moves.recalls_count,
         )
-        copy_count, rescheduled = len(copies.messages), copies.rescheduled
+        copy_count, rescheduled_count = len(copies.messages), copies.rescheduled
 
         def complete(outcome: object) -> None:
             if not isinstance(outcome, Declined):
-                self.delivered += copy_count - rescheduled
-                self.rescheduled += rescheduled
-                self.dropped += due.next_offset - due.first_offset - copy_count
-            self._finish(due.queue)
+                self.delivered += copy_count - rescheduled_count
+                self.rescheduled += rescheduled_count
+                self.dropped += due_range.next_offset - due_range.first_offset - copy_count
+            self._finish(due_range.queue)
 
         def failed(_error: Exception) -> None:
-            self._finish(due.queue, pause=True)
+            self._finish(due_range.queue, pause=True)
 
-        self._unproposed_offsets[due.queue] = due.next_offset
+        self._unproposed_offsets[due_range.queue] = due_range.next_offset
         broker.proposer.submit(encode_move(move, copies.messages), complete, failed)
 
     def _finish(self, queue: Queue, *, pause: bool = False) -> None:
@@ -272,26 +272,26 @@ class _MoveBuilder:
 
     def add(self, record: Record) -> None:
         """Add a copy of the message, unless the message has to be dropped."""
-        parsed = props.decode(record.properties)
-        topic = self.machine.topics.get(parsed.get(props.REAL_TOPIC, ""))
-        queue_id = parsed.get(props.REAL_QUEUE_ID, "")
+        property_map = props.decode(record.properties)
+        topic = self.machine.topics.get(property_map.get(props.REAL_TOPIC, ""))
+        queue_id = property_map.get(props.REAL_QUEUE_ID, "")
         deletions, position = self.machine.deletions, record.physical_offset
         if (
             topic is None
             or not topic.queues
             or not queue_id.isdecimal()
             or deletions.deleted_after(topic.name, position)
-            or deletions.deleted_after(parsed.get(props.RETRY_TOPIC, ""), position)
+            or deletions.deleted_after(property_map.get(props.RETRY_TOPIC, ""), position)
         ):
             log.warning(
                 "deliveries.dropped",
-                topic=parsed.get(props.REAL_TOPIC),
-                unique_id=parsed.get(props.UNIQ_KEY),
+                topic=property_map.get(props.REAL_TOPIC),
+                unique_id=property_map.get(props.UNIQ_KEY),
             )
             return
-        deliver_ms = parsed.get(props.TIMER_OUT_MS)
+        deliver_ms = property_map.get(props.TIMER_OUT_MS)
         if deliver_ms is not None and self.machine.moves.recalled(
-            topic.name, parsed.get(props.UNIQ_KEY, ""), int(deliver_ms)
+            topic.name, property_map.get(props.UNIQ_KEY, ""), int(deliver_ms)
         ):
             return
         if deliver_ms is not None and int(deliver_ms) > self.now_ms:
@@ -305,7 +305,7 @@ class _MoveBuilder:
                 record.properties,
             )
             return
-        record = unpacked(record, parsed)
+        record = unpacked(record, property_map)
         properties = record.properties
         if deliver_ms is not None:
             self.times_ms.append(int(deliver_ms))

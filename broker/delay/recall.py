@@ -56,7 +56,7 @@ class RecallHandler:
     def _validate(self, handle: RecallHandle, topic: str) -> None:
         broker = self.broker
         if names.is_retry_topic(topic):  # A delayed retry must still reach its consumer group.
-            raise IllegalOperation("a message in a retry topic cannot be recalled")
+            raise IllegalOperation("cannot recall a message in a retry topic")
         if handle.topic != topic:
             raise IllegalOperation(
                 f"the recall handle belongs to a different topic, {handle.topic[:127]!r}"
@@ -66,9 +66,7 @@ class RecallHandler:
                 f"the recall handle belongs to a different broker, {handle.broker_name[:127]!r}"
             )
         if handle.deliver_ms <= broker.now_ms():
-            raise IllegalOperation(
-                "it is too late to recall the message: its delivery time has passed"
-            )
+            raise IllegalOperation("too late to recall the message: its delivery time has passed")
         if handle.deliver_ms - broker.now_ms() > DELAY_MAX_MS:  # The recall would never expire.
             raise IllegalOperation(
                 f"the recall handle's delivery time {handle.deliver_ms} is too far in the future"

@@ -41,7 +41,7 @@ TIMER_PROPERTIES: Final = (
 """Each row has a property name, its unit in milliseconds, and whether it is an absolute time."""
 
 INTEGER_PATTERN = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
-_LEVEL = re.compile(r"[+]?[0-9]{1,9}", re.ASCII)
+_LEVEL_PATTERN = re.compile(r"[+]?[0-9]{1,9}", re.ASCII)
 
 HANDLE_VERSION: Final = "v1"
 HANDLE_CHARACTERS_MAX: Final = 2048
@@ -88,7 +88,7 @@ def parse_delay(
         if text is None:
             continue
         if not INTEGER_PATTERN.fullmatch(text):
-            raise IllegalMessage(f"property {key} must be an integer, not {text[:40]!r}")
+            raise IllegalMessage(f"property {key} must be an integer, got {text[:40]!r}")
         deliver_ms = int(text) * unit_ms + (0 if is_absolute else now_ms)
         if deliver_ms - now_ms > DELAY_MAX_MS:
             raise IllegalMessage(
@@ -109,8 +109,7 @@ def custom_level_delay_ms(level: int, levels_ms: Sequence[int]) -> int:
     """Return a level's delay in milliseconds if it differs from RocketMQ's default, or else 0.
 
     All messages in a level's queue must have the same delay, on every member and across restarts.
-    If an operator has changed a level's delay, messages with that level therefore wait in the timer
-    wheel rather than in the level's queue.
+    Messages with a customised level therefore wait in the timer wheel instead.
     """
     delay_ms = levels_ms[level - 1]
     return 0 if delay_ms in LEVELS_MS[level - 1 : level] else delay_ms
@@ -148,7 +147,7 @@ def convert_start_deliver_time(properties: dict[str, str]) -> bool:
 def parse_delay_level(properties: Mapping[str, str]) -> int:
     """Return the requested delay level, or 0 if the property is missing or is not a number."""
     text = properties.get(props.DELAY, "")
-    return int(text) if _LEVEL.fullmatch(text) else 0
+    return int(text) if _LEVEL_PATTERN.fullmatch(text) else 0
 
 
 @frozen(kw_only=True)
@@ -179,8 +178,8 @@ def decode_handle(text: str) -> RecallHandle:
     """
     if len(text) > HANDLE_CHARACTERS_MAX:
         raise IllegalOperation(
-            f"invalid recall handle: it has {len(text)} characters, but the limit is "
-            f"{HANDLE_CHARACTERS_MAX}"
+            f"invalid recall handle: too long ({len(text)} characters, the limit is "
+            f"{HANDLE_CHARACTERS_MAX})"
         )
     try:
         words = base64.b64decode(text.encode(), altchars=b"-_", validate=True).decode().split(" ")
