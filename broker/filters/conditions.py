@@ -52,7 +52,7 @@ _STRING_OPERATORS: Final[Mapping[str, Callable[[str, str], bool]]] = {
 
 @frozen(kw_only=True)
 class Part:
-    """A subexpression, together with the facts that are known about it at compile time."""
+    """A subexpression and its compile-time properties."""
 
     evaluate: Evaluate
     line: int
@@ -72,7 +72,7 @@ def _error(part: Part, reason: str) -> FilterError:
     return FilterError(reason, part.line, part.column)
 
 
-def _combined(token: Any, evaluate: Evaluate, parts: Sequence[Part], *, value: Any = None) -> Part:
+def _combine(token: Any, evaluate: Evaluate, parts: Sequence[Part], *, value: Any = None) -> Part:
     """Create a part that combines other parts.
 
     **Raises** `FilterError` if the result would exceed `PARTS_MAX` or `DEPTH_MAX`.
@@ -111,7 +111,7 @@ def _literal(token: Any, value: Any, *, is_condition: bool = False) -> Part:
     )
 
 
-def _unquoted(token: str) -> str:
+def _unquote(token: str) -> str:
     return token[1:-1].replace("''", "'")
 
 
@@ -134,13 +134,13 @@ class ExpressionBuilder:
         )
 
     def string(self, children: list[Any]) -> Part:
-        return _literal(children[0], _unquoted(children[0]))
+        return _literal(children[0], _unquote(children[0]))
 
     def whole(self, children: list[Any]) -> Part:
         (token,) = children
         digits = token.rstrip("lL")
         if len(digits) > 1 and digits[0] == "0":
-            raise FilterError("the integer must not have a leading zero", token.line, token.column)
+            raise FilterError("leading zeros are not allowed in integers", token.line, token.column)
         if len(digits) > 19 or int(digits) > LONG_MAX:
             raise FilterError("the integer does not fit in 64 bits", token.line, token.column)
         number = int(digits)
@@ -163,15 +163,17 @@ class ExpressionBuilder:
     def negative(self, children: list[Any]) -> Part:
         """Negate a number. Any other operand, including a property, yields null."""
         token, part = children
-        inner = part.evaluate
+        evaluate_operand = part.evaluate
         if isinstance(part.value, bool | str | None):
 
             def evaluate(properties: Properties) -> None:
-                inner(properties)  # Evaluate the operand anyway, so that its errors propagate.
+                evaluate_operand(
+                    properties
+                )  # Evaluate the operand anyway, so that its errors propagate.
 
-            return _combined(token, evaluate, (part,))
+            return _combine(token, evaluate, (part,))
         value = type(part.value)(-part.value)
-        return _combined(token, lambda _: value, (part,), value=value)
+        return _combine(token, lambda _: value, (part,), value=value)
 
     # --- logic -----------------------------------------------------------------------------------
 
@@ -179,28 +181,28 @@ class ExpressionBuilder:
         return _condition(children[0])
 
     def or_(self, children: list[Any]) -> Part:
-        return _chain(children, decisive=True)
+        return _chain(children, short_circuit_value=True)
 
     def and_(self, children: list[Any]) -> Part:
-        return _chain(children, decisive=False)
+        return _chain(children, short_circuit_value=False)
 
     def not_(self, children: list[Any]) -> Part:
         token, part = children[0], _condition(children[1])
-        return _combined(token, _negation(part.evaluate), (part,))
+        return _combine(token, _negation(part.evaluate), (part,))
 
     # --- comparisons -----------------------------------------------------------------------------
 
     def equal(self, children: list[Any]) -> Part:
         left, token, right = children
-        return _combined(token, _equality(left, right), (left, right))
+        return _combine(token, _equality(left, right), (left, right))
 
     def unequal(self, children: list[Any]) -> Part:
         left, token, right = children
-        return _combined(token, _negation(_equality(left, right)), (left, right))
+        return _combine(token, _negation(_equality(left, right)), (left, right))
 
     def ordered(self, children: list[Any]) -> Part:
         left, token, right = children
-        return _combined(token, _order(left, right, _ORDER_OPERATORS[token]), (left, right))
+        return _combine(token, _order(left, right, _ORDER_OPERATORS[token]), (left, right))
 
     def between(self, children: list[Any]) -> Part:
         part, token, low, _, high = children
@@ -208,40 +210,40 @@ class ExpressionBuilder:
         # `_order` has checked that literals are numbers.
         if low.is_literal and high.is_literal and compare(low.value, high.value) > 0:
             raise _error(low, "the lower bound of BETWEEN is greater than the upper bound")
-        evaluate = _junction((at_least_low, at_most_high), decisive=False)
-        return _combined(token, evaluate, (part, low, high))
+        evaluate = _junction((at_least_low, at_most_high), short_circuit_value=False)
+        return _combine(token, evaluate, (part, low, high))
 
     def not_between(self, children: list[Any]) -> Part:
         part, token, _, low, _, high = children
         below, above = _order(part, low, operator.lt), _order(part, high, operator.gt)
-        evaluate = _junction((below, above), decisive=True)
-        return _combined(token, evaluate, (part, low, high))
+        evaluate = _junction((below, above), short_circuit_value=True)
+        return _combine(token, evaluate, (part, low, high))
 
     def is_null(self, children: list[Any]) -> Part:
         part, token = children[:2]
-        inner = part.evaluate
-        return _combined(token, lambda properties: inner(properties) is None, (part,))
+        evaluate_operand = part.evaluate
+        return _combine(token, lambda properties: evaluate_operand(properties) is None, (part,))
 
     def is_not_null(self, children: list[Any]) -> Part:
         part, token = children[:2]
-        inner = part.evaluate
-        return _combined(token, lambda properties: inner(properties) is not None, (part,))
+        evaluate_operand = part.evaluate
+        return _combine(token, lambda properties: evaluate_operand(properties) is not None, (part,))
 
     def within(self, children: list[Any]) -> Part:
         part, token, *texts = children
-        return _combined(token, _membership(part, texts, expected=True), (part,))
+        return _combine(token, _membership(part, texts, expected=True), (part,))
 
     def not_within(self, children: list[Any]) -> Part:
         part, token, _, *texts = children
-        return _combined(token, _membership(part, texts, expected=False), (part,))
+        return _combine(token, _membership(part, texts, expected=False), (part,))
 
     def search(self, children: list[Any]) -> Part:
         part, token, text = children
-        return _combined(token, _search(part, token.type, text, expected=True), (part,))
+        return _combine(token, _search(part, token.type, text, expected=True), (part,))
 
     def search_not(self, children: list[Any]) -> Part:
         part, token, kind, text = children
-        return _combined(token, _search(part, kind.type, text, expected=False), (part,))
+        return _combine(token, _search(part, kind.type, text, expected=False), (part,))
 
 
 def _condition(part: Part) -> Part:
@@ -258,28 +260,28 @@ def _condition(part: Part) -> Part:
     return Part(evaluate=evaluate, line=part.line, column=part.column, is_condition=True)
 
 
-def _chain(children: list[Any], *, decisive: bool) -> Part:
+def _chain(children: list[Any], *, short_circuit_value: bool) -> Part:
     parts = [_condition(part) for part in children[::2]]
-    evaluate = _junction([part.evaluate for part in parts], decisive=decisive)
-    return _combined(children[1], evaluate, parts)
+    evaluate = _junction([part.evaluate for part in parts], short_circuit_value=short_circuit_value)
+    return _combine(children[1], evaluate, parts)
 
 
-def _junction(conditions: Sequence[Evaluate], *, decisive: bool) -> Evaluate:
-    """Build an OR if `decisive` is true, and an AND otherwise.
+def _junction(conditions: Sequence[Evaluate], *, short_circuit_value: bool) -> Evaluate:
+    """Build an OR if `short_circuit_value` is true, and an AND otherwise.
 
-    Evaluation stops at the first operand whose value equals `decisive`.
+    Evaluation stops at the first operand whose value equals `short_circuit_value`.
     """
 
     def evaluate(properties: Properties) -> bool | None:
-        unknown = False
+        saw_null = False
         truth: bool | None
         for condition in conditions:
             truth = condition(properties)
-            if truth is decisive:
+            if truth is short_circuit_value:
                 return truth
             if truth is None:
-                unknown = True
-        return None if unknown else not decisive
+                saw_null = True
+        return None if saw_null else not short_circuit_value
 
     return evaluate
 
@@ -297,7 +299,7 @@ def _equality(left: Part, right: Part) -> Evaluate:
         if part.is_literal and part.value is None:
             raise _error(part, "cannot compare with NULL; use IS NULL or IS NOT NULL")
     if left.is_literal and right.is_literal and left.is_condition and not right.is_condition:
-        raise _error(right, "a boolean cannot be compared with a literal of another type")
+        raise _error(right, "cannot compare a boolean with a literal of another type")
     if left.name is not None and isinstance(right.value, str):
         return _equals_string(left.name, right.value)
     evaluate_left, evaluate_right = left.evaluate, right.evaluate
@@ -347,7 +349,7 @@ def _order(left: Part, right: Part, comparison: Comparison) -> Evaluate:
 def _membership(part: Part, texts: Sequence[str], *, expected: bool) -> Evaluate:
     if part.name is None:
         raise _error(part, "the left operand of IN must be a property")
-    name, choices = part.name, frozenset(map(_unquoted, texts))
+    name, choices = part.name, frozenset(map(_unquote, texts))
 
     def evaluate(properties: Properties) -> bool | None:
         value = properties.get(name)
@@ -362,12 +364,12 @@ def _search(part: Part, kind: str, text: str, *, expected: bool) -> Evaluate:
     The result is false if the value is null, the value is not a string, or the search string is
     empty. This applies even with NOT.
     """
-    inner, needle, search = part.evaluate, _unquoted(text), _STRING_OPERATORS[kind]
+    evaluate_operand, needle, search = part.evaluate, _unquote(text), _STRING_OPERATORS[kind]
     if not needle:
         return lambda _: False
 
     def evaluate(properties: Properties) -> bool:
-        value = inner(properties)
+        value = evaluate_operand(properties)
         return isinstance(value, str) and search(value, needle) is expected
 
     return evaluate

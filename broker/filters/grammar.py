@@ -116,11 +116,11 @@ def _classify_keyword(token: "Token") -> "Token":
 def _unexpected_token_error(text: str, token: "Token") -> FilterError:
     if token.type == "$END":
         line = text.count("\n") + 1
-        return FilterError("unexpected end of the expression", line, len(text) - text.rfind("\n"))
+        return FilterError("unexpected end of expression", line, len(text) - text.rfind("\n"))
     excerpt = token if len(token) <= 40 else f"{token[:40]}…"
     assert token.line is not None
     assert token.column is not None
-    return FilterError(f"{excerpt!s} is not expected here", token.line, token.column)
+    return FilterError(f"unexpected token {excerpt!s}", token.line, token.column)
 
 
 def _invalid_token_reason(text: str, position: int) -> str:
@@ -130,4 +130,4 @@ def _invalid_token_reason(text: str, position: int) -> str:
         return "strings must be enclosed in single quotes"
     if text.startswith("/*", position):
         return "unterminated comment"
-    return f"the character {text[position]!r} is not expected here"
+    return f"unexpected character {text[position]!r}"

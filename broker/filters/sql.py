@@ -1,9 +1,9 @@
 """Compiles SQL92 expressions into filters that match messages by their properties.
 
-Invariants: Compiling raises no exception other than `FilterError`, and `LENGTH_MAX` bounds the time
-it takes. Matching never raises. The results for recently used expressions are cached, up to a total
-of `CACHE_CHARACTERS_MAX` characters. Identical expressions therefore share a filter, and an invalid
-expression is not parsed repeatedly. Only one thread may compile, but any thread may match.
+Invariants: Compiling raises no exception other than `FilterError`, and `LENGTH_MAX` bounds the
+compile time. Matching never raises. The results for recently used expressions are cached, up to a
+total of `CACHE_CHARACTERS_MAX` characters. Identical expressions therefore share a filter, and an
+invalid expression is not parsed repeatedly. Only one thread may compile, but any thread may match.
 
 Source: docs/development/protocol/consuming.md, SqlFilter.java and ConsumerFilterManager.java.
 """
@@ -54,7 +54,10 @@ def compile_sql(text: str) -> SqlFilter:
     """
     if len(text) > LENGTH_MAX:  # This error is not cached.
         raise FilterError(
-            f"the expression has {len(text)} characters, but at most {LENGTH_MAX} are allowed", 1, 1
+            f"the expression is too long ({len(text)} characters, at most {LENGTH_MAX} are "
+            "allowed)",
+            1,
+            1,
         )
     result = _CACHE.get(text)
     if isinstance(result, FilterError):

@@ -58,7 +58,7 @@ def parse_long(text: str) -> int:
     return _parse_integer_up_to(text, LONG_MAX)
 
 
-def _parse_integer_up_to(text: str, largest: int) -> int:
+def _parse_integer_up_to(text: str, maximum: int) -> int:
     if len(text) < 10 and text.isascii() and text.isdigit():  # This is the common case.
         return int(text)
     match = _INTEGER.fullmatch(text)
@@ -67,7 +67,7 @@ def _parse_integer_up_to(text: str, largest: int) -> int:
     number = int(match[2] or 0)
     if match[1] == "-":
         number = -number
-    if not -largest - 1 <= number <= largest:
+    if not -maximum - 1 <= number <= maximum:
         raise Incomparable
     return number
 
