@@ -18,8 +18,7 @@ Invariants:
   log position.
 - No checks are sent while the disk is nearly full, because the producer's response would be
   rejected.
-- This task keeps only state that it can rebuild: when each half message is due, and which producer
-  group it belongs to.
+- This task keeps only state that it can rebuild: each half message's due time and producer group.
 
 See also: `end_handler` handles the producer's response, which is an ordinary END_TRANSACTION
 request.
@@ -93,7 +92,7 @@ class CheckTimes:
         return self.interval_ms * min(factor, BACKOFF_FACTOR_MAX)
 
     def due_ms(self, half: PendingHalfMessage, immunity_ms: int) -> int:
-        """Return the half message's next due time, according to the clock that timestamped it."""
+        """Return the half message's next due time, without correcting for clock changes."""
         due_ms = half.stamped_ms + immunity_ms
         if half.checks:
             due_ms = half.checked_ms + self.pause_ms(half.checks)
@@ -120,9 +119,9 @@ class CheckBack(SupervisedTask):
     broker: BrokerContext
     _due: DueList[int] = field(factory=DueList, init=False)
     """The log positions of the pending half messages seen so far, by due time."""
-    _newest_seen: int = field(default=-1, init=False)
+    _newest_position: int = field(default=-1, init=False)
     """The log position of the newest half message seen so far."""
-    _details: dict[int, _HalfMetadata] = field(factory=dict, init=False)
+    _metadata: dict[int, _HalfMetadata] = field(factory=dict, init=False)
     _scan_lock: trio.Lock = field(factory=trio.Lock, init=False)
     _checks_sent: int = field(default=0, init=False)
 
@@ -134,13 +133,13 @@ class CheckBack(SupervisedTask):
 
     def clock_stepped(self) -> None:
         """Recompute all due times in the next scan."""
-        self._newest_seen = -1
+        self._newest_position = -1
 
     def _due_ms(self, half: PendingHalfMessage, immunity_ms: int) -> int:
         clamp_timestamp = self.broker.clock.clamp_timestamp
         stamped_ms, checked_ms = clamp_timestamp(half.stamped_ms), clamp_timestamp(half.checked_ms)
-        corrected = evolve(half, stamped_ms=stamped_ms, checked_ms=checked_ms)
-        return self.times.due_ms(corrected, immunity_ms)
+        corrected_half = evolve(half, stamped_ms=stamped_ms, checked_ms=checked_ms)
+        return self.times.due_ms(corrected_half, immunity_ms)
 
     async def work(self) -> None:
         """Scan for due half messages once per second, until cancelled.
@@ -162,8 +161,8 @@ class CheckBack(SupervisedTask):
 
     def _forget(self) -> None:
         self._due.clear()
-        self._details.clear()
-        self._newest_seen = -1
+        self._metadata.clear()
+        self._newest_position = -1
 
     async def check(self) -> None:
         """Check the half messages that are due, up to the limits for one scan."""
@@ -179,10 +178,10 @@ class CheckBack(SupervisedTask):
                 break
             half = self.broker.state.transactions.get(position)
             if half is None:
-                self._details.pop(position, None)
+                self._metadata.pop(position, None)
                 continue
             record = None
-            metadata = self._details.get(position)
+            metadata = self._metadata.get(position)
             if metadata is None:
                 record = await self._read(position, half)
                 metadata = self._cache_metadata(position, record)
@@ -206,13 +205,13 @@ class CheckBack(SupervisedTask):
             await self._send_checks(to_check)
 
     def _schedule_new(self) -> None:
-        newest = self._newest_seen
+        newest = self._newest_position
         for position, half in self.broker.state.transactions.newest_first():
-            if position <= self._newest_seen:
+            if position <= self._newest_position:
                 break
             newest = max(newest, position)
             self._due.add(position, self._due_ms(half, self.times.timeout_ms))
-        self._newest_seen = newest
+        self._newest_position = newest
 
     async def _read(self, position: int, half: PendingHalfMessage) -> Record:
         try:
@@ -225,7 +224,7 @@ class CheckBack(SupervisedTask):
 
     def _cache_metadata(self, position: int, record: Record) -> _HalfMetadata:
         properties = props.decode(record.properties)
-        metadata = self._details[position] = _HalfMetadata(
+        metadata = self._metadata[position] = _HalfMetadata(
             group=properties.get(props.PRODUCER_GROUP, ""),
             topic=destination_queue(properties)[0],
             immunity_ms=immunity_ms(properties, self.times.timeout_ms),
@@ -250,9 +249,9 @@ class CheckBack(SupervisedTask):
             return
         for position, record in to_check:
             half = broker.state.transactions.get(position)
-            metadata = self._details.get(position)
+            metadata = self._metadata.get(position)
             if half is None or metadata is None:  # The transaction or the term has just ended.
-                self._details.pop(position, None)
+                self._metadata.pop(position, None)
                 continue
             self._due.add(position, self._due_ms(half, metadata.immunity_ms))
             client = self._next_client(self._producers(metadata))
@@ -308,7 +307,7 @@ class CheckBack(SupervisedTask):
         """Roll back a half message whose topic was deleted."""
         broker = self.broker
         if broker.state.transactions.get(position) is None:
-            self._details.pop(position, None)
+            self._metadata.pop(position, None)
         elif broker.half_messages.verdict_in_flight(position) is not None:
             self._due.add(position, broker.now_ms() + self.times.interval_ms)
         else:
@@ -323,7 +322,7 @@ class CheckBack(SupervisedTask):
         now_ms = broker.now_ms()
         half = broker.state.transactions.get(position)
         if half is None:  # The transaction ended while its record was being read.
-            self._details.pop(position, None)
+            self._metadata.pop(position, None)
             return
         if broker.half_messages.verdict_in_flight(position) is not None:
             self._due.add(position, now_ms + self.times.interval_ms)
@@ -337,7 +336,7 @@ class CheckBack(SupervisedTask):
             if error is not None:
                 self._due.add(position, now_ms + self.times.interval_ms)
                 return
-            self._details.pop(position, None)
+            self._metadata.pop(position, None)
             properties = props.decode(record.properties)
             log.warning(
                 "transactions.expired",

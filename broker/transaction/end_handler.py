@@ -2,7 +2,7 @@
 
 The producer's decision (its *verdict*) takes effect once it is in the log. For a commit, the same
 entry stores the message in its topic. Producers do not wait for the response. If a verdict is lost,
-the broker asks for it again (see `check_back`).
+the broker queries the producer (see `check_back`).
 
 Source: docs/development/protocol/transactions-delays-pop.md; EndTransactionProcessor.java.
 """
@@ -69,14 +69,14 @@ class EndTransactionHandler:
         verdict = VERDICTS.get(request.commit_or_rollback)
         if verdict is None:
             raise InvalidParameter(
-                f"commitOrRollback {request.commit_or_rollback} is invalid; it must be {UNKNOWN} "
+                f"invalid commitOrRollback {request.commit_or_rollback}: expected {UNKNOWN} "
                 f"(unknown), {COMMIT} (commit) or {ROLLBACK} (rollback)"
             )
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         if verdict is Verdict.COMMITTED:
             broker.disk.admit()
-        half = self._pending(request)
+        half = self._pending_half(request)
         if half is None:
             return self._response_if_ended(request.commit_log_offset, verdict)
         deferred = context.deferred()
@@ -89,7 +89,7 @@ class EndTransactionHandler:
         broker.cold_reads.read(read, on_read, deferred.refuse)
         return deferred
 
-    def _pending(self, request: EndTransaction) -> PendingHalfMessage | None:
+    def _pending_half(self, request: EndTransaction) -> PendingHalfMessage | None:
         half = self.broker.state.transactions.get(request.commit_log_offset)
         if half is not None and half.queue_offset != request.tran_state_table_offset:
             raise Refused(
@@ -126,7 +126,7 @@ class EndTransactionHandler:
         # The state may have changed while the record was read from disk, so check again.
         if not broker.leadership.leads:
             raise NoLeader
-        half = self._pending(request)
+        half = self._pending_half(request)
         if half is None:
             deferred.respond(self._response_if_ended(position, verdict))
             return
@@ -134,7 +134,7 @@ class EndTransactionHandler:
         group = properties.get(props.PRODUCER_GROUP, "")
         if group != request.producer_group:
             raise Refused(
-                f"the producer group wrong: the half message belongs to {group!r}, not "
+                f"wrong producer group: the half message belongs to {group!r}, not "
                 f"{request.producer_group!r}"
             )
         self._reject_if_late(request, record, properties)
@@ -193,7 +193,7 @@ class EndTransactionHandler:
             raise TopicNotFound(name)
         if queue_id >= topic.queues:  # The topic's queue count has been reduced.
             if not topic.write_queues:
-                raise NotPermitted(f"the topic[{name}] has no writable queues")
+                raise NotPermitted(f"topic {name!r} has no writable queues")
             queue_id %= topic.write_queues
         sys_flag = record.sys_flag & ~(records.TRANSACTION_MASK | records.MULTI_TAGS)
         sys_flag |= records.TRANSACTION_COMMIT
@@ -212,11 +212,13 @@ class EndTransactionHandler:
             queue, code = (delay.waiting.topic, delay.waiting.queue_id), delay.waiting.due_ms
             destination = {props.REAL_TOPIC: name, props.REAL_QUEUE_ID: str(queue_id)}
             other_properties = {k: v for k, v in properties.items() if k not in DESTINATION}
-            encoded = fit_properties(
+            encoded_properties = fit_properties(
                 {**other_properties, **destination, **delay.added}, required=DESTINATION
             )
-            assert encoded is not None  # The half message's broker properties were even larger.
-            text = encoded.decode()
+            assert (
+                encoded_properties is not None
+            )  # The half message's broker properties were even larger.
+            text = encoded_properties.decode()
         committed_record = copy_record(
             record,
             *queue,

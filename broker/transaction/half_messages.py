@@ -47,9 +47,9 @@ class HalfMessages:
     rates: Rates
     now_ms: Callable[[], int]
     half_messages_max: int = HALF_MESSAGES_MAX
-    _being_stored: int = 0
-    _ending: dict[int, tuple[Verdict, list[Done]]] = field(factory=dict, init=False)
-    _ended: dict[int, Verdict] = field(factory=dict, init=False)
+    _unstored_count: int = 0
+    _verdicts_in_flight: dict[int, tuple[Verdict, list[Done]]] = field(factory=dict, init=False)
+    _final_verdicts: dict[int, Verdict] = field(factory=dict, init=False)
     """The verdicts of ended transactions, keyed by log position, oldest first."""
 
     # --- storing ---------------------------------------------------------------------------------
@@ -59,22 +59,22 @@ class HalfMessages:
 
         **Raises** `TooManyHalfMessages` if the limit has been reached.
         """
-        if len(self.pending) + self._being_stored >= self.half_messages_max:
+        if len(self.pending) + self._unstored_count >= self.half_messages_max:
             raise TooManyHalfMessages(self.half_messages_max)
 
     def count_until_stored(self, completed: Completed, failed: Failed) -> tuple[Completed, Failed]:
-        """Count a new half message towards the limit until one of the returned callbacks is called.
+        """Count a new half message towards the limit while it is being stored.
 
-        The returned callbacks wrap `completed` and `failed`.
+        Return wrappers for `completed` and `failed` that stop counting the message.
         """
-        self._being_stored += 1
+        self._unstored_count += 1
 
         def count_and_complete(replies: Sequence[MessageReply]) -> None:
-            self._being_stored -= 1
+            self._unstored_count -= 1
             completed(replies)
 
         def count_and_fail(error: Exception) -> None:
-            self._being_stored -= 1
+            self._unstored_count -= 1
             failed(error)
 
         return count_and_complete, count_and_fail
@@ -83,16 +83,16 @@ class HalfMessages:
 
     def verdict_in_flight(self, position: int) -> Verdict | None:
         """Return the verdict in flight for the half message at this log position, if any."""
-        in_flight = self._ending.get(position)
+        in_flight = self._verdicts_in_flight.get(position)
         return None if in_flight is None else in_flight[0]
 
     def final_verdict(self, position: int) -> Verdict | None:
         """Return the verdict that ended the half message at this log position, if it is known."""
-        return self._ended.get(position)
+        return self._final_verdicts.get(position)
 
     def join(self, position: int, done: Done) -> None:
         """Register another callback for the verdict that is in flight."""
-        self._ending[position][1].append(done)
+        self._verdicts_in_flight[position][1].append(done)
 
     def end(
         self, position: int, verdict: Verdict, message: Message | None, done: Done, topic: str = ""
@@ -103,8 +103,8 @@ class HalfMessages:
         producer, it is counted in the statistics for `topic`.
         """
         assert self.pending.get(position) is not None
-        assert position not in self._ending
-        self._ending[position] = verdict, [done]
+        assert position not in self._verdicts_in_flight
+        self._verdicts_in_flight[position] = verdict, [done]
         now_ms = self.now_ms()
         command = EndTransaction(
             stamped_ms=now_ms,
@@ -114,7 +114,7 @@ class HalfMessages:
         )
 
         def complete(error: Exception | None) -> None:
-            _verdict, callbacks = self._ending.pop(position)
+            _verdict, callbacks = self._verdicts_in_flight.pop(position)
             if error is None:
                 self._count(verdict, message, topic)
                 self._remember(position, verdict)
@@ -127,9 +127,9 @@ class HalfMessages:
         self.proposer.submit(encode_command(command), applied, complete)
 
     def _remember(self, position: int, verdict: Verdict) -> None:
-        self._ended[position] = verdict
-        if len(self._ended) > ENDED_MAX:
-            del self._ended[next(iter(self._ended))]
+        self._final_verdicts[position] = verdict
+        if len(self._final_verdicts) > ENDED_MAX:
+            del self._final_verdicts[next(iter(self._final_verdicts))]
 
     def _count(self, verdict: Verdict, message: Message | None, topic: str) -> None:
         rates = self.rates
@@ -140,8 +140,8 @@ class HalfMessages:
         }[verdict]
         meter.total += 1
         if topic:
-            committed = verdict is Verdict.COMMITTED
-            tally = rates.committed_by_topic if committed else rates.rolled_back_by_topic
+            is_commit = verdict is Verdict.COMMITTED
+            tally = rates.committed_by_topic if is_commit else rates.rolled_back_by_topic
             tally.of(topic).total += 1
         if message is not None:
             rates.stored(message[0], 1, len(decode_record(message[3]).body))

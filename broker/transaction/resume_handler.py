@@ -92,10 +92,10 @@ class ResumeHandler:
     def _as_half(
         self, context: RequestContext, position: int, candidate: bytearray | None
     ) -> Message:
-        stored = confirmed(self.broker.queues, position, candidate) if candidate else None
-        if stored is None:
-            raise Refused(f"there is no message at log position {position}")
-        record = decode_record(stored)
+        encoded_record = confirmed(self.broker.queues, position, candidate) if candidate else None
+        if encoded_record is None:
+            raise Refused(f"no message at log position {position}")
+        record = decode_record(encoded_record)
         self.broker.guard.require(context, on_topic(destination_of(record), UPDATE))
         properties = props.decode(record.properties)
         if record.topic != EXPIRED_TOPIC.name or not is_marked_as_half(properties):
