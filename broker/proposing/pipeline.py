@@ -19,7 +19,7 @@ from attrs import define
 from dledger_py.broker.proposing.proposer import Proposer
 
 ENTRIES_IN_FLIGHT_MAX: Final = 4
-"""The limit covers one entry for each stage (the leader's write, the followers' writes, and the
+"""One entry for each stage (the leader's write, the followers' writes, and the
 acknowledgement), plus one spare.
 """
 

@@ -126,16 +126,16 @@ class Proposer:
     ) -> None:
         """Propose one or more commands like `propose_and_respond`, and respond to `deferred`."""
         errors: list[Exception] = []
-        remaining = len(commands)
+        remaining_count = len(commands)
 
         def finished(outcome: Reply | Exception) -> None:
-            nonlocal remaining
-            remaining -= 1
+            nonlocal remaining_count
+            remaining_count -= 1
             if isinstance(outcome, Exception):
                 errors.append(outcome)
-            if remaining == 0 and errors:
+            if remaining_count == 0 and errors:
                 deferred.refuse(errors[0])
-            elif remaining == 0:
+            elif remaining_count == 0:
                 deferred.respond(Response())
 
         for command in commands:
