@@ -106,7 +106,7 @@ class SteppedCheckBack(CheckBack):
             return None
         first_ms = self._due.first()[0]
         for position, half in pending:
-            details = self._details.get(position)
+            details = self._metadata.get(position)
             if details is None or self._producers(details) or times.is_expired(half, first_ms):
                 return first_ms
         return min(half.stamped_ms for _position, half in pending) + times.age_max_ms

@@ -102,7 +102,7 @@ class HotPath(Protocol):
         read_bytes_max: int,
         /,
     ) -> list[Run] | None:
-        """Group index entries into log read ranges, like `message_reader._runs`. (pulls.c)"""
+        """Group index entries into log read ranges, like `message_reader._plan_reads`. (pulls.c)"""
 
     def extract_records(
         self, buffer: bytearray, units: bytes, numbers: Sequence[int], first_offset: int, /

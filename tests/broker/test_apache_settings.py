@@ -149,9 +149,9 @@ def test_name_servers_can_be_set_in_the_environment_as_in_rocketmq(load) -> None
         ),
         (
             MEMBER.replace("n0-", "n1-"),
-            "'n1-10.0.0.2:40911' is not of the form name-host:port, or the name is listed twice",
+            "invalid or duplicate entry 'n1-10.0.0.2:40911'",
         ),
-        (MEMBER.replace("dLegerSelfId=n1", ""), "enableDLegerCommitLog needs dLegerSelfId"),
+        (MEMBER.replace("dLegerSelfId=n1", ""), "enableDLegerCommitLog requires dLegerSelfId"),
         ("brokerNmae=a\nlistenPort=1", "line 1: unknown key brokerNmae; did you mean brokerN"),
         ("fileReservedTime=48 # h", "line 1: fileReservedTime = '48 # h': a comment must be on"),
         ("brokerClusterName=Orders  # ours", "a comment must be on its own line"),
@@ -176,7 +176,7 @@ def test_a_rocketmq_store_directory_is_never_written_to(load, tmp_path: Path) ->
     (tmp_path / "store" / "commitlog").mkdir(parents=True)
     text = f"storePathRootDir={tmp_path}/store"
 
-    with pytest.raises(SettingsError, match="contains commitlog, so it is the store of a RocketMQ"):
+    with pytest.raises(SettingsError, match=r"RocketMQ broker \(found commitlog\)"):
         load(text)
     (tmp_path / "store" / "hard-state").touch()  # The directory already has our files too.
     assert tmp_path / "store" == load(text).config.data_dir

@@ -290,7 +290,7 @@ SENDS: Final[tuple[Row, ...]] = (
     ("topic of delays", {"b": "SCHEDULE_TOPIC_XXXX"}, b"x", 16, "forbidden"),
     ("topic of half messages", {"b": "RMQ_SYS_TRANS_HALF_TOPIC"}, b"x", 16, "forbidden"),
     ("topic of timers", {"b": "rmq_sys_wheel_timer"}, b"x", 16, "forbidden"),
-    ("queue beyond the last", {"e": "4"}, b"x", 29, "queueId[4]"),
+    ("queue beyond the last", {"e": "4"}, b"x", 29, "invalid queue id 4"),
     ("queue of 33 bits", {"e": str(2**31)}, b"x", 1, "e: '2147483648'"),
     ("queue that is no number", {"e": "x"}, b"x", 1, "e: 'x'"),
     ("retries of an illegal group", {"b": "%RETRY%a.b"}, b"x", 29, "a.b"),
@@ -319,8 +319,8 @@ HANDLE: Final = {
 OTHERS: Final[tuple[tuple[int, Row], ...]] = (
     # Pulls.
     (11, ("unknown topic", {"topic": "nobody"}, b"", 17, "nobody")),
-    (11, ("queue below the first", {"queueId": "-1"}, b"", 29, "queueId[-1]")),
-    (11, ("queue beyond the last", {"queueId": "4"}, b"", 29, "queueId[4]")),
+    (11, ("queue below the first", {"queueId": "-1"}, b"", 29, "invalid queue id -1")),
+    (11, ("queue beyond the last", {"queueId": "4"}, b"", 29, "invalid queue id 4")),
     (11, ("offset below the first", {"queueOffset": "-1"}, b"", 21, "OFFSET_TOO_SMALL")),
     (11, ("offset beyond the end", {"queueOffset": FAR}, b"", 21, "OFFSET_OVERFLOW_BADLY")),
     (11, ("illegal group", {"consumerGroup": "a.b"}, b"", 26, "a.b")),
@@ -331,14 +331,14 @@ OTHERS: Final[tuple[tuple[int, Row], ...]] = (
     (14, ("unknown group", {"consumerGroup": "nobody", "topic": "bills"}, b"", 22, "Not found")),
     (15, ("unknown topic", {"topic": "nobody"}, b"", 17, "nobody")),
     (15, ("unknown group", {"consumerGroup": "nobody"}, b"", 26, "nobody")),
-    (15, ("queue beyond the last", {"queueId": "4"}, b"", 29, "queueId[4]")),
+    (15, ("queue beyond the last", {"queueId": "4"}, b"", 29, "invalid queue id 4")),
     *(
         (code, row)
         for code in (29, 30, 31, 32)
         for row in (
             ("unknown topic", {"topic": "nobody"}, b"", 17, "nobody"),
-            ("queue below the first", {"queueId": "-1"}, b"", 29, "queueId[-1]"),
-            ("queue beyond the last", {"queueId": "4"}, b"", 29, "queueId[4]"),
+            ("queue below the first", {"queueId": "-1"}, b"", 29, "invalid queue id -1"),
+            ("queue beyond the last", {"queueId": "4"}, b"", 29, "invalid queue id 4"),
         )
     ),
     # Message lookups by position and by key.
@@ -362,18 +362,18 @@ OTHERS: Final[tuple[tuple[int, Row], ...]] = (
     (200, ("no body", {}, b"", 1, "")),
     (222, ("unknown topic", {"topic": "nobody"}, b"", 17, "nobody")),
     (222, ("unknown group", {"group": "nobody"}, b"", 26, "nobody")),
-    (222, ("queue beyond the last", {"queueId": "4"}, b"", 29, "queueId[4]")),
+    (222, ("queue beyond the last", {"queueId": "4"}, b"", 29, "invalid queue id 4")),
     (222, ("offset beyond the end", {"queueId": "0", "offset": FAR}, b"", 1, FAR)),
     (222, ("offset below the first", {"queueId": "0", "offset": "-2"}, b"", 1, "-2")),
     (314, ("unknown destination", {"destGroup": "nobody"}, b"", 26, "nobody")),
     # Topics.
-    (17, ("permission", {"perm": "8"}, b"", 29, "0 and 7, not 8")),
-    (17, ("queues", {"readQueueNums": "-1"}, b"", 29, "0 and 65536, not -1")),
+    (17, ("permission", {"perm": "8"}, b"", 29, "invalid perm value 8")),
+    (17, ("queues", {"readQueueNums": "-1"}, b"", 29, "invalid read queue count -1")),
     (17, ("system topic", {"topic": "TBW102"}, b"", 29, "system topic")),
     (17, ("attribute", {"attributes": "+colour=red"}, b"", 1, "colour")),
     (202, ("unknown topic", {"topic": "nobody"}, b"", 17, "nobody")),
     (215, ("system topic", {"topic": "TBW102"}, b"", 29, "system topic")),
-    (321, ("queue beyond the last", {"queueId": "4"}, b"", 29, "queueId[4]")),
+    (321, ("queue beyond the last", {"queueId": "4"}, b"", 29, "invalid queue id 4")),
     (351, ("unknown topic", {"topic": "nobody"}, b"", 17, "nobody")),
     (352, ("unknown group", {"group": "nobody"}, b"", 26, "nobody")),
 )

@@ -19,7 +19,7 @@ MEMBERS = {"n0": "127.0.0.1:3", "n1": "127.0.0.1:4"}
     [
         ({"flush": "never"}, "flush"),
         ({"log_level": "loud"}, "log_level = 'loud': expected one of debug, info"),
-        ({"deduplication_not_in": ("a b",)}, "deduplication_not_in: the name of topic 'a b'"),
+        ({"deduplication_not_in": ("a b",)}, "deduplication_not_in: invalid topic name 'a b'"),
         ({"ledger": LedgerSettings(listen="nonsense")}, "'nonsense' for 'ledger.listen'"),
         ({"node": "first"}, "node"),
         ({"members": {"n1": "127.0.0.1:1"}}, "members"),
@@ -78,7 +78,7 @@ def test_invalid_settings_are_rejected(settings, complaint) -> None:
         (" a", "must not contain ' '"),
         ("a\tb", r"must not contain '\\t'"),
         ("a\u200b", "must not contain"),
-        ("ä" * 33, "is 66 bytes long, but the maximum is 64"),
+        ("ä" * 33, "66 bytes, the maximum is 64"),
     ],
 )
 def test_a_name_that_clients_and_tools_cannot_use_is_rejected(setting, name, complaint) -> None:
@@ -211,7 +211,7 @@ def test_a_broker_group_of_other_nodes_is_skipped() -> None:
 @pytest.mark.parametrize(
     "groups, complaint",
     [
-        ([group(), group()], "two groups are named 'broker-a'"),
+        ([group(), group()], "duplicate group name 'broker-a'"),
         ([group("")], "groups: broker_name = '': must not be empty"),
         ([group("..")], "must be usable as a directory name"),
         ([group("a/b")], "must not contain '/'"),

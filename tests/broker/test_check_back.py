@@ -257,7 +257,7 @@ async def test_a_half_message_that_ends_while_its_check_is_counted_is_not_checke
     await checker.actor.check()
 
     assert [] == connection.told
-    assert {} == checker.actor._details
+    assert {} == checker.actor._metadata
 
 
 async def test_a_verdict_in_flight_takes_precedence_over_expiry(checker) -> None:
@@ -384,7 +384,7 @@ async def test_ended_half_messages_are_forgotten(checker) -> None:
         harness.ask(verdict(reply, ROLLBACK))
     await checker.after(30)
 
-    assert (0, {}) == (len(checker.actor._due), checker.actor._details)
+    assert (0, {}) == (len(checker.actor._due), checker.actor._metadata)
     assert 3 == len(stored(harness, HALF_TOPIC, 0))
 
 

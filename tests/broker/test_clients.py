@@ -138,7 +138,7 @@ def test_an_unknown_group_is_rejected_if_auto_creation_is_off(harness) -> None:
 
     assert (0, 1) == (heartbeat_response.code, ids(harness))
     assert [26, 26] == [answer.code for answer in refused]
-    assert all("'shop' does not exist, apply first" in str(answer.remark) for answer in refused)
+    assert all("'shop' does not exist; create it first" in str(answer.remark) for answer in refused)
     assert "shop" not in harness.machine.groups
     assert "CID_RMQ_SYS_probe" in harness.machine.groups
 

@@ -240,7 +240,7 @@ def test_the_cache_keeps_the_newest_messages_and_evicts_most_older_ones(log, cac
 
 
 def test_lookups_stay_correct_after_any_number_of_generations(log, cache, monkeypatch) -> None:
-    monkeypatch.setattr(deduplication_cache, "_GENERATIONS", 9)
+    monkeypatch.setattr(deduplication_cache, "_GENERATION_MAX", 9)
     denied = 0
     for number in range(200):
         cache.applied(*log.put(message(f"U{number}")))

@@ -184,7 +184,7 @@ def test_a_retry_does_not_hide_the_original_from_duplicates(harness) -> None:
 def test_a_duplicate_is_detected_until_the_original_is_too_old(harness) -> None:
     first = send_header(harness, send())
     harness.deduplication_cache.read_entry()
-    place = harness.deduplication_cache.find(next(iter(harness.deduplication_cache._newest)))
+    place = harness.deduplication_cache.find(next(iter(harness.deduplication_cache._newest_table)))
     assert place is not None
     harness.deduplication_cache.oldest_position = place[0]
     assert first == send_header(harness, send())
@@ -366,7 +366,7 @@ def test_a_recreated_topic_does_not_match_duplicates_from_the_deleted_one(harnes
 def test_a_message_whose_identity_collides_is_stored(harness, monkeypatch) -> None:
     send_header(harness, send("stock"))
     harness.deduplication_cache.read_entry()
-    place = harness.deduplication_cache.find(*harness.deduplication_cache._newest)
+    place = harness.deduplication_cache.find(*harness.deduplication_cache._newest_table)
     monkeypatch.setattr(DeduplicationCache, "find", lambda self, identity: place)
     harness.fast_sends._is_cached = lambda identity: True
     assert 0 == send_header(harness, send()).queue_offset
@@ -449,7 +449,7 @@ def test_duplicates_of_a_half_message_in_flight_count_once(harness) -> None:
     harness.end_iteration()
     first, second = answers(harness, 2)
     assert first == second
-    assert (1, 0) == (len(harness.machine.transactions), harness.halves._being_stored)
+    assert (1, 0) == (len(harness.machine.transactions), harness.halves._unstored_count)
 
 
 # --- batches --------------------------------------------------------------------------------------
@@ -508,7 +508,7 @@ def test_adjacent_messages_in_different_queues_do_not_match_a_batch(harness) -> 
 
 def test_messages_from_a_stored_batch_are_detected_individually(harness) -> None:
     first = send_header(harness, *batch(*THREE))
-    assert harness.deduplication_cache._unread.identities, (
+    assert harness.deduplication_cache._unread_entry.identities, (
         "the entry's identities were known without reading it"
     )
     again = send()

@@ -111,8 +111,8 @@ def test_followers_forward_lock_requests(harness) -> None:
     [
         (body("one", 0, group="not/legal"), 26, "not/legal"),
         (body("one", 0, group="g" * 300), 26, "characters"),
-        (body(""), 29, "clientId must have 1 to 1024 characters, but it has 0"),
-        (body("x" * 1025), 29, "clientId must have 1 to 1024 characters, but it has 1025"),
+        (body(""), 29, "clientId must have 1 to 1024 characters, got 0"),
+        (body("x" * 1025), 29, "clientId must have 1 to 1024 characters, got 1025"),
         (b"{}", 1, "client"),
         (b"[", 1, "JSON"),
         (body("one", -1, 4), 0, None),

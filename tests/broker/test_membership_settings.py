@@ -127,7 +127,7 @@ def test_the_printed_settings_include_those_derived_from_members(tmp_path) -> No
         (
             {"members": {**MEMBERS, "n2": "10.0.0.2:10911"}},
             "members.n1 = '10.0.0.2:10911' and members.n2 = '10.0.0.2:10911' are the same address;"
-            f" each member needs its own, for example {EXAMPLE}",
+            f" give each member its own, for example {EXAMPLE}",
         ),
         ({"members": {"n0": "localhost:9", "n1": "127.0.0.1:9"}}, "are the same address"),
         ({"members": {"n0": "LocalHost:9", "n1": "[::1]:9"}}, "are the same address"),

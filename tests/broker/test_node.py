@@ -208,14 +208,14 @@ async def test_a_peer_port_in_use_is_reported_before_anything_is_opened(tmp_path
         host, _, port = running.peers["n0"].rpartition(":")
         (taken,) = await trio.open_tcp_listeners(int(port), host=host)
         async with taken:
-            with pytest.raises(FailStop, match="n0 cannot listen for its peers at"):
+            with pytest.raises(FailStop, match="n0 cannot listen for peers on"):
                 running.make("n0")
 
 
 async def test_a_directory_that_cannot_be_created_is_reported_in_one_line(tmp_path) -> None:
     (tmp_path / "file").touch()
 
-    with pytest.raises(FailStop, match=r"the data directory cannot be created: .*/file/n0'"):
+    with pytest.raises(FailStop, match=r"cannot create the data directory: .*/file/n0'"):
         await serve(
             BrokerConfig(
                 data_dir=tmp_path / "file" / "n0", listen="127.0.0.1:0", vip=False, namesrv=()

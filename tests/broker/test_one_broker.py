@@ -313,7 +313,7 @@ async def test_an_unknown_command_stops_the_process_with_a_reason(tmp_path) -> N
 
     for error in (member.error, again.error):
         assert isinstance(error, FailStop)
-        assert "command tag 99 version 1 is unknown to this build" in str(error)
+        assert "unknown command (tag 99, version 1)" in str(error)
     assert isinstance(completed[0], Indefinite)
 
 

@@ -97,5 +97,5 @@ def test_completed_pops_are_forgotten(harness, monkeypatch) -> None:
         harness.send(b"%d" % number)
         harness.ack(harness.pop().handles[0])
 
-    (owned,) = harness.pop_owners._owned.values()
+    (owned,) = harness.pop_owners._owned_pops.values()
     assert 8 >= len(owned.pops)

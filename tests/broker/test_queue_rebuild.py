@@ -260,7 +260,7 @@ def test_a_log_with_more_messages_than_the_snapshot_is_rejected(tmp_path) -> Non
     for entry in log[:2]:
         machine.apply(entry)
 
-    with pytest.raises(FailStop, match=r"2 messages for queue 0 of topic 'a', .* a total of 1;"):
+    with pytest.raises(FailStop, match=r"2 messages for topic 'a', queue 0, .* a total of 1;"):
         rebuild_queues(ConsumeQueues.create(tmp_path), machine, lambda: log[1:])
 
 

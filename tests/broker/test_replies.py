@@ -140,7 +140,7 @@ REFUSED = {
     "unknown topic": (reply(topic="none"), 17, "none"),
     "topic that is not written": (reply(topic="readonly"), 16, "read only"),
     "topic of the broker's own": (reply(topic="SCHEDULE_TOPIC_XXXX"), 16, "forbidden"),
-    "queue behind the last": (reply(queue_id=1), 29, "queueId[1]"),
+    "queue behind the last": (reply(queue_id=1), 29, "invalid queue id 1"),
 }
 
 

@@ -198,9 +198,9 @@ async def test_an_unreadable_log_stops_the_member(error, kind):
             raise error
 
     fakes = FakeDependencies(log=Broken())
-    with pytest.raises(FailStop, match="the log cannot be read") as raised:
+    with pytest.raises(FailStop, match="cannot read the log") as raised:
         await fakes.make(RetentionLimits(age_ms=1, bytes=0)).check()
-    with pytest.raises(FailStop, match="the log cannot be read") as asking:
+    with pytest.raises(FailStop, match="cannot read the log") as asking:
         first_message(fakes.log, 1)
 
     assert [kind, kind] == [raised.type, asking.type]

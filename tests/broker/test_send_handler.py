@@ -111,7 +111,7 @@ REFUSED = {
     "unknown topic, template without X": (send("new", default_topic="orders"), b"x", 17, "new"),
     "illegal topic": (send("a.b"), b"x", 29, "a.b"),
     "topic of 128 bytes": (send("t" * 128), b"x", 29, "127"),
-    "queue behind the last": (send(queue_id=4), b"x", 29, "queueId[4]"),
+    "queue behind the last": (send(queue_id=4), b"x", 29, "invalid queue id 4"),
     "body too large": (send(), bytes(4 * 1024 * 1024 + 1), 13, "4194304"),
     "properties too long": (
         send(properties=properties_text({"k": "v" * 32_760})),

@@ -100,7 +100,7 @@ def test_a_data_directory_in_use_is_rejected_with_the_process_that_uses_it(
     config = BrokerConfig(listen=f"127.0.0.1:{free}", vip=False, data_dir=tmp_path)
     lock = RealFiles().lock(str(tmp_path / "LOCK"))
     try:
-        complaint = re.escape(f"the data directory is in use by pid {os.getpid()} (")
+        complaint = re.escape(f"data directory {tmp_path} is in use by pid {os.getpid()} (")
         with pytest.raises(FailStop, match=complaint):
             check_start(config)
     finally:
@@ -114,8 +114,8 @@ def test_a_data_directory_that_is_a_file_is_rejected(tmp_path: Path, free: int) 
     (tmp_path / "file").touch()
 
     for folder, complaint in (
-        (tmp_path / "file", "cannot be used: data_dir = .*/file': .*/file is a file"),
-        (tmp_path / "file" / "n0", "cannot be created: data_dir = .*/file/n0': .*/file is a file"),
+        (tmp_path / "file", "cannot use data directory .*/file .*: .*/file is a file"),
+        (tmp_path / "file" / "n0", "cannot create data directory .*/n0 .*: .*/file is a file"),
     ):
         config = BrokerConfig(listen=f"127.0.0.1:{free}", vip=False, data_dir=folder)
         with pytest.raises(FailStop, match=complaint):

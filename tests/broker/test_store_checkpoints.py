@@ -387,7 +387,7 @@ def overwritten(path: Path) -> None:
     [
         (truncated, "99 bytes, but the checkpoint requires 100"),
         (truncated_and_zeroed, "offset 4 was never written"),
-        (overwritten, "offset 4 points to log position 100, which is not below .* position 100"),
+        (overwritten, "offset 4 points to log position 100, beyond the snapshot's end at 100"),
         (Path.unlink, "is missing, but the checkpoint requires it"),
     ],
 )
@@ -600,7 +600,7 @@ def test_a_missing_file_stops_the_process(tmp_path: Path, life: ModelledQueues) 
     work.write_some()
     (tmp_path / "life" / "q" / "orders" / "0" / queue_file_name(0)).unlink()
 
-    with pytest.raises(FailStop, match="it does not exist"):
+    with pytest.raises(FailStop, match="no such file or directory"):
         work.sync()
 
 

@@ -87,7 +87,7 @@ def test_a_gap_between_units_is_an_assertion_error(tmp_path: Path) -> None:
     queues = small_queues(tmp_path)
     queues.index("orders", 0, 0, dense(0, 3))
 
-    with pytest.raises(AssertionError, match="a gap of 1 offsets"):
+    with pytest.raises(AssertionError, match="gap of 1 offsets"):
         queues.index("orders", 0, 4, dense(4, 1))
 
 
@@ -215,7 +215,7 @@ def test_every_legal_topic_name_maps_to_a_directory(tmp_path: Path, topic: str) 
 def test_a_topic_name_cannot_escape_the_directory(tmp_path: Path, topic: str) -> None:
     queues = small_queues(tmp_path, tail_units=1)
 
-    with pytest.raises(AssertionError, match="cannot be used as a file name"):
+    with pytest.raises(AssertionError, match="invalid file name"):
         queues.index(topic, 0, 0, dense(0, 1))
 
 

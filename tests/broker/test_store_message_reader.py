@@ -203,7 +203,7 @@ def test_a_corrupt_body_reopens_the_log(stored_body: bytes) -> None:
     # Corrupt the body's last byte or its length.
     log.stored[log.stored.rindex(b"\x06orders") - 1] ^= 1
 
-    with pytest.raises(Reopen, match=f"body .* position {len(record(b'sound'))} is corrupt"):
+    with pytest.raises(Reopen, match=f"corrupt message body .* position {len(record(b'sound'))}$"):
         MessageReader(log).read(units, 0, [0, 1])
 
 
@@ -263,7 +263,7 @@ def test_a_position_from_a_client_is_validated_against_the_index(tmp_path: Path)
     assert find(inner) is None
     assert [None] * 4 == [find(position) for position in (-1, 1, len(log.stored) - 3, 2**62)]
     log.stored[log.stored.index(b"first")] ^= 1
-    with pytest.raises(Reopen, match=r"body .* position 0 is corrupt"):
+    with pytest.raises(Reopen, match=r"corrupt message body .* position 0$"):
         find(0)
 
 

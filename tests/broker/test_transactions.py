@@ -104,7 +104,7 @@ def test_half_messages_are_rejected_when_too_many_are_pending(harness) -> None:
     again = harness.ask(half_send(), b"again")
 
     assert (14, 0) == (refused.code, again.code)
-    assert "limit of 2 open transactions" in refused.remark
+    assert "too many open transactions (the limit is 2)" in refused.remark
     assert "true" == forwarded["__lasting"]
     assert [b"pay", b"in flight", b"again"] == [
         half.body for half in stored(harness, HALF_TOPIC, 0)
@@ -308,7 +308,7 @@ def test_a_verdict_repeated_in_one_iteration_takes_effect_once(harness) -> None:
 def test_a_new_leader_does_not_remember_verdicts(harness) -> None:
     reply = prepared(harness)
     harness.ask(verdict(reply))
-    harness.halves._ended.clear()
+    harness.halves._final_verdicts.clear()
     answer = harness.ask(verdict(reply))
 
     assert (1, True) == (answer.code, "none is pending" in answer.remark)

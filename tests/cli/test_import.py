@@ -81,7 +81,7 @@ def test_nothing_is_changed_if_a_topic_is_rejected(run_import, dledger, monkeypa
             "a different topicName, 'Invoices'",
         ),
         ({"Refunds": {"perm": 1 << 40}}, "topic 'Refunds': perm: "),
-        ({"Refunds": {"perm": 66}}, "topic 'Refunds' must be between 0 and 7, not 66"),
+        ({"Refunds": {"perm": 66}}, "invalid perm value 66 for topic 'Refunds'"),
         ({"Re funds": {}}, "'Re funds'"),
         ({"Refunds": {"attributes": {"mesage.type": "FIFO"}}}, "'Refunds': attribute 'mesage"),
         (
@@ -122,7 +122,7 @@ def test_nothing_is_changed_if_a_group_is_rejected(run_import, dledger):
     before = dledger("export").out
     for groups, complaint in [
         ({"ship ping": {}}, "'ship ping'"),
-        ({"shipping": {"retryQueueNums": -1}}, "'shipping' must be between 0 and 1024, not -1"),
+        ({"shipping": {"retryQueueNums": -1}}, "count -1 for consumer group 'shipping'"),
         ({"shipping": {"groupRetryPolicy": {"type": "LINEAR"}}}, "'shipping': groupRetryPolicy"),
     ]:
         assert complaint in run_import(topics={"Alerts": {}}, groups=groups).err

@@ -20,7 +20,7 @@ async def test_a_repeated_commit_succeeds_if_the_message_was_committed(
         async with at.client.transaction("orders", b"pay") as transaction:
             if rolled_back:
                 transaction.roll_back()
-        at.leader.broker.context.half_messages._ended.clear()  # Simulate a leader change.
+        at.leader.broker.context.half_messages._final_verdicts.clear()  # Simulate a leader change.
 
         if rolled_back:
             with pytest.raises(CommitUncertain, match="none is pending"):

@@ -96,5 +96,5 @@ async def test_a_dead_letter_that_its_group_would_never_pop_is_not_resent(rocket
                     (await anext(messages)).reject()
                 letter = await rocketmq.assert_dead_letter(group)
 
-            with pytest.raises(ClientError, match="it pops dead letters"):
+            with pytest.raises(ClientError, match="the group consumes dead letters"):
                 await resend_dead_letter(mq, letter, "audit", None)

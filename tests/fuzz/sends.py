@@ -133,7 +133,7 @@ def take_identities(harness: BrokerHarness) -> dict[int, int]:
     """Empty the deduplication cache, so that no input is a duplicate of an earlier input."""
     cache = harness.deduplication_cache
     cache.read_entry()
-    identities, cache._newest = cache._newest, {}
+    identities, cache._newest_table = cache._newest_table, {}
     return identities
 
 

@@ -8,7 +8,7 @@ import pytest
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
 from dledger_py.broker.state.put_messages import encode_put_messages
-from dledger_py.broker.store.message_reader import _extract_records, _runs
+from dledger_py.broker.store.message_reader import _extract_records, _plan_reads
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.peer_frames import PeerFrameError, _decode_integers, encode_array
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
@@ -71,7 +71,7 @@ def test_c_and_python_agree_on_read_plans(both, seed) -> None:
         chosen = random.choice([range(12), sorted(random.sample(range(12), 5)), ()])
         limits = (random.randrange(14), random.choice([0, 1200, 1 << 62]))
         for variant in (units, mutated(units, random)):
-            both.agree(_runs, variant, chosen, *limits, raising=(struct.error,))
+            both.agree(_plan_reads, variant, chosen, *limits, raising=(struct.error,))
 
     assert ROUNDS <= both.taken["plan_reads"]
 

@@ -204,7 +204,7 @@ def test_a_payload_that_no_encoder_writes_is_malformed(payload: bytes) -> None:
 
 @pytest.mark.parametrize("start", [b"\x00\x01", b"\xff\x01", b"\x05\x02", b"\x05\x00"])
 def test_a_command_from_another_build_is_unknown(start: bytes) -> None:
-    with pytest.raises(UnknownCommand, match=f"tag {start[0]} version {start[1]}"):
+    with pytest.raises(UnknownCommand, match=f"tag {start[0]}, version {start[1]}"):
         decode_command(start + DELETE[2:])
 
 
@@ -230,7 +230,7 @@ def test_truncated_messages_are_malformed(payload: bytes) -> None:
 
 
 def test_messages_of_another_version_are_unknown() -> None:
-    with pytest.raises(UnknownCommand, match="tag 1 version 2"):
+    with pytest.raises(UnknownCommand, match="tag 1, version 2"):
         decode_command(b"\x01\x02" + PUT[2:])
 
 

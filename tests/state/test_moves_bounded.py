@@ -55,7 +55,7 @@ def test_a_group_at_feature_level_1_keeps_few_recalls(table) -> None:
         table.recall_at_level_1("orders", name, 10 * HOUR_MS) for name in ("a", "b", "c", "b")
     ]
 
-    assert [None, None, "at most 2 recalls can be stored at a time", None] == answers
+    assert [None, None, "too many recalls (at most 2 can be stored at a time)", None] == answers
     assert table.recalled("orders", "a", 10 * HOUR_MS)
     assert not table.recalled("orders", "c", 10 * HOUR_MS)
 

@@ -288,7 +288,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         RequestMode: {"mode", "pop_share_queues"},
         Deletions: {"_topics", "_rows"},
         Deletion: {"position", "ends"},
-        Recalls: {"count", "_minutes", "_cached"},
+        Recalls: {"count", "_minutes", "_cached_minute"},
         Minute: {"latest", "keys"},
         Users: {"_users", "_size_bytes"},
         FeatureLevel: {"number"},
@@ -409,39 +409,39 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
 @pytest.mark.parametrize(
     "data, reason",
     [
-        (b"", "truncated: it has 0 bytes, but the header alone needs 40"),
-        (b"x" + GOOD[1:], "not a snapshot: its magic number is"),
-        (damaged(20), "header is corrupt: its CRC is"),
+        (b"", "truncated snapshot: expected a 40-byte header, got 0 bytes"),
+        (b"x" + GOOD[1:], "not a snapshot: bad magic number"),
+        (damaged(20), "corrupt snapshot header: CRC is"),
         (
             with_header(7),
-            "version 7 and flags 0, but this build supports only versions up to 6 with flags 0",
+            r"version 7 with flags 0 \(expected a version up to 6 with flags 0\)",
         ),
-        (with_header(0), "version 0 and flags 0, but this build supports"),
-        (with_header(1, 1), "version 1 and flags 1, but this build supports"),
-        (GOOD[: HEADER.size], "byte 40: the snapshot is truncated, and a section is missing"),
-        (GOOD[:-1], "truncated or corrupt: .* only 3 follow"),
+        (with_header(0), "unsupported snapshot version 0 with flags 0"),
+        (with_header(1, 1), "unsupported snapshot version 1 with flags 1"),
+        (GOOD[: HEADER.size], "truncated snapshot: missing section at byte 40"),
+        (GOOD[:-1], "truncated or corrupt section .* got 3$"),
         (
             damaged(HEADER.size + SECTION.size),
-            "byte 40: the section is corrupt or misplaced: its CRC",
+            "corrupt or misplaced section at byte 40: CRC",
         ),
-        (damaged(HEADER.size), "byte 40: the section is corrupt"),
-        (without(SectionKind.GROUPS), "corrupt or misplaced: its CRC"),
+        (damaged(HEADER.size), "corrupt or misplaced section at byte 40"),
+        (without(SectionKind.GROUPS), "corrupt or misplaced section at byte .*: CRC"),
         (
             with_checksums(without(SectionKind.LOCKS)),
-            "the END section has the wrong snapshot length",
+            "wrong snapshot length .* in the END section",
         ),
-        (GOOD + b"\0", "1 bytes follow the end"),
-        (GOOD + GOOD, f"{len(GOOD)} bytes follow the end"),
+        (GOOD + b"\0", "1 trailing bytes after the end"),
+        (GOOD + GOOD, f"{len(GOOD)} trailing bytes after the end"),
         (snapshot_of(), "does not start with a COUNTERS section"),
-        (snapshot_of(COUNTERS, COUNTERS), "COUNTERS section: .* more than once"),
-        (snapshot_of(COUNTERS, (99, [])), "section kind 99 is unknown"),
+        (snapshot_of(COUNTERS, COUNTERS), "COUNTERS section at byte .* more than once"),
+        (snapshot_of(COUNTERS, (99, [])), "unknown section kind 99"),
         (
             snapshot_of(COUNTERS, (SectionKind.CURSORS, [["a", 0, 1]])),
-            "invalid cursor 1 for queue 0 of topic 'a'",
+            "invalid cursor 1 for topic 'a', queue 0",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.RECALLS, [[1, "a", "U1", 5], [1, "a", "U2", 5]])),
-            "RECALLS section: the rows are not sorted: 1 follows 1",
+            "RECALLS section at byte .*: the rows are not sorted: 1 follows 1",
         ),
         (
             snapshot_of((SectionKind.TOPICS, [TOPIC]), COUNTERS),
@@ -449,7 +449,7 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.GROUPS, []), (SectionKind.TOPICS, [TOPIC])),
-            "TOPICS must not follow section GROUPS",
+            "unexpected TOPICS section after GROUPS",
         ),
         (snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC, TOPIC])), "'a' follows 'a'"),
         (
@@ -458,11 +458,11 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC[:-1]])),
-            "TOPICS section: expected 8 fields, found 7",
+            "TOPICS section at byte .*: expected 8 fields, found 7",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.QUEUES, [["a", 0, 0, 1, 1]])),
-            "invalid offset range 0-1 for queue 0 of topic 'a'",
+            "invalid offset range 0-1 for topic 'a', queue 0",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.TRANSACTIONS, [[9, 0, 1, 1, -1, 0]])),
@@ -476,7 +476,7 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.LOCKS, [["g", "a", 0, "one", 1]])),
-            "a lock on queue 0 of the unknown topic 'a'",
+            "lock on unknown topic 'a', queue 0",
         ),
         (
             snapshot_of(
@@ -485,17 +485,17 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
                 (SectionKind.OFFSETS, [["g", "a", 0, 2]]),
                 (SectionKind.RESETS, [["g", "a", 0, 1, 0]]),
             ),
-            "reset of queue 0 of topic 'a' to offset 1 does not match",
+            "reset offset 1 does not match .*topic 'a', queue 0",
         ),
         (
             snapshot_of(
                 COUNTERS, (SectionKind.TOPICS, [TOPIC]), (SectionKind.QUEUES, [["a", 0, 2, 1, 1]])
             ),
-            "invalid offset range 2-1 for queue 0 of topic 'a'",
+            "invalid offset range 2-1 for topic 'a', queue 0",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.POPS, [pops()])),
-            "in-flight offset 5 .* does not match",
+            "in-flight offset 5 does not match",
         ),
         (snapshot_of(COUNTERS, (SectionKind.POPS, [pops([])])), "no messages in flight"),
         (
@@ -522,7 +522,7 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
             snapshot_of(
                 COUNTERS, (SectionKind.TOPICS, [TOPIC]), (SectionKind.OFFSETS, [["g", "a", 0, -1]])
             ),
-            "invalid offset -1 for queue 0 of topic 'a'",
+            "invalid offset -1 for topic 'a', queue 0",
         ),
     ],
 )
