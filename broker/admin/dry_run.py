@@ -1,7 +1,7 @@
 """Validates changes to topics and consumer groups without applying them.
 
-The commands are applied to a scratch copy of the affected topics and groups, so they are validated
-by the state machine itself. `dledger import` runs this check before it changes anything.
+The state machine itself does the validation, by applying the commands to a scratch copy of the
+affected topics and groups. `dledger import` runs this check before it changes anything.
 """
 
 from collections.abc import Iterator, Sequence

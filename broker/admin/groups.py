@@ -91,7 +91,7 @@ class GroupHandler:
         if config.attributes and (existing is None or config.attributes != existing.attributes):
             keys = ", ".join(sorted(key.lstrip("+-") for key, _value in config.attributes))
             raise Refused(
-                f"group {config.name!r}: groups do not support attributes, but got {keys:.200}"
+                f"group {config.name!r}: group attributes are not supported, got {keys:.200}"
             )
         return commands.PutGroup(stamped_ms=self.broker.now_ms(), config=config)
 

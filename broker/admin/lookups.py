@@ -43,7 +43,7 @@ class LookupHandler:
     async def query(self, request: QueryMessage, context: RequestContext) -> Response[QueryReply]:
         """Return the messages in a topic that have a given key, newest first."""
         if request.max_num < 1:
-            raise InvalidParameter(f"maxNum must be at least 1, not {request.max_num}")
+            raise InvalidParameter(f"maxNum must be at least 1, got {request.max_num}")
         if not is_key(request.key):
             raise InvalidParameter(
                 "the key must not be empty or contain the control characters 0, 1 or 2"

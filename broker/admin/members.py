@@ -48,7 +48,7 @@ class MemberHandler:
         except NotLeader as error:
             raise NoLeader(str(error)) from error
         except TransferFailed as error:
-            raise Refused(f"leadership was not handed over: {error}") from error
+            raise Refused(f"cannot transfer leadership: {error}") from error
         return Response()
 
     @handles(PrepareToLead)
@@ -66,7 +66,7 @@ class MemberHandler:
     ) -> Response[Any]:
         """Add or remove a member, and wait until the change is committed."""
         if request.change not in ("add", "remove"):
-            raise InvalidParameter(f"change must be 'add' or 'remove', not {request.change!r}")
+            raise InvalidParameter(f"change must be 'add' or 'remove', got {request.change!r}")
         if not _NODE.fullmatch(request.node):
             raise InvalidParameter(
                 f"invalid node name {request.node!r}: expected a letter followed by a number, "
@@ -87,7 +87,7 @@ class MemberHandler:
         except ValueError as error:
             raise InvalidParameter(str(error)) from error
         except ChangeRefused as error:
-            raise Refused(f"the membership was not changed: {error}") from error
+            raise Refused(f"cannot change the membership: {error}") from error
         except Indefinite as error:
             raise OutcomeUnknown from error
         return Response()

@@ -74,7 +74,7 @@ class StatusHandler:
         """Return the connected producers of a producer group."""
         producers = self.broker.client_table.producers(request.producer_group)
         if not producers:
-            raise Refused(f"no producer of group [{request.producer_group}] is online")
+            raise Refused(f"producer group {request.producer_group!r} has no connected producers")
         return Response(
             body=encode_body(ProducerConnections(connection_set=_connections(producers)))
         )

@@ -295,8 +295,8 @@ class QueueStatisticsHandler:
         that have unconsumed messages. If no topic is requested, the default is every topic for
         which the group has a subscription or a committed offset.
 
-        Deleted topics are omitted, because admin tools fail if a topic has no route. Topics that
-        the group has unsubscribed from are also omitted, unless they are in `topic_list`.
+        Deleted topics are omitted, because admin tools fail if a topic has no route. If the group
+        has unsubscribed from a topic, that topic is included only if it is in `topic_list`.
         """
         broker = self.broker
         online_group = broker.client_table.consumer_group(group)
@@ -320,8 +320,8 @@ class QueueStatisticsHandler:
     def _queue_ids(self, topic: str, count: int, group: str | None = None) -> list[int]:
         """Return the first `count` queue ids, plus the ids of any later queues that have messages.
 
-        Such queues remain after the number of queues in a topic is reduced. If `group` is given,
-        only messages that the group has not consumed are considered.
+        Such queues are left over when a topic's queue count is reduced. If `group` is given, only
+        the group's unconsumed messages count.
         """
         state, queues = self.broker.state, self.broker.queues
         queue_ids = list(range(count))

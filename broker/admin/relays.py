@@ -92,7 +92,7 @@ class RelayHandler:
 
     @handles(GetConsumerStatus)
     async def status(self, request: GetConsumerStatus, context: RequestContext) -> Response[None]:
-        """Return the offsets that a group's consumers report, omitting unresponsive consumers."""
+        """Return the offsets reported by a group's consumers, skipping any that do not respond."""
         group = self.broker.client_table.consumer_group(request.group)
         if group is None:
             raise NotOnline(request.group)

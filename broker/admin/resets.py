@@ -6,8 +6,8 @@ to that offset (`state.resets`). If `server_side_reset` is off, the broker behav
 before 5.0 and stores nothing. Instead, it sends the new offsets to the connected consumers, which
 pause, seek and commit.
 
-Only the leader handles these requests. It looks up the offsets in its own consume queues, a few
-queues at a time, so that a topic with thousands of queues does not delay other requests.
+Only the leader handles these requests, using its own consume queues. It searches a few queues at a
+time, so that a topic with thousands of queues does not delay other requests.
 
 Source: docs/development/protocol/consuming.md and admin.md; AdminBrokerProcessor.java,
 Broker2Client.java.

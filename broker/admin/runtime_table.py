@@ -24,7 +24,7 @@ VERSION_TEXT: Final = {479: "V5_3_3"}[OUR_VERSION]
 POOLS: Final = ("send", "pull", "litePull", "query", "ack")
 
 FREE_BUFFERS_WITHOUT_POOL: Final = 2**31 - 1
-"""The number of free buffers that RocketMQ reports when it has no buffer pool."""
+"""RocketMQ reports this number of free buffers when it has no buffer pool."""
 
 _UNITS: Final = "KMGTPE"
 

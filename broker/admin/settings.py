@@ -68,7 +68,7 @@ class SettingsHandler:
             try:
                 await self.broker.settings.change(changes)
             except OSError as error:
-                raise Refused(f"the change could not be saved: {error}") from error
+                raise Refused(f"cannot save the settings: {error}") from error
         if FORWARDED_BY not in context.frame.fields:
             await self._forward_to_members(context)
         return Response()
@@ -81,7 +81,7 @@ class SettingsHandler:
             if reply is None:
                 failures.append(f"{member} did not respond")
             elif reply.code != 0:
-                failures.append(f"{member} returned the error {reply.remark or reply.code}")
+                failures.append(f"{member} returned an error: {reply.remark or reply.code}")
 
         async with trio.open_nursery() as nursery:
             for member in self.broker.other_members():

@@ -38,7 +38,7 @@ UNSUPPORTED_ATTRIBUTES: Final[Mapping[Change, str]] = {
     ("queue.type", "BatchCQ"): "queues that store whole batches",
     ("cleanup.policy", "COMPACTION"): "keeping only the newest message of each key",
 }
-"""The topic attributes that RocketMQ implements but this broker does not, with descriptions."""
+"""Descriptions of the RocketMQ topic attributes that this broker does not implement."""
 
 
 @define(eq=False)
@@ -167,8 +167,8 @@ class TopicHandler:
         for change in changes:
             if change == ("message.type", "MIXED") and not self.broker.config.mixed_topics:
                 raise InvalidParameter(
-                    "message.type=MIXED is not allowed because mixed topics are not enabled; set "
-                    "mixed_topics = true"
+                    "message.type=MIXED is not allowed because mixed topics are not enabled; "
+                    "set mixed_topics = true"
                 )
             if change in UNSUPPORTED_ATTRIBUTES:
                 raise NotSupported(f"{UNSUPPORTED_ATTRIBUTES[change]} ({change[0]}={change[1]})")

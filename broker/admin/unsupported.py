@@ -1,7 +1,7 @@
-"""Rejects the requests that RocketMQ's brokers support but this broker does not.
+"""Rejects RocketMQ requests that this broker does not support.
 
-The response code is the same as for an unknown request code. The remark tells the operator that the
-request is valid but the feature is missing, and what to do instead.
+The response code is the same as for an unknown request code. The remark explains that the request
+is valid but the feature is missing, and suggests an alternative.
 
 See also: `docs/request-codes.md` lists the supported and unsupported codes.
 """

@@ -67,7 +67,7 @@ class UserHandler:
         with self._checked_request(context) as caller:
             update = self._update_command(request.username, caller, context)
         if update.encrypted_secret is None:
-            raise InvalidParameter(f"user {update.name} needs a password")
+            raise InvalidParameter(f"a password is required for user {update.name}")
         user = User(
             name=update.name,
             encrypted_secret=self._ciphertext_to_store(update.name, update.encrypted_secret),
@@ -194,7 +194,7 @@ class UserHandler:
         try:
             info = decode_body(UserInfo, context.frame.body)
         except MalformedBody:  # The error message might quote the password.
-            raise ValueError("the body is not a JSON object that describes a user") from None
+            raise ValueError("the request body must be a JSON object describing a user") from None
         secret = is_super = enabled = None
         if info.password:
             check_secret(info.password)
@@ -239,7 +239,7 @@ class UserHandler:
             return broker.leadership.relay(context)
         if not broker.state.feature_level.has(USERS):
             raise Refused(
-                "the broker group cannot store users until all its members have been running "
+                "cannot store users yet: all members of the broker group must first be running "
                 "release 0.2 or newer at the same time",
                 code=ResponseCode.SERVICE_NOT_AVAILABLE,
             )

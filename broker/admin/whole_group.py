@@ -108,7 +108,10 @@ async def _read_at_leader(
 async def _read_here_or_at_leader(
     broker: BrokerContext, context: RequestContext, local_response: LocalResponse
 ) -> Response[Any]:
-    """Read locally, and try the leader only if the message is missing. Messages never change."""
+    """Read locally, and fall back to the leader if the message is missing.
+
+    A local copy cannot be stale, because messages never change.
+    """
     response = await local_response()
     if response.code != ResponseCode.SYSTEM_ERROR:
         return response
@@ -157,8 +160,8 @@ async def _combined(
 def _combine_progress(bodies: Sequence[bytes]) -> bytes:
     """Combine the leader's offsets with the pull offsets and rates of all members."""
     reports = [decode_body(ConsumeStats, body, dialect_bytes_max=len(body)) for body in bodies]
-    # Prefer members that are serving consumers. Any other member may still have a pull offset from
-    # before an offset reset.
+    # Prefer members that are serving consumers. An idle member may still have a stale pull offset
+    # from before a reset.
     active_reports = [report for report in reports if report.consume_tps] or reports
     table = {}
     for queue, progress in reports[0].offset_table.items():

@@ -1,12 +1,13 @@
 """Relays reply messages, operator requests and similar requests to clients.
 
-A request is sent by the member that the client is connected to. Consumers send heartbeats to every
-member. However, a producer that waits for a reply sends heartbeats only to the leader in its route,
-and that route may be stale. A member that does not know a client therefore forwards the request to
-all other members concurrently, and uses the first response from a member that knows the client. A
-request from another member is never forwarded again.
+Only the member that holds a client's connection can send requests to that client. Consumers send
+heartbeats to every member. However, a producer waiting for a reply sends heartbeats only to the
+leader in its route, and that route may be stale. If a member does not know a client, it therefore
+forwards the request to all other members concurrently. It uses the first response from a member
+that does know the client. A forwarded request is never forwarded again.
 
 Invariants:
+
 - An unresponsive client delays only the caller, and by no more than `CLIENT_TIMEOUT_S`. The number
   and total size of in-flight requests are limited. There is also a limit per client (see
   `Connection.request`).

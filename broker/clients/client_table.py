@@ -6,9 +6,9 @@ address, the members share the heartbeats; see `sharing`.) A client is removed w
 when its connection closes (Go clients never unregister), or when it has sent no heartbeat for two
 minutes.
 
-A consumer group's subscriptions come from the latest heartbeat of any of its consumers. If
-consumers have different subscriptions, they therefore overwrite each other's, and the group misses
-messages. The `subscriptions` module detects such differences.
+A consumer group's subscriptions come from the most recent heartbeat, whichever consumer sent it.
+Consumers with different subscriptions therefore overwrite each other's subscriptions, and the group
+misses messages. The `subscriptions` module detects such differences.
 
 Two clients can have the same id, for example in containers with the same address and process id.
 Both are then assigned the same queues, and their messages are consumed twice. A client that has
@@ -50,10 +50,11 @@ CLIENTS_MAX: Final = 100_000
 SUBSCRIPTION_BYTES_MAX: Final = 64 * 1024 * 1024
 """The memory limit for subscriptions. It is enough for 100,000 groups with one topic each."""
 DISCONNECTED_BYTES_MAX: Final = SUBSCRIPTION_BYTES_MAX // 4
-"""The memory limit for the subscriptions of groups whose consumers have all disconnected."""
+"""The memory limit for subscriptions that are retained after a group's last consumer disconnects.
+"""
 
 OVERLAP_MS: Final = 1_000
-"""The minimum overlap between two connections that indicates a duplicate client id.
+"""Two connections with the same client id must overlap this long to count as a conflict.
 
 Each connection must carry a heartbeat at least this long after the other was opened. The margin is
 needed because the broker may still read a last heartbeat shortly after the client has abandoned the
@@ -61,8 +62,7 @@ connection.
 """
 
 CLOSE_CALLBACK_KEY: Final = "client table watches"
-"""The connection attribute that records whether the client table has registered a close callback.
-"""
+"""The connection attribute that is set once the client table has registered its close callback."""
 
 _TAG_BYTES: Final = 100  # Memory per tag: a string, its hash, and references to them.
 _SUBSCRIPTION_BYTES: Final = 600  # Memory per subscription, excluding its tags and characters.
@@ -303,7 +303,7 @@ class _DisconnectedGroup:
 
 @define(eq=False)
 class ClientTable:
-    """All clients that this member knows."""
+    """The table of all clients known to this member."""
 
     _consumers: dict[str, ConsumerGroup] = field(factory=dict)
     _producers: dict[str, dict[str, ConnectedClient]] = field(factory=dict)

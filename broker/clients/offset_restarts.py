@@ -1,8 +1,7 @@
-"""Resets the offsets of running consumers when their group is deleted together with its offsets.
+"""Resets running consumers when their group and its offsets are deleted.
 
-Without a reset, these consumers would continue from the offsets that they have in memory. Their
-next heartbeat would re-create the group anyway, so each queue is reset to the offset at which a new
-group would start.
+Without a reset, these consumers would continue from their in-memory offsets. Their next heartbeat
+would re-create the group anyway, so each queue is reset to the starting offset for a new group.
 """
 
 from collections.abc import Iterator

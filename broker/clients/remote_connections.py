@@ -1,7 +1,7 @@
 """Local stand-ins for the connections between clients and other members of the broker group.
 
 The client table treats these stand-ins like local connections. A request sent on a stand-in is
-forwarded to the member that the client is connected to. Such requests include transaction checks,
+forwarded to the member that holds the real connection. Such requests include transaction checks,
 replies and requests from operators.
 """
 
@@ -32,7 +32,7 @@ _IDS: Final = count(-1, -1)  # Negative, because the server's connection ids sta
 
 @define(eq=False)
 class MemberLink:
-    """An open connection to another member, which carries requests to that member's clients."""
+    """An open connection to another member, used to send requests to that member's clients."""
 
     connection: Connection
     nursery: trio.Nursery
@@ -82,7 +82,7 @@ class RemoteConnection:
         self._close_callbacks: list[Callable[[], None]] = []
 
     def use(self, link: MemberLink | None) -> None:
-        """Set the link to the client's member, or None while there is no link."""
+        """Set the link to the member that holds the connection. Pass None if there is no link."""
         self._link, self.closed = link, link is None
 
     def end(self) -> None:

@@ -24,7 +24,7 @@ TABLE_BYTES_MAX: Final = 256 * 1024 * 1024
 """The memory limit for all entries. It is enough for 100,000 consumers with two subscriptions."""
 
 PAGE_BYTES: Final = 512 * 1024
-"""The approximate size of one response, so that encoding it does not stall the event loop."""
+"""The approximate size limit for a response. Encoding a larger one would stall the event loop."""
 
 _ENTRY_BYTES: Final = 1000  # The memory used by an entry, excluding its subscriptions.
 

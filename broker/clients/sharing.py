@@ -168,8 +168,8 @@ class ClientSharing(SupervisedTask):
     async def changes(self, request: GetSharedClients, context: RequestContext) -> Response[None]:
         """Return the changes to this member's clients, waiting briefly if there are none.
 
-        A member that is shutting down reports no further changes, so that the other members keep
-        the clients whose connections it is about to close.
+        During shutdown, a member stops reporting changes. The other members therefore keep its
+        clients when it closes their connections.
         """
         if self._running and request.after >= self._table.position:
             with trio.move_on_after(LONG_POLL_WAIT_S):
@@ -187,7 +187,7 @@ class ClientSharing(SupervisedTask):
     ) -> Response[SharedClientReply]:
         """Forward another member's request to a client that is connected to this member."""
         if request.client_code not in _FORWARDABLE_CODES:
-            raise InvalidParameter(f"request code {request.client_code} cannot be sent to a client")
+            raise InvalidParameter(f"cannot send request code {request.client_code} to a client")
         try:
             fields = msgspec.json.decode(request.client_fields, type=dict[str, str])
         except msgspec.DecodeError as error:
@@ -272,7 +272,7 @@ class ClientSharing(SupervisedTask):
                     await trio.sleep(POLL_PAUSE_S)
             except (ClientError, MalformedBody) as error:
                 failure = error
-                # A member that has already responded rejects polls only if it is shutting down.
+                # If earlier polls succeeded, a rejection means that the member is shutting down.
                 if has_responded:
                     self.broker.lost_pulls.member_left(planned=isinstance(error, ResponseError))
                 self._mark_unreachable(member)

@@ -1,9 +1,9 @@
-"""Detects consumers in one group whose subscriptions differ.
+"""Detects subscription differences between the consumers in a group.
 
 All consumers in a group must subscribe to the same topics with the same expressions, because they
-share the queues and the broker filters according to the latest heartbeat. If their subscriptions
-differ, the group loses messages. They differ briefly whenever a deployment changes a subscription,
-so a difference is reported only after it has lasted for `REPORT_DELAY_MS`.
+share the queues and the broker filters according to the latest heartbeat. Otherwise, the group
+loses messages. Subscriptions differ briefly during any deployment that changes them, so a
+difference is reported only after it has lasted for `REPORT_DELAY_MS`.
 
 This module does no I/O. Its only state is the `Subscriptions` of each `ConsumerGroup`.
 """

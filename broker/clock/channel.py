@@ -1,8 +1,8 @@
-"""Reads the clocks of the other members over the "clock" channel of their peer ports.
+"""Reads the other members' clocks over the "clock" channel on the peer port.
 
-The channel uses the frames of `ledger.peer_frames`. The request is the array [1]. The response is
-[2, wall clock, group time, agreed], where `agreed` is 1 if the member has synchronised with a
-majority and 0 otherwise. Times are in nanoseconds since 1970.
+The channel uses the frame format from `ledger.peer_frames`. The request is the array [1]. The
+response is [2, wall clock, group time, agreed], where `agreed` is 1 if the member has synchronised
+with a majority and 0 otherwise. Times are in nanoseconds since 1970.
 
 The peer port is used because it is reachable whenever a leader can be elected, and because it opens
 before the client port.
@@ -52,7 +52,9 @@ async def serve_clock(clock: GroupClock, hello: Hello, stream: FrameStream) -> N
         while (frame := await stream.receive()) is not None:
             header, body = frame
             if body or decode_array(header) != [_REQUEST_TAG]:
-                raise PeerFrameError(f"{hello.sender!r} sent a frame that is not a clock request")
+                raise PeerFrameError(
+                    f"unexpected frame from {hello.sender!r} (expected a clock request)"
+                )
             wall_ns, now_ns = max(0, clock.host.now_ns()), max(0, clock.now_ns())
             await stream.send(encode_array([_RESPONSE_TAG, wall_ns, now_ns, int(clock.agreed)]))
             idle.relative_deadline = IDLE_TIMEOUT_S
@@ -118,5 +120,5 @@ def _decode_response(header: bytes, body: bytes) -> list[int]:
     raise PeerFrameError(
         response.reason
         if isinstance(response, Unavailable)
-        else "the peer sent a frame that is not a clock response"
+        else "unexpected frame (expected a clock response)"
     )

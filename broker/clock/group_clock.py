@@ -31,8 +31,9 @@ typical NTP error, and well below the 30 s safety margin of a queue lock.
 """
 
 GROUP_STEP_DELAY_MS: Final = 3_000
-"""How long the group time must differ substantially from the majority's clocks before it is
-stepped. A single round of readings is not enough, because two members may briefly be wrong at once.
+"""How long a large skew from the majority's clocks must persist before the group time is stepped.
+
+A single round of readings is not enough, because two clocks may briefly be wrong at the same time.
 """
 
 SINGLE_NODE_STEP_DELAY_MS: Final = 300_000
@@ -41,7 +42,7 @@ a correction, so it assumes that a fault would have been fixed within this time.
 """
 
 STEPS_MAX: Final = 64
-"""The maximum number of unconfirmed steps that are recorded separately. Older steps are merged."""
+"""The maximum number of unconfirmed steps to record separately. Older steps are merged."""
 
 _SKEW_MAX_NS: Final = SKEW_MAX_MS * NS_PER_MS
 _WALL_SAMPLES: Final = 3  # The process may be descheduled between two system calls.
@@ -129,7 +130,7 @@ class GroupClock:
         return limit_ms
 
     def clamp_timestamp(self, timestamp_ms: int) -> int:
-        """Return the timestamp or, if it is in the future, the time of the last clock correction.
+        """Return `timestamp_ms`, or the time of the last clock correction if it is in the future.
 
         A timestamp can be in the future only if it was taken before the clock was corrected. A task
         scheduled from such a timestamp would be delayed by the full size of the correction, and
@@ -140,7 +141,7 @@ class GroupClock:
         )
 
     def synchronise(self, readings: Sequence[ClockReading], voters: int) -> int:
-        """Adjust the group time to match the wall clocks of the voters that responded this round.
+        """Adjust the group time to match the voters' wall clocks, as read in this round.
 
         Return the size of the step in milliseconds, which is usually 0.
         """
@@ -172,13 +173,13 @@ class GroupClock:
     def initialise_without_majority(self) -> None:
         """Initialise the clock from the local wall clock or the restored time, whichever is later.
 
-        No data expires by age until the clocks of a majority have been read.
+        Age-based expiry is suspended until a majority of the clocks have been read.
         """
         self._move_to(max(self._offset_ns, self.read_wall().wall_min_ns), confirmed=False)
         self._corrected_at_ms, self.initialised = self.now_ms(), True
 
     def restore(self, saved: SavedTime) -> None:
-        """Restore the time that the previous process saved. Call this before `synchronise`."""
+        """Restore the time saved by the previous process. Call this before `synchronise`."""
         self._restored, self._steps = True, list(saved.steps)
         uptime_ns = self.host.uptime_ns()
         saved_offset_ns = (saved.time_ms - saved.uptime_ms) * NS_PER_MS

@@ -25,8 +25,9 @@ log = structlog.get_logger()
 ROUND_INTERVAL_S: Final = 1.0
 
 INITIAL_ROUND_INTERVAL_S: Final = 0.1
-"""The pause between rounds until the clock is initialised. The pause is short because a new leader
-cannot serve clients without a clock.
+"""The pause between rounds before the clock is initialised.
+
+It is short because a new leader cannot serve clients without a clock.
 """
 
 SAVE_INTERVAL_S: Final = 60.0

@@ -26,7 +26,7 @@ SEARCH_ENTRIES_MAX: Final = 64  # Almost every entry has a timestamp.
 
 @frozen(kw_only=True)
 class ClockStep:
-    """A forward step of the group time that no majority confirmed (see `group_clock`)."""
+    """An unconfirmed forward step in the group time (see `group_clock`)."""
 
     to_ms: int
     size_ms: int

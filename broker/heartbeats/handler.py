@@ -5,8 +5,8 @@ directly from the consumers or from other members (see `sharing`). The leader al
 consumer groups named in a heartbeat, along with their retry topics, because clients look up those
 topics immediately.
 
-A client that uses the same id as another client stays in the table, but each of its heartbeats gets
-an error response. Clients log this error and continue.
+A client with a duplicate id stays in the table, but each of its heartbeats gets an error response.
+Clients log this error and continue.
 
 Source: docs/development/protocol/consuming.md; ClientManageProcessor.java.
 """
@@ -83,8 +83,9 @@ class HeartbeatHandler:
     ) -> Response[HeartbeatReply] | DeferredResponse[HeartbeatReply]:
         """Register the client with its groups and subscriptions.
 
-        The leader does not respond until the consumer groups exist and their retry topics are
-        registered with the name servers. Clients request the routes of those topics immediately.
+        The leader responds only after the consumer groups have been created and their retry topics
+        have been registered with the name servers. This is because clients request routes for those
+        topics immediately.
 
         As in RocketMQ, a consumer group is ignored if its name is invalid or if it cannot be
         created automatically. The consumer then gets an error when it pulls. A consumer group that
@@ -220,8 +221,7 @@ class HeartbeatHandler:
     def role_changed(self) -> None:
         """Create any missing consumer groups after this member has become the leader.
 
-        The member was still a follower when it received the heartbeats, so it could not create the
-        groups at that time.
+        It could not create them earlier, because it received the heartbeats as a follower.
         """
         consumers = self.broker.client_table.consumer_groups()
         ensure_groups(self.broker, (group.name for group in consumers))

@@ -1,4 +1,4 @@
-"""Size limits for heartbeats, which are checked before any part of a heartbeat is recorded.
+"""Size limits for heartbeats. They are checked before any part of a heartbeat is recorded.
 
 Every member keeps the data from a client's heartbeat in memory while the client is connected.
 RocketMQ's clients validate lengths before sending (`Validators.java`), but its brokers do not.

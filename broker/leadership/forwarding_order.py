@@ -1,11 +1,12 @@
 """Preserves the order of a client connection's writes while a member forwards or queues them.
 
 Invariants:
+
 - A write is sent to the leader only after all earlier writes on its connection have been sent or
   have completed.
-- After any write has had to wait for a leader, the connection's writes are sent one at a time until
-  one of them completes. A new leader rejects writes until it is ready, so a later write could
-  otherwise overtake a rejected one.
+- Once a write has waited for a leader, writes on that connection are sent one at a time until one
+  of them completes. A new leader rejects writes until it is ready, so a later write could otherwise
+  overtake a rejected one.
 """
 
 from bisect import insort
@@ -20,7 +21,7 @@ from dledger_py.remoting.router import DeferredResponse, RequestContext
 
 @define(eq=False, kw_only=True)
 class ForwardedWrite:
-    """A write that must be forwarded to the leader and has not been answered yet."""
+    """A write that is being forwarded to the leader and has not received a response yet."""
 
     context: RequestContext
     deferred: DeferredResponse[Any]

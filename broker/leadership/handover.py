@@ -1,13 +1,12 @@
 """Avoids an election by transferring leadership at the start of a graceful shutdown.
 
 The supervisor starts this task last and therefore stops it first, while all other components are
-still running. A process that is the leader of several broker groups transfers leadership in all of
-them concurrently.
+still running. If a process leads several broker groups, the transfers run concurrently.
 
 The member's health probes start failing when the shutdown begins. A member behind a load balancer
 keeps serving for another `drain_ms`, so that no new connection arrives at a closed port.
 
-See also: `client_listener` performs the next step, which closes client connections.
+See also: `client_listener` performs the next step, which is to close the client connections.
 """
 
 from typing import Final, Never
@@ -36,7 +35,7 @@ def handover_child(members: tuple[BrokerContext, ...]) -> Child[Never]:
 
 @define(eq=False)
 class LeadershipHandover:
-    """Waits for shutdown, and then transfers leadership of all of this process's groups."""
+    """Waits for shutdown, and then transfers leadership in every group that this process leads."""
 
     members: tuple[BrokerContext, ...]
 

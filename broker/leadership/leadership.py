@@ -2,24 +2,25 @@
 
 Clients cache a route for up to 30 seconds, so they keep sending to the old address after the leader
 changes. A follower forwards such a request to the leader unchanged, and returns the leader's
-response. If there is no leader, the request waits up to `forward_wait_ms` and is then
-rejected with a code that makes every client retry. A member that cannot reach any other member
-rejects the request immediately, so that clients can try another member without delay.
+response. If there is no leader, the request waits up to `forward_wait_ms` and is then rejected with
+a code that makes every client retry. An isolated member rejects the request immediately, so that
+clients can try another member without delay.
 
 Invariants:
+
 - A forwarded request carries the name of the member that forwarded it, and is never forwarded
   again.
 - A request is sent a second time only if the first leader definitely did not execute it. Either the
-  request was never written to the connection, or the leader responded with SERVICE_NOT_AVAILABLE,
-  which members use only for definite rejections. As an exception, a send is also repeated if the
-  next leader would deduplicate it. This helps the Go client and ordered sends, which are not
-  retried automatically.
+  request was never written to the connection, or the leader responded with SERVICE_NOT_AVAILABLE.
+  Members use that code only for definite rejections. As an exception, a send request is also
+  repeated if the next leader would deduplicate it. This helps where clients do not retry
+  automatically: in the Go client, and for ordered sends.
 - During a handover, writes wait for the next leader, as they do during an election.
 - The writes on one connection keep their order (`forwarding_order`).
 - If the outcome of a request is unknown, the client is told so promptly. A deposed leader has
-  `DEPOSED_GRACE_S` to respond. After that, the connection to it is aborted, which discards any
-  requests that have not arrived. This matters because the client retries elsewhere, and an offset
-  commit that arrived late would overwrite newer ones.
+  `DEPOSED_GRACE_S` to respond. After that, the connection is aborted, and any requests still in
+  transit are discarded. This matters because the client retries elsewhere, and a late offset commit
+  would overwrite newer ones.
 """
 
 from collections import deque
@@ -64,8 +65,7 @@ PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
 # This equals the server's memory limit for incomplete frames.
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 RESPONSE_TIMEOUT_S: Final = 3.0  # Measured from arrival. It equals the clients' send timeout.
-# How long to wait for a deposed leader, which normally responds to all pending requests
-# immediately.
+# How long to wait for a deposed leader. It normally responds to all pending requests immediately.
 DEPOSED_GRACE_S: Final = 0.05
 DIAL_TIMEOUT_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
 RECONNECT_DELAY_S: Final = (
@@ -81,7 +81,7 @@ DRAIN_POLL_INTERVAL_S: Final = 0.001
 
 @frozen(kw_only=True)
 class LeadershipStatistics:
-    """The numbers of pending requests, and of requests forwarded or rejected since startup."""
+    """Counts of pending requests, and of requests forwarded or rejected since startup."""
 
     forwarded: int
     refused: int
@@ -113,7 +113,7 @@ class Leadership:
     leads: bool = field(default=False, init=False)
     """Whether this member may write: it is the leader and has applied all earlier entries."""
     on_handover: Callable[[], None] = field(default=lambda: None, init=False)
-    """Called when a handover starts or ends, which may change `leads`."""
+    """Called when a handover starts or ends. Either event may change `leads`."""
     _handovers: int = field(default=0, init=False)
     _changed: trio.Event = field(factory=trio.Event)
     _nursery: trio.Nursery | None = None

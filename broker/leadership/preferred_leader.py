@@ -2,22 +2,21 @@
 
 A process may run members of several broker groups. Each group has its own preferred leader, so that
 the load is spread evenly again after a node has been down. Leadership is transferred once the
-following conditions have been true throughout a waiting period:
+following conditions have held for a waiting period:
 
 - This member is the leader, and another member is preferred.
 - The preferred member is a voter, is connected, and has a correct clock.
 - The preferred member's log is close to the commit index.
 
 The waiting period is short in a new group, and is `FAILURE_PAUSE_S` after the preferred member has
-lost leadership. It quadruples whenever a transfer fails or the preferred member soon loses
+lost leadership. It quadruples whenever a transfer fails or the preferred member quickly loses
 leadership again. A member with a bad disk may still look healthy to the leader, but this back-off
-makes transfers to it increasingly rare. The period is reset once the preferred member has been the
-leader for `BACKOFF_RESET_S`. (DLedger has no back-off, so it repeatedly transfers leadership to a
-faulty preferred member; see DLedger's issue 287.)
+makes transfers to that member increasingly rare. The period is reset once the preferred member has
+been the leader for `BACKOFF_RESET_S`. (DLedger has no back-off, so it repeatedly transfers
+leadership to a faulty preferred member; see DLedger's issue 287.)
 
-The leader does not know whether another member will reject leadership because its disk is nearly
-full. Such a transfer fails and blocks writes for an election timeout, which is why the waiting
-periods are long.
+A member with a nearly full disk rejects leadership, and the leader cannot know this in advance. The
+failed transfer blocks writes for an election timeout, which is why the waiting periods are long.
 
 `HandoverPolicy` makes the decisions and reads no clock. `PreferredLeader` observes the group and
 performs the transfer.
@@ -62,7 +61,7 @@ BACKOFF_RESET_S: Final = 600.0
 """How long the preferred member must remain the leader before the back-off is reset."""
 
 LAG_ENTRIES_MAX: Final = 256
-"""The maximum lag of the preferred member behind the commit index, in entries.
+"""How many entries the preferred member may lag behind the commit index.
 
 A leadership transfer must replicate these entries first.
 """

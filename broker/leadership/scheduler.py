@@ -1,10 +1,10 @@
-"""Runs work when it is due, while this member is the leader.
+"""Runs scheduled work while this member is the leader.
 
 Invariants: a scheduler keeps only information that it can derive from the replicated state, so a
 new leader continues where the old one stopped. At most one operation per key is in flight.
 
-See also: the subclasses for delayed messages (`delay.deliveries`) and for popped messages whose
-invisible time expires (`pop.redelivery`). Transaction checks use only `DueList`.
+See also: `delay.deliveries` has the subclass that delivers delayed messages, and `pop.redelivery`
+has the subclass that redelivers popped messages. Transaction checks use only `DueList`.
 """
 
 from collections.abc import Iterable
@@ -86,7 +86,7 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
         raise NotImplementedError
 
     def due_ms(self, key: KeyT) -> int | None:
-        """Return the group time at which the key's next work is due, or None if it has none."""
+        """Return the group time at which the key is next due, or None if it has no work."""
         raise NotImplementedError
 
     def begin(self, key: KeyT, now_ms: int) -> None:
@@ -119,7 +119,7 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
             self._woken.set()
 
     def finish(self, key: KeyT, *, not_before_ms: int = 0) -> None:
-        """Record that a key's work has completed, and schedule its next work."""
+        """Record that a key's work has completed, and schedule the key again."""
         self._in_flight.discard(key)
         self.schedule(key, not_before_ms)
         self._woken.set()

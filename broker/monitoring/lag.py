@@ -26,10 +26,10 @@ OTHER: Final = "(other)"
 """The label for all names beyond `metrics.names_max`. It is not a valid topic or group name."""
 
 CACHE_MS_PER_QUEUE: Final = 0.1
-"""How long the results of a survey are cached, in milliseconds per queue surveyed.
+"""How long survey results are cached, in milliseconds per queue surveyed.
 
-This is about twenty times as long as it takes to measure a queue, so surveys use only a small share
-of the event loop's time.
+This is about twenty times the time needed to measure a queue, so surveys use only a small share of
+the event loop's time.
 """
 
 EVENTS_MAX: Final = 20

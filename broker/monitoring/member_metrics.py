@@ -1,4 +1,4 @@
-"""Collects the metrics that have a fixed number of series, regardless of the number of topics.
+"""Collects the metrics whose series count does not depend on the number of topics.
 
 The values come from the member's statistics records.
 
@@ -182,7 +182,7 @@ def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatisti
 
 
 def collect_timers(out: Samples, deliveries: Deliveries, pops: RedeliveryStatistics) -> None:
-    """Add the metrics of delayed messages, popped messages and transactions."""
+    """Add the metrics for delayed messages, popped messages and transactions."""
     broker, state, delays = deliveries.broker, deliveries.broker.state, deliveries.statistics()
     gauge, counter = out.gauge, out.counter
     expired_count = broker.rates.transactions_expired.total

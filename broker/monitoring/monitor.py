@@ -26,8 +26,8 @@ from dledger_py.runtime.certificates import DAY_S, WARNING_DAYS, Expiry
 log = structlog.get_logger()
 
 CHECK_INTERVAL_S: Final = 1.0
-# During the first checks, followers that have never responded are not reported as down, because
-# they may still be starting.
+# For this many checks after startup, a follower that has never responded is not reported as down.
+# It may still be starting.
 STARTUP_CHECKS: Final = 10
 # The number of lag surveys in each `metrics.consumer_stuck_s` period. Scrapes can trigger more.
 SURVEYS_PER_STUCK_PERIOD: Final = 5
@@ -119,7 +119,7 @@ class BrokerMonitor(SupervisedTask):
                     await trio.sleep(FAILURE_PAUSE_S)
         finally:
             self._running = False
-            # Cancel any scrape, because the files that it reads are about to be closed.
+            # Cancel any running scrape, because its files are about to be closed.
             self._scrape_scope.cancel()
 
     async def _collect_names(self, metrics: NameMetrics) -> None:

@@ -29,7 +29,7 @@ def why_not_ready(broker: BrokerContext, ledger: LedgerStatistics) -> list[str]:
 def findings(broker: BrokerContext, ledger: LedgerStatistics) -> tuple[Finding, ...]:
     """Return the problems that this member can detect in its broker group.
 
-    A name server that knows this member is assumed to know the other members too.
+    If a name server knows this member, it is assumed to know the other members too.
     """
     members = _members(broker, ledger)
     ids = {LEADER_ID if member.leads else n: member.address for n, member in enumerate(members, 1)}

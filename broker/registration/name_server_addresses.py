@@ -18,8 +18,8 @@ from dledger_py.runtime.addresses import is_ip, join_address
 
 log = structlog.get_logger()
 
-# The interval between DNS lookups. A new name server receives no registrations until a lookup finds
-# it.
+# The interval between DNS lookups. A new name server receives registrations only after a lookup has
+# found it.
 RESOLVE_INTERVAL_S: Final = 5.0
 # The shorter interval used while lookups are failing or an address is unreachable.
 RESOLVE_RETRY_INTERVAL_S: Final = 0.5
@@ -67,9 +67,7 @@ class NameServerName:
             )
         except (OSError, UnicodeError) as error:
             if not self._failing:
-                reason = (
-                    f"the broker is waiting for the name {self.host!r}, which cannot be resolved"
-                )
+                reason = f"cannot resolve {self.host!r} yet"
                 log.warning("registrar.failed", name_server=self.entry, reason=f"{reason}: {error}")
             self._failing = True
             return
@@ -93,7 +91,7 @@ class NameServerName:
                 await self._refresh_requested.wait()
 
     def is_alternative(self, address: NameServerAddress) -> bool:
-        """Check whether this is an IPv6 address of a name that also has IPv4 addresses.
+        """Check whether `address` is IPv6 and the name also has IPv4 addresses.
 
         Servers often do not listen on the IPv6 address of such a name. `localhost` is a common
         example.

@@ -68,7 +68,7 @@ class RegistrarStatistics:
     name_servers: int
     registered: int
     with_routes: int
-    """The number of name servers whose routes include this member, even if they are out of date."""
+    """The number of name servers with a route to this member, including outdated routes."""
     known_by: tuple[str, ...]
     """The `namesrv` entries for which at least one name server has a route to this member."""
 
@@ -123,8 +123,7 @@ class Registrar:
         """Call `callback` once the name servers know all topics, or after `PROPAGATION_TIMEOUT_S`.
 
         If the name servers are already up to date, `callback` is called immediately. A name server
-        is ignored if it is unreachable or rejects this member, or if the previous wait for it timed
-        out.
+        is ignored if it is unreachable, rejects this member, or was too slow the last time.
         """
         if self._known_change() >= self._changes:
             callback()
@@ -253,8 +252,8 @@ class Registrar:
                 self._unreachable.add(name_server)
                 name.request_refresh()
             if self._registered.pop(name_server, None) is not None and len(name.addresses) > 1:
-                # Another address may belong to the same name server, which has just removed this
-                # member from its routes.
+                # Another address may belong to the same name server. That server has just removed
+                # this member from its routes, so register again.
                 self.changed()
             self._connections.pop(name_server, None)
             self._updates.pop(name_server, None)
@@ -269,8 +268,8 @@ class Registrar:
         self, name_server: NameServerAddress, connection: Connection
     ) -> None:
         if name_server in self._refused:
-            # The name server may have restarted. Give priority to the members that it had already
-            # accepted.
+            # The name server may have restarted. Let the members that it previously accepted
+            # register first.
             await trio.sleep(RETRY_INTERVAL_S)
         sent_users: list[User] | None = None
         updates = TopicUpdates(self.topics, self.config.register_period_s)
@@ -340,7 +339,7 @@ class Registrar:
     ) -> RegisterReply | None:
         """Send a registration and return the response, or None if it is rejected.
 
-        Each reason for a rejection is logged once. **Raises** ClientError if the request fails.
+        Each rejection reason is logged once. **Raises** ClientError if the request fails.
         """
         try:
             reply = await connection.call(request, body)

@@ -3,8 +3,9 @@
 If the whole table were sent after each change, creating n topics would take O(n²) time. This
 project's name servers therefore confirm in their response that they have the complete table, and
 the next registration on that connection is partial. Apache's name servers and earlier releases
-never confirm this. They always receive the whole table, because with
-`deleteTopicWithBrokerRegistration` they would delete every topic that a registration omits.
+never confirm this, so they always receive the whole table. With
+`deleteTopicWithBrokerRegistration`, they would delete every topic missing from a partial
+registration.
 
 Invariant: a full registration is sent if the last full one is at least one period old. This ensures
 that a name server recovers a lost route, no matter how often topics change.
@@ -24,7 +25,7 @@ from dledger_py.remoting.commands.registrations import RegisterBody
 
 @define(eq=False)
 class TopicUpdates:
-    """Tracks the topic changes that have not been sent over one name server connection."""
+    """Tracks the unsent topic changes for one name server connection."""
 
     topics: Topics
     period_s: float

@@ -7,16 +7,18 @@ queue. Each member deletes the entries as soon as it has a snapshot that does no
 (`Ledger.trim`).
 
 Invariants:
+
 - At most `LAGGING_MEMBER_BYTES_MAX` of extra log is kept for a lagging voter or learner. Beyond
-  that, the leader trims entries that the member still needs and logs a warning. When the member
-  reconnects, it receives a copy of the log and the state.
+  that, the leader logs a warning and trims the log anyway. When the member reconnects, it receives
+  a copy of the log and the state.
 - A delayed message is retained until it is copied to the end of the log, which happens at least
   twice a day. A half message is retained until its transaction ends, which takes at most
   `transaction_hours_max`. A popped message is retained until it is acknowledged or redelivered.
 - Ages are measured in group time. A forward clock step counts towards a message's age only if a
-  majority confirms it (`GroupClock.age_limit_ms`), so one member's wall clock cannot make messages
-  expire.
-- A segment expires only after all earlier segments have expired, regardless of its own timestamps.
+  majority confirms the step (`GroupClock.age_limit_ms`), so one member's wall clock cannot make
+  messages expire.
+- Segments expire in log order. A segment with old timestamps is kept until all earlier segments
+  have expired.
 
 See also: `consume.pull_handler` handles reads at the start of the log, and `ledger.snapshotter`
 deletes the files.
@@ -101,10 +103,10 @@ def choose_trim_point(
 def last_safe_boundary(
     boundaries: tuple[End, ...], trim_point: End, needed_index: int
 ) -> End | None:
-    """Return the latest boundary that preserves all entries that members still need.
+    """Return the latest boundary that keeps every entry still needed by a member.
 
     The boundary is at or before `trim_point`. The result is None if there is no such boundary.
-    `needed_index` is the index of the last entry on the member that is furthest behind.
+    `needed_index` is the last index on the member that is furthest behind.
     """
     candidates = [
         boundary for boundary in boundaries if boundary.index <= min(trim_point.index, needed_index)

@@ -18,8 +18,9 @@ SLOTS: Final = ((10, 6), (600, 6), (3600, 24))
 HISTORY_UPDATE_S: Final = SLOTS[0][0]
 
 HISTORIES_MAX: Final = 100_000
-"""The maximum number of topics, or (topic, group) pairs, that are tracked. Further keys are not
-counted until others are removed. A history uses a few hundred bytes, or 3 KB under constant
+"""The maximum number of topics, or (topic, group) pairs, to track.
+
+At the limit, new keys are ignored. A history uses a few hundred bytes, or 3 KB under constant
 traffic.
 """
 

@@ -130,7 +130,7 @@ class Tally(Generic[KeyT]):
 
 @define
 class DailyBaselines:
-    """The value of a total at the start of today and at the start of yesterday."""
+    """A meter's total at the start of today and at the start of yesterday."""
 
     yesterday: int = 0
     today: int = 0

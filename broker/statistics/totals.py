@@ -1,8 +1,8 @@
 """Counts traffic per topic or consumer group since startup, for metrics.
 
 Invariants: A count never decreases, so keys are never evicted. Keys get separate counts on a
-first-come, first-served basis, and keep them until they are deleted. Once the limit is reached, new
-keys share a single count.
+first-come, first-served basis. A key keeps its count until the topic or group is deleted. Once the
+limit is reached, new keys share a single count.
 """
 
 from typing import Generic, TypeVar
