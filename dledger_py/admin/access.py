@@ -1,7 +1,7 @@
 """The methods of `Admin` that manage users and their policies.
 
 Each broker group stores a separate copy of this data, so every change is sent to all broker groups
-of the cluster. Changes are idempotent. You can safely retry them after a `PartlyChanged`, or
+in the cluster. Changes are idempotent. You can safely retry them after a `PartlyChanged` error, or
 reapply them after adding a broker group. A new broker group has no users, so requests to that group
 must be signed with the cluster key (see `Admin.with_cluster_key`).
 """
@@ -141,7 +141,7 @@ class AccessAdmin(Requester):
         return tuple(await change_all(groups, lambda group: group.ask(request, body)))
 
     async def delete_user(self, name: str, *, cluster: str | None = None) -> tuple[str, ...]:
-        """Delete a user and its policies, and return the broker groups in which it existed.
+        """Delete a user and its policies, and return the broker groups that had the user.
 
         The result is empty if the user did not exist.
         """

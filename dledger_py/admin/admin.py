@@ -184,12 +184,12 @@ class Admin(MemberAdmin):
     ) -> tuple[str, ...]:
         """Create or update a topic, and return the addresses of the brokers that were contacted.
 
-        The change is sent to the broker at *broker_address*, or else to every broker group of
-        *cluster*. *cluster* is required if there are several clusters.
+        The change is sent to the broker at *broker_address*, or else to every broker group in
+        *cluster*. The *cluster* argument is required if there are several clusters.
 
-        Unlike in mqadmin, arguments that are omitted keep their current values. By default, a new
-        topic is unordered and has 8 read queues, 8 write queues and permission 6 (read and write).
-        *attributes* has the form `+key=value,-key`.
+        Unlike mqadmin, this method keeps the current value of any omitted setting. By default, a
+        new topic is unordered and has 8 read queues, 8 write queues and permission 6 (read and
+        write). *attributes* has the form `+key=value,-key`.
         """
         addresses = await self.masters(cluster, broker_address)
 
@@ -302,8 +302,8 @@ class Admin(MemberAdmin):
     ) -> GroupProgress:
         """Return the progress of a consumer group in all its topics, or only in *topic*.
 
-        The method queries every broker group, not only those that have the consumer group's retry
-        topic. As a result, it also finds groups whose consumers have never connected.
+        The method queries every broker group, whether or not it hosts the consumer group's retry
+        topic. As a result, it also finds consumer groups that have never had a connected consumer.
 
         **Raises** UnknownName if the consumer group has neither offsets nor connected consumers.
         """

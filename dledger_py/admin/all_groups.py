@@ -1,10 +1,11 @@
-"""Sends requests to all broker groups in a cluster, for state that each stores separately.
+"""Sends requests to all broker groups in a cluster, for state that each group stores separately.
 
 Invariants:
-- If one broker group fails, the others still apply the change. The error lists the groups that
-  succeeded and those that failed.
-- A broker group that is down is still contacted if a name server lists it, so no group is silently
-  skipped.
+
+- If one broker group fails, the others still apply the change. The error lists which groups
+  succeeded and which failed.
+- Every broker group listed by a name server is contacted, even if it is down, so no group is
+  silently skipped.
 - Requests are safe to repeat. A request that fails because of an election is retried on the next
   member.
 """

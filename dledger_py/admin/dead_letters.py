@@ -34,8 +34,8 @@ _EXCLUDED_PROPERTIES: Final = frozenset(
         props.TRACE_ON,
         props.CLUSTER,
         props.POP_CK,
-        # The transaction has already been committed. With these properties, the copy would be
-        # stored as a half message and would not be delivered.
+        # The transaction has already been committed. If the copy kept these properties, it would be
+        # stored as a half message and never delivered.
         props.TRANSACTION_PREPARED,
         props.PRODUCER_GROUP,
         props.TRANSACTION_ID,
@@ -81,8 +81,8 @@ async def resend_dead_letter(
         properties.pop(props.FIRST_POP_TIME, None)
     if len(props.encode(dead_letter.properties).encode()) > props.PROPERTIES_SIZE_MAX // 2:
         # This property marks the message as resent, so that the broker does not reject it for
-        # having large properties. It is set here because the broker may have dropped it from the
-        # dead letter to save space.
+        # having large properties. Set the property here, because the broker may have dropped it
+        # from the dead letter to save space.
         properties.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
     return await client.send(
         to or RETRY_PREFIX + group,

@@ -43,7 +43,7 @@ _UNSUPPORTED_KEYS: Final = (
     *("forbiddenTable", "topicQueueMappingDetailMap", "topicQueueMappingInfoMap"),
     *("subscriptionDataSet", "topicMessageType", "mappingDetail"),
 )
-"""The keys that RocketMQ exports for features that this broker does not support."""
+"""Keys in RocketMQ's exports that belong to unsupported features."""
 
 _RETRY_POLICY: Final = {
     "type": "",
@@ -137,7 +137,10 @@ class _Reader:
                 messages[PROBLEMS_MAX:] = [f"and {len(messages) - PROBLEMS_MAX} more problems"]
             raise DefinitionsError("\n".join(messages))
         if not any(tables.values()):
-            raise DefinitionsError(f"neither {TOPIC.table_key} nor {GROUP.table_key} has an entry")
+            raise DefinitionsError(
+                f"the file defines no topics or groups; add an entry to {TOPIC.table_key} or "
+                f"{GROUP.table_key}"
+            )
         return Definitions(
             topics=tables.get(TOPIC.table_key, {}),
             groups=tables.get(GROUP.table_key, {}),
@@ -196,8 +199,8 @@ class _Reader:
     def _members(self, json_object: JsonObject, example: Settings, subject: str) -> dict[str, Any]:
         """Parse an object.
 
-        If the example is empty, any key is accepted. This is the case for attributes, whose keys
-        are validated by the broker.
+        If the example is empty, any key is accepted. This is the case for attributes, because the
+        broker validates their keys.
         """
         example = example or dict.fromkeys(json_object, "")
         members = {

@@ -59,7 +59,7 @@ BUILT_IN_GROUPS: Final = frozenset(
 SYSTEM_TOPICS: Final = frozenset(
     {"TBW102", "RMQ_SYS_TRACE_TOPIC", "CHECKPOINT_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"}
 )
-"""System topics that a broker may not list because they have not been created yet."""
+"""System topics that are created on demand, so a broker may not list them yet."""
 
 INTERNAL_TOPIC_PREFIXES: Final = ("%RETRY%", "%DLQ%", "rmq_sys_")
 
@@ -88,7 +88,7 @@ class Plan:
     """The changes that an import would make."""
 
     changes: Mapping[str, Sequence[Change]]
-    """The changes for each broker group, keyed by the address of one of its members."""
+    """The changes for each broker group, keyed by the address of one member."""
     left_out: tuple[str, ...]
     """The topics and consumer groups that are skipped because the brokers manage them."""
 

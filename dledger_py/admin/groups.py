@@ -1,8 +1,8 @@
-"""The settings, connected clients and offsets of consumer groups and producer groups.
+"""Manages the settings, connected clients and offsets of consumer groups and producer groups.
 
-Each broker group stores a consumer group's settings separately. These functions therefore read and
-change the settings in all broker groups, or in all broker groups of the specified cluster. An
-update changes only the settings that it specifies.
+Each broker group stores a consumer group's settings separately. These functions therefore act on
+all broker groups, or on all broker groups in the specified cluster. An update changes only the
+specified settings.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -78,7 +78,7 @@ class NewOffset:
 async def settings(
     admin: Admin, group: str, *, cluster: str | None = None
 ) -> tuple[GroupSettings, ...]:
-    """Return the consumer group's settings in each broker group in which it exists.
+    """Return the consumer group's settings from each broker group that has them.
 
     **Raises** UnknownName if the consumer group does not exist in any broker group.
     """
@@ -150,8 +150,8 @@ async def delete(
 ) -> tuple[str, ...]:
     """Delete a consumer group, and return the addresses of the brokers that stored its data.
 
-    If *clean* is true, also delete its offsets, retry topic and dead letters. If the group did not
-    exist, the result is empty and no error is raised.
+    If *clean* is true, also delete the group's offsets, retry topic and dead letters. If the group
+    did not exist, the result is empty and no error is raised.
     """
     request = DeleteGroup(group_name=group, clean_offset=clean)
     addresses = await admin.masters(cluster, broker_address)
@@ -192,7 +192,7 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
 
     responses = [result for result in await map_concurrently(brokers, ask) if result is not None]
     if not responses:
-        raise UnknownName(f"no consumer of group {group!r} is online")
+        raise UnknownName(f"group {group!r} has no connected consumers")
     clients = {
         client.client_id: client
         for connections in responses
@@ -246,7 +246,7 @@ async def consumer_running_info(
             return parse(reply.body)
         except MalformedBody:  # The JSON dialect is unknown, so return the raw text.
             return reply.body.decode(errors="replace")
-    raise UnknownName(f"no client {client_id!r} of group {group!r} is online")
+    raise UnknownName(f"client {client_id!r} is not connected to group {group!r}")
 
 
 async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientConnection, ...]:
@@ -329,8 +329,8 @@ async def reset(
 async def clone(admin: Admin, source: str, destination: str, topic: str, *, offline: bool) -> None:
     """Copy a topic's offsets from the consumer group *source* to the group *destination*.
 
-    Unless *offline* is true, the topic is skipped if the connected consumers of *source* do not
-    subscribe to it.
+    If *source* has connected consumers that do not subscribe to the topic, the topic is skipped.
+    Set *offline* to copy the offsets anyway.
     """
     request = CloneOffsets(src_group=source, dest_group=destination, topic=topic, offline=offline)
     addresses = [leader_of(broker) for broker in (await admin.topic_route(topic)).broker_datas]

@@ -38,7 +38,7 @@ class GroupHealth:
     term: int | None
     """The leader's Raft term, or None if it is unknown or there is no leader."""
     voters: int
-    """The number of voting members, or of all registered members if the group does not use Raft."""
+    """The number of voting members. For a group without Raft, all registered members count."""
     voters_ready: int
     """The number of voters that are ready.
 
@@ -48,7 +48,7 @@ class GroupHealth:
     findings: tuple[Finding, ...] = ()
     """The problems that were found in this broker group."""
     stable_address: str = ""
-    """The address that clients receive instead of the member addresses, or empty if none is set."""
+    """The address given to clients in place of the member addresses, or empty if none is set."""
     reached_node: str = ""
     """The member that responded at the stable address.
 
@@ -237,7 +237,8 @@ def _route(name_server: NameServerState, broker_name: str) -> Mapping[int, str]:
 
 def _name_server_finding(name_server: NameServerState, others_respond: bool) -> Finding:
     reason = str(name_server.error)
-    # An error without an address is a rejection, which suggests that the server is a broker.
+    # If the error does not start with the address, the server rejected the request. It is probably
+    # a broker.
     if not reason.startswith(name_server.address):
         rejection = name_server.error.args[0] if name_server.error else reason
         reason = f"{name_server.address} {rejection}; check that this is a name server"

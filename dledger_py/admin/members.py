@@ -1,8 +1,8 @@
 """The methods of `Admin` that show and change the members of broker groups.
 
-These methods connect to the addresses of individual members. If a broker group responds only at its
-stable address, the methods raise an `Unreachable` error that explains the problem. However,
-`health` reports the problem as a finding instead.
+These methods connect directly to individual members. If a broker group responds only at its stable
+address, the methods raise an `Unreachable` error that explains the problem. The exception is
+`health`, which reports the problem as a finding.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -102,9 +102,9 @@ class MemberAdmin(AccessAdmin):
         """Check the leader, the voters and the route of every broker group.
 
         *groups* names broker groups that must exist. This is useful because a restarted name server
-        does not know about groups that have no running member. An unresponsive server is reported
-        in the result instead of causing an exception. If *try_stable_addresses* is false, the
-        method does not connect to stable addresses and only checks that all servers agree on them.
+        does not know about groups that are completely down. An unresponsive server is reported in
+        the result instead of causing an exception. If *try_stable_addresses* is false, the method
+        does not connect to stable addresses and only checks that all servers agree on them.
 
         **Raises** AccessDenied if the credentials are rejected, or TlsFailed if no name server can
         be reached because of a TLS error.
@@ -225,11 +225,11 @@ class MemberAdmin(AccessAdmin):
         broker_name: str | None = None,
         force: bool = False,
     ) -> str:
-        """Remove and re-add a member that lost its data, and return its broker group's name.
+        """Remove and re-add a member that lost its data, and return the broker group's name.
 
         *address* is the member's new peer address. By default, the previous address is used. Set
-        *force* to replace a member that still has its data directory. Such a member cannot vote
-        until it has received the complete log again.
+        *force* to replace a member that still has its data directory. Such a member can vote again
+        only after it has received the complete log.
 
         **Raises** UnknownName if the group or the peer address is unknown, or ResponseError if the
         member could not be removed or re-added.

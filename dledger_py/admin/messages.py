@@ -1,9 +1,9 @@
 """Finds messages by id or key, and reports their consumption status and traces.
 
-These functions query every broker group that hosts the topic. A message is identified either by its
-offset message id, which encodes its position in one broker group's log, or by the unique id that
-its producer assigned. The two kinds of id look alike, so an id is treated as an offset message id
-only if it contains a stable address or the address of a registered member.
+These functions query every broker group that hosts the topic. A message has two ids. The offset
+message id encodes a position in one broker group's log, and the unique id is assigned by the
+producer. The two kinds of id look alike, so an id is treated as an offset message id only if it
+contains a stable address or the address of a registered member.
 """
 
 from collections.abc import Iterable, Mapping
@@ -55,10 +55,10 @@ This is also the default limit for a complete search.
 """
 
 UNIQUE_ID_MATCHES_MAX: Final = 32
-"""The maximum number of messages with the same unique id that one request returns."""
+"""The maximum number of matches that one request returns for a unique id."""
 
 TRACES_MAX: Final = 1000
-"""The maximum number of trace messages that are read for one message.
+"""The maximum number of trace messages to read when tracing one message.
 
 Each trace message contains the records of one or a few clients.
 """
@@ -173,7 +173,7 @@ def _next_page(
     """Return the request for the next page, and whether that request skips any messages.
 
     The request is None if there can be no older messages. *is_new* is true if *page* contains
-    messages that earlier pages did not.
+    messages that were not on earlier pages.
     """
     if not page or (request.by_unique_key and len(page) < UNIQUE_ID_MATCHES_MAX):
         # It is not worth searching the entire log again for more copies of the same message.

@@ -1,6 +1,7 @@
 """Converts RocketMQ's `plain_acl.yml` (ACL 1.0) into equivalent users and policy entries.
 
 Invariants:
+
 - Values are read literally. For example, the secret 01234567 is not parsed as an octal number.
 - Errors and notes give line numbers and never quote unchecked text, because incorrect indentation
   can move a secret into any field.
@@ -214,8 +215,7 @@ class _Reader:
                 if "*" in name:
                     self._note(
                         node,
-                        "this entry is skipped, because a name that contains * matches "
-                        "nothing in ACL 1.0",
+                        "skipping this entry; a name containing * matches nothing in ACL 1.0",
                     )
                     continue
                 resource = re.sub("^Topic:%RETRY%", "Group:", f"{kind}:{name.strip()}")

@@ -1,7 +1,7 @@
 """Reads messages by their queue offset.
 
 Unlike a pull, browsing requires only the Get permission on the topic and does not count as a
-delivery. Browsing also reports a message's size without fetching the message.
+delivery. It can also report a message's size without fetching the message.
 """
 
 from collections.abc import Sequence
@@ -89,7 +89,7 @@ async def message_at(admin: Admin, queue: Queue, offset: int) -> Message:
         if message is not None and message.queue_offset == offset:
             return message
     raise UnknownName(
-        f"queue {queue.queue_id} of {queue.topic!r} has no message at offset {offset}"
+        f"no message at offset {offset} in queue {queue.queue_id} of topic {queue.topic!r}"
     )
 
 

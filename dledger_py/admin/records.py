@@ -22,7 +22,7 @@ class UnknownName(Refused):
 
 
 class MembersOutOfReach(Unreachable):
-    """Raised when a call must contact members directly but can reach only the stable address."""
+    """Raised when a call needs to contact members directly, but only the stable address works."""
 
     def __init__(self, address: str, message: str) -> None:
         super().__init__(address, message, hint=MEMBERS_HINT)
@@ -36,7 +36,7 @@ class NameServerState:
     address: str
     """The address of the name server."""
     info: ClusterInfo | None = None
-    """The broker groups and their member addresses, in the format of `Admin.cluster_info`.
+    """The broker groups and their member addresses, as returned by `Admin.cluster_info`.
 
     This is None if the name server did not respond.
     """
@@ -158,7 +158,7 @@ class RaftState:
     snapshot_index: int | None
     """The index of the last entry in the member's newest snapshot, or 0 if it has none."""
     lag: int | None
-    """The number of entries by which the member's log lags behind the leader's."""
+    """How many entries the member's log is behind the leader's log."""
     failure: str | None = None
     """The reason why the member did not respond, or None if it did."""
 

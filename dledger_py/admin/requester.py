@@ -1,4 +1,4 @@
-"""Sends administrative requests, and selects the members of a broker group that receive them."""
+"""Sends administrative requests, and chooses which member of a broker group to contact."""
 
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
@@ -30,7 +30,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
 PARALLEL_REQUESTS_MAX = 16
-"""The maximum number of parallel requests. It keeps a command from overloading a large cluster."""
+"""The maximum number of parallel requests, so that a command cannot overload a large cluster."""
 
 TIMEOUT_S = 5.0
 """The default request timeout, which is the same as mqadmin's."""

@@ -64,18 +64,16 @@ async def _leaders(
 
 
 async def resume_transaction(admin: Admin, message_id: str) -> str:
-    """Resume the checks of an expired transaction.
+    """Resume transaction checks for an expired transaction, and return the broker's address.
 
-    *message_id* is the offset message id of the half message's copy in TRANS_CHECK_MAX_TIME_TOPIC.
-    Return the broker's address.
+    An expired half message is copied to TRANS_CHECK_MAX_TIME_TOPIC. *message_id* is the offset
+    message id of that copy.
 
     **Raises** UnknownName if *message_id* is any other kind of id.
     """
     group, _position = await locate_message(admin, message_id)
     if group is None:
-        raise UnknownName(
-            f"{message_id!r} is not the offset message id of a message on any registered broker"
-        )
+        raise UnknownName(f"{message_id!r} is not an offset message id from any registered broker")
     address = leader_of(group)
     await admin.ask(address, ResumeCheck(msg_id=message_id))
     return address

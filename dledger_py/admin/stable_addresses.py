@@ -58,7 +58,7 @@ def evaluate_stable_address(
     name_servers: Sequence[NameServerState],
     states: Sequence[StableAddressState],
 ) -> list[Finding]:
-    """Return the stable address problems of one broker group.
+    """Return the problems with one broker group's stable address.
 
     *states* contains the results for the addresses that were tried.
     """

@@ -20,8 +20,7 @@ LONG_POLL_TIMEOUT_S: Final = 15.0
 """How long a broker suspends a pull while it waits for the next message."""
 
 RETRY_DELAY_S: Final = 1.0
-"""The delay before retrying a queue that could not be read, for example because its leader failed.
-"""
+"""The delay before retrying a failed read, for example after the queue's leader has failed."""
 
 
 @asynccontextmanager

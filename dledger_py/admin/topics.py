@@ -1,8 +1,8 @@
 """Finds the queues of a topic that no consumer reads.
 
 When a topic's read queue count is reduced, the queues beyond the new count keep their messages.
-Consumers do not pull from those queues, so the messages remain unread until the count is increased
-again or they expire.
+Consumers do not pull from those queues, so the messages remain unread until they expire or the
+count is increased again.
 """
 
 from collections.abc import Iterable, Mapping
@@ -44,7 +44,7 @@ class UnreadQueues:
 
 
 async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
-    """Return each broker group's unread queues that contain or still receive messages.
+    """Return the unread queues in each broker group, if they contain or still receive messages.
 
     A message is counted if at least one of the topic's consumer groups has not consumed it, or if
     the topic has no consumer group.
