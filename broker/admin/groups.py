@@ -48,7 +48,7 @@ class GroupHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        put = self._put(decode_body(GroupConfig, context.frame.body), context)
+        put = self._put_command(decode_body(GroupConfig, context.frame.body), context)
         return broker.proposer.propose_and_respond([put], context)
 
     @handles(CreateGroups)
@@ -71,13 +71,13 @@ class GroupHandler:
         puts = []
         for config in configs:
             with errors_prefixed_with("group", config.group_name):
-                puts.append(self._put(config, context))
+                puts.append(self._put_command(config, context))
         if body.check_only:
             dry_run_groups(broker.state, puts, body.created_before or 0)
             return Response()
         return broker.proposer.propose_and_respond(puts, context)
 
-    def _put(self, wire_config: GroupConfig, context: RequestContext) -> commands.PutGroup:
+    def _put_command(self, wire_config: GroupConfig, context: RequestContext) -> commands.PutGroup:
         """Validate and authorise a group's settings, and return the command that stores them.
 
         **Raises** InvalidParameter or Refused if the settings are invalid.

@@ -56,11 +56,11 @@ class LookupHandler:
         # The Java admin tools derive an open-ended time range from the timestamp embedded in the
         # unique id. That timestamp comes from the producer's clock, which may be wrong, so ignore
         # the start of the range.
-        is_derived = unique and request.end_timestamp == NUMBER_MAX
+        has_derived_range = unique and request.end_timestamp == NUMBER_MAX
         query = KeyQuery(
             topic=request.topic,
             key=request.key,
-            begin_ms=0 if is_derived else request.begin_timestamp,
+            begin_ms=0 if has_derived_range else request.begin_timestamp,
             end_ms=request.end_timestamp,
             unique=unique,
             before=LOG_POSITION_MAX if request.before_offset is None else request.before_offset,

@@ -133,7 +133,7 @@ class RelayHandler:
         """Check that the consumer is authorised for the message. **Raises** AccessDenied if not."""
         broker = self.broker
         topic_permission = on_consumed_topic(destination_of(record), group)
-        for need in (topic_permission, *needs_of_record(broker, record, SUB)):
+        for permission in (topic_permission, *needs_of_record(broker, record, SUB)):
             if client.behind_proxy:
                 # The connection belongs to the proxy, which has checked the subscriptions.
                 online_group = broker.client_table.consumer_group(group)
@@ -141,11 +141,14 @@ class RelayHandler:
                     names.retry_topic_name(group),
                     *(online_group.subscriptions if online_group else ()),
                 )
-                allowed = any(need == on_topic(topic, SUB) for topic in topics)
+                is_allowed = any(permission == on_topic(topic, SUB) for topic in topics)
             else:
-                allowed = broker.guard.connection_may(client.connection, need)
-            if not allowed:
-                reason = f"consumer {client.client_id!r} is not allowed to consume from {need[0]!r}"
+                is_allowed = broker.guard.connection_may(client.connection, permission)
+            if not is_allowed:
+                resource = permission[0]
+                reason = (
+                    f"consumer {client.client_id!r} is not allowed to consume from {resource!r}"
+                )
                 raise AccessDenied(reason, reason)
 
     def _consumer(self, group: str, client_id: str) -> ConnectedClient | None:

@@ -48,8 +48,8 @@ class ReplicationStatusHandler:
             return Response(body=encode_body(self._own_status(view.leader)))
         end = broker.ledger.log.end_position
         followers = [
-            await self._follower(number, statistics, end)
-            for number in range(len(statistics.raft.peers))
+            await self._follower_status(peer_index, statistics, end)
+            for peer_index in range(len(statistics.raft.peers))
         ]
         return Response(
             body=encode_body(
@@ -87,13 +87,13 @@ class ReplicationStatusHandler:
             )
         )
 
-    async def _follower(
-        self, number: int, statistics: LedgerStatistics, end: int
+    async def _follower_status(
+        self, peer_index: int, statistics: LedgerStatistics, end: int
     ) -> FollowerStatus:
         broker = self.broker
-        config, peer = broker.ledger.config, statistics.raft.peers[number]
-        responsive = peer.ticks_since_contact * config.tick_ms <= config.election_timeout_ms
-        streaming = responsive and peer.state == "streaming"
+        config, peer = broker.ledger.config, statistics.raft.peers[peer_index]
+        is_responsive = peer.ticks_since_contact * config.tick_ms <= config.election_timeout_ms
+        is_streaming = is_responsive and peer.state == "streaming"
         acked_position = 0 if not peer.match else end
         if 0 < peer.match < statistics.raft.last_index:  # The log may change concurrently.
             acked_position = min(
@@ -104,8 +104,8 @@ class ReplicationStatusHandler:
             addr=broker.client_address_of(peer.peer) or peer.peer,
             slave_ack_offset=acked_position,
             diff=end - acked_position,
-            in_sync=streaming,
-            transferred_byte_in_second=self._speed() if streaming else 0,
+            in_sync=is_streaming,
+            transferred_byte_in_second=self._log_bytes_per_s() if is_streaming else 0,
             transfer_from_where=acked_position,
         )
 
@@ -119,7 +119,7 @@ class ReplicationStatusHandler:
                 master_addr=(broker.client_address_of(leader) or leader)
                 if leader is not None
                 else "",
-                transferred_byte_in_second=self._speed(),
+                transferred_byte_in_second=self._log_bytes_per_s(),
                 max_offset=broker.ledger.log.end_position,
                 last_read_timestamp=last_contact_ms,
                 last_write_timestamp=last_contact_ms,
@@ -127,7 +127,7 @@ class ReplicationStatusHandler:
             ),
         )
 
-    def _speed(self) -> int:
+    def _log_bytes_per_s(self) -> int:
         """Return the log's growth rate in bytes/s.
 
         This is also the transfer rate to a follower that has caught up.

@@ -101,7 +101,7 @@ class ResetHandler:
         if request.queue_id >= 0 and request.offset is not None and request.offset != -1:
             search.offsets[request.queue_id] = self._checked_offset(request, request.offset)
             search.remaining.clear()
-        self._continue(search)
+        self._continue_search(search)
         return search.deferred
 
     @handles(CloneOffsets)
@@ -124,7 +124,7 @@ class ResetHandler:
                 # The copy has not started yet, so the client can safely retry.
                 deferred.refuse(NoLeader())
                 return
-            copies = tuple(self._copies(request))
+            copies = tuple(self._copied_commits(request))
             entries = [
                 commands.CommitOffsets(
                     stamped_ms=broker.now_ms(),
@@ -149,14 +149,16 @@ class ResetHandler:
             raise Refused(f"Target offset {offset} not in consume queue range [{first}-{end}]")
         return offset
 
-    def _continue(self, search: _Search) -> None:
+    def _continue_search(self, search: _Search) -> None:
         """Search the next few queues, then either finish or yield to other requests."""
         for _ in range(QUEUES_PER_SLICE):
             if not search.remaining:
                 search.finish(search)
                 return
             try:
-                search.offsets[search.remaining[-1]] = self._target(search, search.remaining[-1])
+                search.offsets[search.remaining[-1]] = self._target_offset(
+                    search, search.remaining[-1]
+                )
             except RecordNotCached as cache_miss:
                 self._fetch(search, cache_miss.position)
                 return
@@ -166,7 +168,7 @@ class ResetHandler:
             search.remaining.pop()
             search.store_times_ms.clear()
         self.broker.cold_reads.submit(
-            _no_op, lambda _result: self._continue(search), search.deferred.refuse
+            _no_op, lambda _result: self._continue_search(search), search.deferred.refuse
         )
 
     def _fetch(self, search: _Search, position: int) -> None:
@@ -174,7 +176,7 @@ class ResetHandler:
 
         def on_read(stored_ms: int) -> None:
             search.store_times_ms[position] = stored_ms
-            self._continue(search)
+            self._continue_search(search)
 
         self.broker.cold_reads.submit(
             lambda: self.broker.stored_times.reader.stored_ms(position),
@@ -182,7 +184,7 @@ class ResetHandler:
             search.deferred.refuse,
         )
 
-    def _target(self, search: _Search, queue_id: int) -> int:
+    def _target_offset(self, search: _Search, queue_id: int) -> int:
         """Return the offset in a queue that corresponds to the request's timestamp.
 
         **Raises** RecordNotCached if a store time must first be read from disk, and Refused if the
@@ -213,9 +215,9 @@ class ResetHandler:
         self.broker.proposer.propose(command, lambda _reply: on_done(None), on_done)
 
     def _respond(self, search: _Search) -> Response[Any]:
-        return Response(body=encode_body(OffsetsByQueue(offset_table=self._table(search))))
+        return Response(body=encode_body(OffsetsByQueue(offset_table=self._offset_table(search))))
 
-    def _table(self, search: _Search) -> dict[MessageQueue, int]:
+    def _offset_table(self, search: _Search) -> dict[MessageQueue, int]:
         topic = search.request.topic
         return {
             MessageQueue(
@@ -240,7 +242,7 @@ class ResetHandler:
                 raise Refused(f"group {request.group} has no committed offset for queue {queue_id}")
         remaining = [*range(topic.write_queues)]
         search = _Search(request, context.deferred(), remaining, self._notify_clients)
-        self._continue(search)
+        self._continue_search(search)
         return search.deferred
 
     def _notify_clients(self, search: _Search) -> None:
@@ -253,17 +255,17 @@ class ResetHandler:
         if group is None:  # The consumers disconnected during the lookup.
             search.deferred.refuse(NotOnline(request.group))
             return
-        table = self._table(search)
-        push = ResetClientOffsets(
+        table = self._offset_table(search)
+        reset_request = ResetClientOffsets(
             group=request.group, topic=request.topic, timestamp=request.timestamp
         )
         for client in group.clients.values():
-            client.connection.request(push, encode_reset_offsets(client.language, table))
+            client.connection.request(reset_request, encode_reset_offsets(client.language, table))
         search.deferred.respond(self._respond(search))
 
     # --- copies ----------------------------------------------------------------------------------
 
-    def _copies(self, request: CloneOffsets) -> Iterable[commands.Commit]:
+    def _copied_commits(self, request: CloneOffsets) -> Iterable[commands.Commit]:
         broker = self.broker
         offsets = broker.state.offsets
         source, destination = request.src_group, request.dest_group

@@ -55,7 +55,7 @@ class TopicHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        self._refuse_system_topic(request.topic)
+        self._reject_system_topic(request.topic)
         command = commands.PutTopic(
             stamped_ms=broker.now_ms(),
             name=request.topic,
@@ -65,7 +65,7 @@ class TopicHandler:
             filter_type=request.topic_filter_type,
             sys_flag=request.topic_sys_flag,
             order=request.order,
-            attribute_changes=self._changes(request.attributes),
+            attribute_changes=self._parse_attributes(request.attributes),
         )
         return broker.proposer.propose_and_respond([command], context)
 
@@ -89,14 +89,14 @@ class TopicHandler:
         puts = []
         for config in configs:
             with errors_prefixed_with("topic", config.topic_name):
-                puts.append(self._put(config))
+                puts.append(self._put_command(config))
         if body.check_only:
             dry_run_topics(broker.state, puts, body.created_before or 0)
             return Response()
         return broker.proposer.propose_and_respond(puts, context)
 
-    def _put(self, config: TopicConfig) -> commands.PutTopic:
-        self._refuse_system_topic(config.topic_name)
+    def _put_command(self, config: TopicConfig) -> commands.PutTopic:
+        self._reject_system_topic(config.topic_name)
         return commands.PutTopic(
             stamped_ms=self.broker.now_ms(),
             name=config.topic_name,
@@ -106,7 +106,7 @@ class TopicHandler:
             filter_type=config.topic_filter_type,
             sys_flag=config.topic_sys_flag,
             order=config.order,
-            attribute_changes=self._changes(_as_text(config.attributes)),
+            attribute_changes=self._parse_attributes(_format_attributes(config.attributes)),
         )
 
     @handles(DeleteTopic)
@@ -121,7 +121,7 @@ class TopicHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        self._refuse_system_topic(request.topic)
+        self._reject_system_topic(request.topic)
         if request.topic not in broker.state.topics:
             return Response()
         topics = (*retry_topics.of_topic(broker.state, request.topic), request.topic)
@@ -154,11 +154,11 @@ class TopicHandler:
             name, cluster=self.broker.config.cluster_name, broker=self.broker.config.broker_name
         )
 
-    def _refuse_system_topic(self, name: str) -> None:
+    def _reject_system_topic(self, name: str) -> None:
         if self._is_system_topic(name):
             raise InvalidParameter(f"The topic[{name}] is conflict with system topic.")
 
-    def _changes(self, attributes: str) -> tuple[Change, ...]:
+    def _parse_attributes(self, attributes: str) -> tuple[Change, ...]:
         """Parse changes to a topic's attributes. **Raises** Refused if any change is rejected."""
         try:
             changes = parse_changes(attributes)
@@ -180,7 +180,7 @@ class TopicHandler:
         return changes
 
 
-def _as_text(attributes: Mapping[str, str]) -> str:
+def _format_attributes(attributes: Mapping[str, str]) -> str:
     """Format attributes for CreateTopic: `+key=value` sets an attribute, and `-key` removes it."""
     return ",".join(
         key if key.startswith("-") else f"{key}={value}" for key, value in attributes.items()

@@ -101,16 +101,16 @@ def with_unsupported_routes(routes: Routes) -> Routes:
         raise TypeError(
             f"codes {sorted(handled_codes)} have handlers, but are listed as unsupported"
         )
-    refusals = {
+    rejecting_routes = {
         # The fields are not decoded, because the response does not depend on them.
-        code: Route(Request, lambda fields: None, _refuse(unsupported), False)
+        code: Route(Request, lambda fields: None, _rejecting_handler(unsupported), False)
         for code, unsupported in UNSUPPORTED.items()
     }
-    return evolve(routes, by_code={**routes.by_code, **refusals})
+    return evolve(routes, by_code={**routes.by_code, **rejecting_routes})
 
 
-def _refuse(unsupported: UnsupportedRequest) -> Any:
-    def refuse(_request: None, _caller: RequestContext) -> Never:
+def _rejecting_handler(unsupported: UnsupportedRequest) -> Any:
+    def reject(_request: None, _context: RequestContext) -> Never:
         raise NotSupported(unsupported.what, unsupported.instead)
 
-    return refuse
+    return reject

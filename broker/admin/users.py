@@ -59,7 +59,7 @@ class UserHandler:
     """Handles user and ACL requests (codes 3001 to 3010, and 59004)."""
 
     broker: BrokerContext
-    _digested_users: list[User] | None = field(default=None, init=False)
+    _users_in_digest: list[User] | None = field(default=None, init=False)
     _digest: str = field(default="", init=False)
 
     @handles(CreateUser)
@@ -99,7 +99,9 @@ class UserHandler:
     def list_users(self, request: ListUsers, context: RequestContext) -> Response[None]:
         with self._checked_request(context):
             users = self.broker.state.users
-            return _array(_user_info(user) for user in users if request.filter in user.name)
+            return _array_response(
+                _user_info(user) for user in users if request.filter in user.name
+            )
 
     @handles(GetUserTable)
     def table(self, request: GetUserTable, context: RequestContext) -> Response[UserTableReply]:
@@ -113,8 +115,8 @@ class UserHandler:
                 code=ResponseCode.SERVICE_NOT_AVAILABLE,
             )
         users = list(broker.state.users) if broker.guard.keys else []
-        if users != self._digested_users:
-            self._digested_users = users
+        if users != self._users_in_digest:
+            self._users_in_digest = users
             self._digest = hashlib.sha256(msgspec.json.encode(users)).hexdigest()
         header = UserTableReply(
             cluster_name=broker.config.cluster_name,
@@ -166,7 +168,7 @@ class UserHandler:
                 )
                 for user in self.broker.state.users
             )
-            return _array(
+            return _array_response(
                 acl for acl in acls if acl.policies and request.subject_filter in acl.subject
             )
 
@@ -275,5 +277,5 @@ def _user_info(user: User) -> UserInfo:
     )
 
 
-def _array(records: Iterable[object]) -> Response[None]:
+def _array_response(records: Iterable[object]) -> Response[None]:
     return Response(body=b"[%b]" % b",".join(map(encode_body, records)))

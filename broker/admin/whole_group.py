@@ -71,9 +71,9 @@ def for_whole_group(broker: BrokerContext, routes: Routes) -> Routes:
         return routes
     strategies: dict[int, Strategy] = {
         **dict.fromkeys(LEADER_READ_CODES, _read_at_leader),
-        RequestCode.VIEW_MESSAGE_BY_ID: _read_here_or_at_leader,
-        RequestCode.GET_CONSUME_STATS: partial(_combined, _combine_progress),
-        RequestCode.VIEW_BROKER_STATS_DATA: partial(_combined, _combine_counts),
+        RequestCode.VIEW_MESSAGE_BY_ID: _read_locally_or_at_leader,
+        RequestCode.GET_CONSUME_STATS: partial(_combine_responses, _combine_progress),
+        RequestCode.VIEW_BROKER_STATS_DATA: partial(_combine_responses, _combine_counts),
     }
     adapted_routes = {
         code: _with_strategy(broker, routes.by_code[code], strategy)
@@ -105,7 +105,7 @@ async def _read_at_leader(
     return await _leader_response(broker, context) or await local_response()
 
 
-async def _read_here_or_at_leader(
+async def _read_locally_or_at_leader(
     broker: BrokerContext, context: RequestContext, local_response: LocalResponse
 ) -> Response[Any]:
     """Read locally, and fall back to the leader if the message is missing.
@@ -128,7 +128,7 @@ async def _leader_response(broker: BrokerContext, context: RequestContext) -> Re
     return None if frame is None else relayed_response(frame)
 
 
-async def _combined(
+async def _combine_responses(
     combine: Callable[[Sequence[bytes]], bytes],
     broker: BrokerContext,
     context: RequestContext,

@@ -83,7 +83,7 @@ class ConnectedClient:
     """Whether the client is connected to another member rather than to this one."""
     since_ms: int = field(init=False)
     """The time of the first heartbeat on this connection."""
-    reported: bool = field(default=False, init=False)
+    conflict_reported: bool = field(default=False, init=False)
     """Whether a duplicate id has already been logged for this client."""
 
     def __attrs_post_init__(self) -> None:
@@ -141,7 +141,7 @@ class ConsumerGroup:
     clients: dict[str, ConnectedClient] = field(factory=dict)
     """The consumers by client id. If an id has several connections, the latest heartbeat wins."""
     subscriptions: dict[str, SubscriptionData] = field(factory=dict)
-    by_consumer: Subscriptions = field(factory=Subscriptions)
+    consumer_subscriptions: Subscriptions = field(factory=Subscriptions)
     """The subscriptions of each individual consumer."""
     pulled: dict[tuple[str, int], int] = field(factory=dict)
     """The offset after the last delivered message, keyed by (topic, queue id)."""
@@ -152,14 +152,14 @@ class ConsumerGroup:
     @property
     def disagreements(self) -> tuple[Disagreement, ...]:
         """The topics for which the consumers currently have different subscriptions."""
-        return self.by_consumer.disagreements(self.name)
+        return self.consumer_subscriptions.disagreements(self.name)
 
     @property
     def size(self) -> int:
         """The approximate memory used by the subscriptions, in bytes."""
-        return self._bytes + self.by_consumer.size
+        return self._bytes + self.consumer_subscriptions.size
 
-    def known(self, client: ConnectedClient) -> ConnectedClient | None:
+    def find_entry(self, client: ConnectedClient) -> ConnectedClient | None:
         """Return the existing entry for this client id and connection, if there is one."""
         current = self.clients.get(client.client_id)
         if current is not None and current.connection is client.connection:
@@ -257,28 +257,30 @@ class ConsumerGroup:
         del self.clients[client_id]
         others = self._others.pop(client_id, None)
         if not others:
-            self.by_consumer.leave(client_id)
+            self.consumer_subscriptions.leave(client_id)
             return True
         self.clients[client_id] = others.pop()
         if others:
             self._others[client_id] = others
         return False
 
-    def describe(self, client_id: str, data: ConsumerData, now_ms: int) -> bool:
+    def apply_heartbeat(self, client_id: str, data: ConsumerData, now_ms: int) -> bool:
         """Update the group from a heartbeat, and return True if its topics or filters changed."""
         self.consume_type = data.consume_type
         self.message_model = data.message_model
         self.consume_from_where = data.consume_from_where
-        self.by_consumer.record(client_id, data, now_ms)
+        self.consumer_subscriptions.record(client_id, data, now_ms)
         old_subscriptions = self.subscriptions
         self.subscriptions = {
-            item.topic: self._newer(old_subscriptions.get(item.topic), item)
+            item.topic: self._choose_subscription(old_subscriptions.get(item.topic), item)
             for item in data.subscription_data_set
         }
         self._bytes = size_of(self.subscriptions.values())
         return _filters(self.subscriptions) != _filters(old_subscriptions)
 
-    def _newer(self, old: SubscriptionData | None, new: SubscriptionData) -> SubscriptionData:
+    def _choose_subscription(
+        self, old: SubscriptionData | None, new: SubscriptionData
+    ) -> SubscriptionData:
         """Choose between the stored subscription and the one in a new heartbeat.
 
         Versions are timestamps from the clients' clocks. The subscription with the higher version
@@ -289,7 +291,7 @@ class ConsumerGroup:
             return new
         expression = normalise_expression(old.expression_type, old.sub_string)
         is_same = expression == normalise_expression(new.expression_type, new.sub_string)
-        return old if is_same or self.by_consumer.has(old.topic, expression) else new
+        return old if is_same or self.consumer_subscriptions.has(old.topic, expression) else new
 
 
 @frozen
@@ -318,7 +320,7 @@ class ClientTable:
     _disconnected: dict[str, _DisconnectedGroup] = field(factory=dict)
     """The groups whose last consumer disconnected, oldest first."""
     _disconnected_bytes: int = 0
-    _clients: int = 0
+    _client_count: int = 0
     _bytes: int = 0
 
     # --- heartbeats ----------------------------------------------------------------------------
@@ -337,7 +339,7 @@ class ClientTable:
         limit_error = ""
         for data in heartbeat.consumer_data_set:
             group = self._consumers.get(data.group_name) or ConsumerGroup(data.group_name)
-            existing_client = group.known(client)
+            existing_client = group.find_entry(client)
             old_size_bytes = group.size
             if (
                 self._bytes - old_size_bytes + size_of(data.subscription_data_set)
@@ -348,7 +350,7 @@ class ClientTable:
                     f"{SUBSCRIPTION_BYTES_MAX} bytes"
                 )
                 continue
-            if existing_client is None and self._clients >= CLIENTS_MAX:
+            if existing_client is None and self._client_count >= CLIENTS_MAX:
                 limit_error = f"too many clients are connected; the limit is {CLIENTS_MAX}"
                 continue
             self._consumers[data.group_name] = group
@@ -356,11 +358,11 @@ class ClientTable:
             self._consumer_names[client.connection.id, data.group_name] = None
             consumer = existing_client or client
             consumer.heartbeat_ms = now_ms
-            self._clients += group.make_current(consumer)
-            if group.describe(client.client_id, data, now_ms) or existing_client is None:
+            self._client_count += group.make_current(consumer)
+            if group.apply_heartbeat(client.client_id, data, now_ms) or existing_client is None:
                 changed_groups.append(group)
             self._bytes += group.size - old_size_bytes
-            if group.by_consumer.due(now_ms):
+            if group.consumer_subscriptions.should_report(now_ms):
                 disagreements += group.disagreements
             if data.message_model is not MessageModel.BROADCASTING:
                 id_conflicts += _id_conflicts(group, consumer)
@@ -374,16 +376,16 @@ class ClientTable:
 
     def refresh(self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int) -> bool:
         """Record a heartbeat without subscriptions. Return False if a full heartbeat is needed."""
-        complete = True
+        is_complete = True
         for data in heartbeat.consumer_data_set:
             group = self._consumers.get(data.group_name)
-            existing_client = group.known(client) if group else None
+            existing_client = group.find_entry(client) if group else None
             if existing_client is None:
-                complete = False
+                is_complete = False
             else:
                 existing_client.heartbeat_ms = now_ms
         self._record_producers(heartbeat, client, now_ms)
-        return complete
+        return is_complete
 
     def _record_producers(
         self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int
@@ -399,9 +401,9 @@ class ClientTable:
                 existing_client.heartbeat_ms = now_ms
                 continue
             if existing_client is None:
-                if self._clients >= CLIENTS_MAX:
+                if self._client_count >= CLIENTS_MAX:
                     return f"too many clients are connected; the limit is {CLIENTS_MAX}"
-                self._clients += 1
+                self._client_count += 1
             clients[client.client_id] = client
             self._producers[producer.group_name] = clients
             self._producer_names[client.connection.id, producer.group_name] = None
@@ -426,7 +428,7 @@ class ClientTable:
         old_size_bytes = group.size
         if not group.unregister(client_id, connection):
             return ()
-        self._clients -= 1
+        self._client_count -= 1
         self._after_removal(group, old_size_bytes)
         return (group,)
 
@@ -477,7 +479,7 @@ class ClientTable:
             old_size_bytes = group.size
             removed_count, client_left = group.remove(should_remove)
             if removed_count:
-                self._clients -= removed_count
+                self._client_count -= removed_count
                 self._after_removal(group, old_size_bytes)
             if client_left:
                 changed_groups.append(group)
@@ -490,7 +492,7 @@ class ClientTable:
     def _remove_producer(self, producer_group: str, client_id: str) -> None:
         clients = self._producers.get(producer_group)
         if clients is not None and clients.pop(client_id, None) is not None:
-            self._clients -= 1
+            self._client_count -= 1
             if not clients:
                 del self._producers[producer_group]
                 self._producer_names.remove_with(1, producer_group)
@@ -566,8 +568,8 @@ def size_of(subscriptions: Iterable[SubscriptionData]) -> int:
 def _id_conflicts(group: ConsumerGroup, client: ConnectedClient) -> Iterable[ClientIdConflict]:
     other = group.conflicting_client(client)
     if other is not None:
-        is_new = not (client.reported and other.reported)
-        client.reported = other.reported = True
+        is_new = not (client.conflict_reported and other.conflict_reported)
+        client.conflict_reported = other.conflict_reported = True
         yield ClientIdConflict(group=group.name, client=client, other=other, is_new=is_new)
 
 

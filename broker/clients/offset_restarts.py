@@ -28,14 +28,14 @@ def restart_resets(
         if config is None or is_retry_topic(topic):
             continue
         queues = tuple(
-            (queue_id, _start(state, topic, queue_id, from_first=from_first))
+            (queue_id, _start_offset(state, topic, queue_id, from_first=from_first))
             for queue_id in sorted(state.offsets.of_topic(group.name, topic))
             if queue_id < config.queues
         )
         yield ResetOffsets(stamped_ms=now_ms, group=group.name, topic=topic, queues=queues)
 
 
-def _start(state: ReplicatedState, topic: str, queue_id: int, *, from_first: bool) -> int:
+def _start_offset(state: ReplicatedState, topic: str, queue_id: int, *, from_first: bool) -> int:
     first = state.queues.min_offset(topic, queue_id)
     if from_first or first == state.deletions.first_offset(topic, queue_id):
         return first

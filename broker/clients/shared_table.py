@@ -47,7 +47,7 @@ class SharedEntry:
     client: SharedClient
     member: str | None
     """The member that reported the client, or None if it is connected to this member."""
-    heard_ms: int
+    heartbeat_ms: int
     expires_ms: int
     position: int = 0
 
@@ -83,7 +83,7 @@ class SharedTable:
             HEARTBEAT_TIMEOUT_MS if client.presence is Presence.CONNECTED else RECONNECT_GRACE_MS
         )
         entry = SharedEntry(
-            client=client, member=None, heard_ms=now_ms, expires_ms=now_ms + lifetime_ms
+            client=client, member=None, heartbeat_ms=now_ms, expires_ms=now_ms + lifetime_ms
         )
         return self._put(entry)
 
@@ -104,7 +104,7 @@ class SharedTable:
                 changed_entries.append(entry)
         page, page_bytes = [], 0
         for entry in reversed(changed_entries):
-            age_ms, left_ms = now_ms - entry.heard_ms, entry.expires_ms - now_ms
+            age_ms, left_ms = now_ms - entry.heartbeat_ms, entry.expires_ms - now_ms
             page.append(evolve(entry.client, age_ms=age_ms, left_ms=left_ms))
             page_bytes += entry.size_bytes
             if page_bytes >= PAGE_BYTES:
@@ -118,7 +118,7 @@ class SharedTable:
         entry = SharedEntry(
             client=client,
             member=member,
-            heard_ms=now_ms - client.age_ms,
+            heartbeat_ms=now_ms - client.age_ms,
             expires_ms=now_ms + min(client.left_ms, HEARTBEAT_TIMEOUT_MS),
         )
         existing = self._entries.get(identity_of(client))
@@ -164,7 +164,7 @@ class SharedTable:
 def _replaces(new: SharedEntry, existing: SharedEntry) -> bool:
     presence = new.client.presence
     if new.client.connection != existing.client.connection:
-        return new.heard_ms > existing.heard_ms
+        return new.heartbeat_ms > existing.heartbeat_ms
     if presence is Presence.UNCERTAIN:
         return False
     return presence is not Presence.DISCONNECTED or existing.client.presence is Presence.CONNECTED

@@ -120,7 +120,9 @@ class ClientSharing(SupervisedTask):
         if self._table.get(identity) is None:
             return
         report = SharedClient(
-            **identity._asdict(), presence=Presence.UNREGISTERED, connection=self._name(connection)
+            **identity._asdict(),
+            presence=Presence.UNREGISTERED,
+            connection=self._connection_name(connection),
         )
         self._table.record_heartbeat(report, self.broker.monotonic_ms())
         self._remove_remote(identity)
@@ -130,10 +132,10 @@ class ClientSharing(SupervisedTask):
         self, client: ConnectedClient, identity: ClientIdentity, consumer: ConsumerData | None
     ) -> None:
         connection = client.connection
-        name = self._name(connection)
+        name = self._connection_name(connection)
         if name not in self._local_connections:
             self._local_connections[name] = _LocalConnection(client)
-            connection.on_close(lambda: self._closed(name))
+            connection.on_close(lambda: self._on_connection_closed(name))
         shared_client = SharedClient(
             **identity._asdict(),
             presence=Presence.CONNECTED,
@@ -149,13 +151,13 @@ class ClientSharing(SupervisedTask):
             self._local_connections[name].identities.add(identity)
             self._remove_remote(identity)
 
-    def _closed(self, name: str) -> None:
+    def _on_connection_closed(self, name: str) -> None:
         local_connection = self._local_connections.pop(name, None)
         for identity in local_connection.identities if local_connection else ():
             self._table.disconnected(identity, name, self.broker.monotonic_ms())
         self._wake_polls()
 
-    def _name(self, connection: Connection) -> str:
+    def _connection_name(self, connection: Connection) -> str:
         return f"{self._run_id}-{connection.id}"
 
     def _wake_polls(self) -> None:
@@ -221,7 +223,7 @@ class ClientSharing(SupervisedTask):
                     for member in self.broker.other_members():
                         if member not in polled_members:
                             polled_members.add(member)
-                            nursery.start_soon(self._follow, member, polled_members)
+                            nursery.start_soon(self._poll_while_member, member, polled_members)
                     await trio.sleep(CHECK_INTERVAL_S)
                     self._expire()
         finally:
@@ -237,7 +239,7 @@ class ClientSharing(SupervisedTask):
             ) is not None:
                 local_connection.identities.discard(identity)
 
-    async def _follow(self, member: str, polled_members: set[str]) -> None:
+    async def _poll_while_member(self, member: str, polled_members: set[str]) -> None:
         """Poll a member for as long as it belongs to the group."""
         while member in self.broker.other_members():
             pause_s = RECONNECT_DELAY_S
@@ -340,4 +342,4 @@ def _heartbeat(shared_client: SharedClient) -> HeartbeatData:
 
 @cache
 def _decoder(code: int) -> Decode:
-    return next(spelling.decode for spelling in request_variants() if spelling.code == code)
+    return next(variant.decode for variant in request_variants() if variant.code == code)

@@ -58,7 +58,7 @@ class Subscriptions:
 
     def record(self, client_id: str, data: ConsumerData, now_ms: int) -> None:
         """Record a consumer's subscriptions."""
-        topic_filters = subscribed_by(data)
+        topic_filters = topic_filters_of(data)
         if topic_filters is None:
             self.leave(client_id)
             return
@@ -71,11 +71,11 @@ class Subscriptions:
             (other for other in self._consumers.values() if other == topic_filters), topic_filters
         )
         self._consumers[client_id] = shared_filters
-        self._measure()
+        self._update_size()
         # Report again only if no other consumer has this set of subscriptions.
         if shared_filters is topic_filters:
             self._reported = False
-        if not self._differ():
+        if not self._has_differences():
             self._differ_since_ms = None
         elif self._differ_since_ms is None:
             self._differ_since_ms = now_ms
@@ -84,8 +84,8 @@ class Subscriptions:
         """Remove a consumer."""
         if self._consumers.pop(client_id, None) is None:
             return
-        self._measure()
-        if not self._differ():
+        self._update_size()
+        if not self._has_differences():
             self._differ_since_ms = None
             self._reported = False
 
@@ -95,7 +95,7 @@ class Subscriptions:
             topic_filters.get(topic) == expression for topic_filters in self._consumers.values()
         )
 
-    def due(self, now_ms: int) -> bool:
+    def should_report(self, now_ms: int) -> bool:
         """Check whether a difference has lasted long enough to be reported.
 
         This returns True only once for each difference.
@@ -108,7 +108,7 @@ class Subscriptions:
 
     def disagreements(self, group: str) -> tuple[Disagreement, ...]:
         """Return the topics for which subscriptions currently differ, sorted by name."""
-        if not self._differ():
+        if not self._has_differences():
             return ()
         topics = sorted(
             {topic for topic_filters in self._consumers.values() for topic in topic_filters}
@@ -131,7 +131,7 @@ class Subscriptions:
             expressions={expression: tuple(ids) for expression, ids in sorted(clients.items())},
         )
 
-    def _measure(self) -> None:
+    def _update_size(self) -> None:
         tables = {id(mapping): mapping for mapping in self._consumers.values()}
         self.size = sum(
             TOPIC_BYTES + len(topic) + len(expression)
@@ -139,13 +139,13 @@ class Subscriptions:
             for topic, expression in topic_filters.items()
         )
 
-    def _differ(self) -> bool:
-        members = iter(self._consumers.values())
-        first = next(members, None)
-        return any(topic_filters is not first for topic_filters in members)
+    def _has_differences(self) -> bool:
+        filters = iter(self._consumers.values())
+        first = next(filters, None)
+        return any(topic_filters is not first for topic_filters in filters)
 
 
-def subscribed_by(data: ConsumerData) -> TopicFilters | None:
+def topic_filters_of(data: ConsumerData) -> TopicFilters | None:
     """Return a consumer's subscriptions, or None if the consumer chooses its own queues.
 
     The subscriptions of such a consumer do not have to match the rest of its group. Retry topics

@@ -248,12 +248,12 @@ class GroupClock:
         step_ms = round((offset_ns - self._offset_ns) / NS_PER_MS)
         self._offset_ns = offset_ns
         if step_ms > SKEW_MAX_MS and not confirmed:
-            self._remember_step(step_ms)
+            self._record_step(step_ms)
         elif step_ms < -SKEW_MAX_MS:
             self._undo_steps()
         return step_ms
 
-    def _remember_step(self, size_ms: int) -> None:
+    def _record_step(self, size_ms: int) -> None:
         self._steps.append(ClockStep(to_ms=self.now_ms(), size_ms=size_ms))
         if len(self._steps) > STEPS_MAX:
             first, second = self._steps[:2]

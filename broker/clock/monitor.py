@@ -77,8 +77,8 @@ class ClockMonitor(SupervisedTask):
                 await self._hand_over_if_wrong()
                 if clock.initialised and trio.current_time() >= self._save_at:
                     self._save_at = trio.current_time() + SAVE_INTERVAL_S
-                    save = partial(save_time, files, directory, clock.saved_state())
-                    await broker.run_in_thread(save, abandon_on_cancel=True)
+                    save_clock = partial(save_time, files, directory, clock.saved_state())
+                    await broker.run_in_thread(save_clock, abandon_on_cancel=True)
                 with trio.move_on_after(
                     ROUND_INTERVAL_S if clock.initialised else INITIAL_ROUND_INTERVAL_S
                 ):

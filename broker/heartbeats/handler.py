@@ -112,23 +112,23 @@ class HeartbeatHandler:
             heartbeat_ms=heartbeat_ms,
             behind_proxy=unpack_host(client_host(context)) if is_proxied else None,
         )
-        self._watch(connection)
+        self._register_close_callback(connection)
         user = broker.guard.producer_user(context)
         if data.producer_data_set:
             broker.guard.record_producer(connection, data.client_id, user)
         # A client may omit its subscriptions because another broker has allowed it to do so.
         if data.without_sub:
-            complete = broker.client_table.refresh(data, client, heartbeat_ms)
+            is_complete = broker.client_table.refresh(data, client, heartbeat_ms)
             # Only full heartbeats can be shared with other members.
-            complete = complete and not broker.config.stable_address
-            return Response(HeartbeatReply(subscription_changed=not complete))
+            is_complete = is_complete and not broker.config.stable_address
+            return Response(HeartbeatReply(subscription_changed=not is_complete))
         changes = broker.client_table.beat(data, client, heartbeat_ms)
         if not is_proxied:  # A proxy's connection also carries other consumers' requests.
-            self._end_unsubscribed(connection, data, changes)
+            self._release_unsubscribed_polls(connection, data, changes)
             if not changes.limit_error:
                 self.sharing.record_heartbeat(client, data, user)
         notify_consumers(self.broker, changes.changed)
-        _log(changes)
+        _log_problems(changes)
         for group in changes.changed:
             for subscription in group.subscriptions.values():
                 broker.filter_warnings.check(
@@ -142,10 +142,10 @@ class HeartbeatHandler:
             (conflict.remark for conflict in changes.id_conflicts), ""
         ):
             response.code, response.remark = ResponseCode.SYSTEM_ERROR, remark
-        elif unsupported := next(
-            filter(None, map(_unsupported, full_heartbeat.consumer_data_set)), None
+        elif reason := next(
+            filter(None, map(_unsupported_reason, full_heartbeat.consumer_data_set)), None
         ):
-            response.code, response.remark = ResponseCode.REQUEST_CODE_NOT_SUPPORTED, unsupported
+            response.code, response.remark = ResponseCode.REQUEST_CODE_NOT_SUPPORTED, reason
         create_commands = missing_groups(
             broker, (consumer.group_name for consumer in data.consumer_data_set)
         )
@@ -155,7 +155,7 @@ class HeartbeatHandler:
         if not create_commands:  # Another consumer may have created the group a moment ago.
             broker.registrar.when_registered(lambda: deferred.respond(response))
             return deferred
-        *earlier_commands, last = create_commands
+        *earlier_commands, last_command = create_commands
         for command in earlier_commands:
             broker.proposer.propose(command)
         # Send the normal response even if a proposal failed. The client is already in the table,
@@ -164,14 +164,14 @@ class HeartbeatHandler:
         def respond(_outcome: object) -> None:
             deferred.respond(response)
 
-        broker.proposer.propose(last, respond, respond)
+        broker.proposer.propose(last_command, respond, respond)
         return deferred
 
     @handles(UnregisterClient)
     def unregister(self, request: UnregisterClient, context: RequestContext) -> Response[Any]:
         """Remove the client from the consumer group and producer group named in the request."""
         if request.consumer_group:
-            self._end_waits(context.connection, request.consumer_group)
+            self._release_long_polls(context.connection, request.consumer_group)
             self.pop_owners.left(context.connection, request.consumer_group)
         notify_consumers(
             self.broker,
@@ -238,22 +238,22 @@ class HeartbeatHandler:
             for data in consumers
             if names.group_name_error(data.group_name) is None
             and may_exist(self.broker, data.group_name)
-            and _unsupported(data) is None
+            and _unsupported_reason(data) is None
         )
         if len(accepted_consumers) == len(consumers):
             return heartbeat
         return evolve(heartbeat, consumer_data_set=accepted_consumers)
 
-    def _end_unsubscribed(
+    def _release_unsubscribed_polls(
         self, connection: Connection, data: HeartbeatData, changes: HeartbeatChanges
     ) -> None:
         changed_groups = {group.name for group in changes.changed}
         for consumer in data.consumer_data_set:
             if consumer.group_name in changed_groups:
                 topics = {subscription.topic for subscription in consumer.subscription_data_set}
-                self._end_waits(connection, consumer.group_name, topics)
+                self._release_long_polls(connection, consumer.group_name, topics)
 
-    def _end_waits(
+    def _release_long_polls(
         self, connection: Connection, group: str, kept_topics: Collection[str] = ()
     ) -> None:
         """Respond to the suspended pops, notifications and pulls of a consumer that has left."""
@@ -262,17 +262,17 @@ class HeartbeatHandler:
             broker.held_pops.left(connection, group, kept_topics)
             broker.long_polls.resume_for_group(connection.id, group, kept_topics)
 
-    def _watch(self, connection: Connection) -> None:
+    def _register_close_callback(self, connection: Connection) -> None:
         if CLOSE_CALLBACK_KEY not in connection.attributes:
             connection.attributes[CLOSE_CALLBACK_KEY] = True
-            connection.on_close(lambda: self._closed(connection))
+            connection.on_close(lambda: self._on_connection_closed(connection))
 
-    def _closed(self, connection: Connection) -> None:
+    def _on_connection_closed(self, connection: Connection) -> None:
         self.pop_owners.closed(connection)
         notify_consumers(self.broker, self.broker.client_table.connection_closed(connection))
 
 
-def _unsupported(consumer: ConsumerData) -> str | None:
+def _unsupported_reason(consumer: ConsumerData) -> str | None:
     """Return an error message if the consumer needs an unsupported kind of filtering, or None."""
     if consumer.message_model is MessageModel.LITE_SELECTIVE:
         reason = "lite topics are not supported; use CLUSTERING or BROADCASTING"
@@ -283,7 +283,7 @@ def _unsupported(consumer: ConsumerData) -> str | None:
     return f"group {consumer.group_name[: names.GROUP_LENGTH_MAX]!r}: {reason}"
 
 
-def _log(changes: HeartbeatChanges) -> None:
+def _log_problems(changes: HeartbeatChanges) -> None:
     """Log the problems that an operator may need to fix."""
     for conflict in changes.id_conflicts:
         if conflict.is_new:

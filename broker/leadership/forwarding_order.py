@@ -65,14 +65,14 @@ class ConnectionOrder:
             write.turn = trio.Event()
             await write.turn.wait()
 
-    def sent(self, write: ForwardedWrite) -> None:
+    def mark_sent(self, write: ForwardedWrite) -> None:
         """Record that the write is being sent to the leader in this step of the event loop."""
         self._unsent.remove(write)
         write.is_in_flight = True
         self._in_flight += 1
         self._wake_next()
 
-    def must_wait(self, write: ForwardedWrite) -> None:
+    def requeue(self, write: ForwardedWrite) -> None:
         """Record that no leader accepted the write. It keeps its position in the order."""
         self._one_at_a_time = True
         if write.is_in_flight:

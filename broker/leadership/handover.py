@@ -47,18 +47,18 @@ class LeadershipHandover:
         async with trio.open_nursery() as nursery:
             for member in self.members:
                 member.stopping = True
-                nursery.start_soon(_leave, member)
+                nursery.start_soon(_hand_over_and_drain, member)
 
 
 def _drain_s(member: BrokerContext) -> float:
     return member.config.drain_ms / 1000 if member.config.stable_address else 0.0
 
 
-async def _leave(member: BrokerContext) -> None:
-    drained_at = trio.current_time() + _drain_s(member)
+async def _hand_over_and_drain(member: BrokerContext) -> None:
+    drain_deadline = trio.current_time() + _drain_s(member)
     await _hand_over(member)
-    if trio.current_time() < drained_at:
-        await trio.sleep_until(drained_at)
+    if trio.current_time() < drain_deadline:
+        await trio.sleep_until(drain_deadline)
         # If this member is the preferred leader, it may have regained leadership in the meantime.
         await _hand_over(member)
 

@@ -202,14 +202,14 @@ class Leadership:
         ledger = self.broker.ledger
         await self._prepare(successor)
         self.broker.flush()
-        self._count_handovers(+1)
+        self._adjust_handover_count(+1)
         try:
             with trio.move_on_after(DRAIN_TIMEOUT_S):
                 while ledger.has_pending_proposals:  # noqa: ASYNC110 - no event on the hot path
                     await trio.sleep(DRAIN_POLL_INTERVAL_S)
             await ledger.transfer_leadership(successor)
         finally:
-            self._count_handovers(-1)
+            self._adjust_handover_count(-1)
 
     async def _prepare(self, successor: str) -> None:
         """Ask the successor to prepare for leadership.
@@ -225,7 +225,7 @@ class Leadership:
             async with connection_manager as connection:
                 await connection.call(PrepareToLead())
 
-    def _count_handovers(self, change: int) -> None:
+    def _adjust_handover_count(self, change: int) -> None:
         self._handovers += change
         self.role_changed()
         self.on_handover()
@@ -312,17 +312,17 @@ class Leadership:
                 break
             pause_until = deadline
             if leader is not None and (leader != self.node or self.leads):
-                response, final = await self._send_to_leader(leader, write, order, deadline)
+                response, is_final = await self._send_to_leader(leader, write, order, deadline)
                 if response is not None and write.repeatable and _is_outcome_unknown(response):
                     write.may_be_stored = True
                     deadline = write.received_at + RESPONSE_TIMEOUT_S - DEPOSED_GRACE_S
-                elif response is not None and final:
+                elif response is not None and is_final:
                     return _account_for_unknown_outcome(write, response)
                 rejection = response or rejection
                 pause_until = min(trio.current_time() + RECONNECT_DELAY_S, deadline)
             if not write.is_open():
                 break
-            order.must_wait(write)
+            order.requeue(write)
             with trio.move_on_at(pause_until):
                 await role_change.wait()
             if trio.current_time() >= deadline and write.is_open():
@@ -346,7 +346,7 @@ class Leadership:
             connection = None
             try:
                 with (
-                    self._while_leading(leader),
+                    self._cancel_if_deposed(leader),
                     trio.move_on_at(max(deadline, write.received_at + DIAL_TIMEOUT_S)),
                 ):
                     connection = await self._connection(leader)
@@ -355,13 +355,13 @@ class Leadership:
         if connection is None or connection.closed or write.has_ended:
             return None, False
         self._forwarded += 1
-        order.sent(write)
+        order.mark_sent(write)
         remaining_s = max(
             write.received_at + RESPONSE_TIMEOUT_S - trio.current_time(), DEPOSED_GRACE_S
         )
         reply = None
         try:
-            with self._while_leading(leader):
+            with self._cancel_if_deposed(leader):
                 reply = await connection.call_frame(
                     self._forwarded_frame(write.context), timeout_s=remaining_s
                 )
@@ -390,7 +390,7 @@ class Leadership:
         return replace(context.frame, fields=fields, flag=0)
 
     @contextmanager
-    def _while_leading(self, member: str) -> Iterator[None]:
+    def _cancel_if_deposed(self, member: str) -> Iterator[None]:
         """Cancel the block `DEPOSED_GRACE_S` after `member` stops being the leader."""
         with trio.CancelScope() as scope:
             self._leader_calls[scope] = member

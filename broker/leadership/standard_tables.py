@@ -20,16 +20,18 @@ def create_standard_tables(broker: BrokerContext) -> None:
         trace=config.trace_topic,
     )
     queues = config.default_topic_queues
-    missing = tuple(
+    missing_topics = tuple(
         evolve(topic, read_queues=queues, write_queues=queues)
         if topic.name == TEMPLATE_TOPIC
         else topic
         for topic in topics
         if topic.name not in state.topics
     )
-    groups = tuple(group for group in standard_groups() if group.name not in state.groups)
-    timers = state.topics.get(TIMER_TOPIC)
-    if timers is not None and timers.queues < WHEEL_QUEUES:  # Created by an earlier release.
+    missing_groups = tuple(group for group in standard_groups() if group.name not in state.groups)
+    timer_topic = state.topics.get(TIMER_TOPIC)
+    if (
+        timer_topic is not None and timer_topic.queues < WHEEL_QUEUES
+    ):  # Created by an earlier release.
         broker.proposer.propose(
             PutTopic(
                 stamped_ms=broker.now_ms(),
@@ -38,7 +40,7 @@ def create_standard_tables(broker: BrokerContext) -> None:
                 write_queues=WHEEL_QUEUES,
             )
         )
-    if missing or groups:
+    if missing_topics or missing_groups:
         broker.proposer.propose(
-            Initialise(stamped_ms=broker.now_ms(), topics=missing, groups=groups)
+            Initialise(stamped_ms=broker.now_ms(), topics=missing_topics, groups=missing_groups)
         )

@@ -13,15 +13,15 @@ class ClockEvents:
 
     broker: BrokerContext
     events: Events
-    _wrong: bool = field(default=False, init=False)
+    _is_wrong: bool = field(default=False, init=False)
 
     def check(self) -> None:
         """Report an event if this member's wall clock has become wrong or has recovered."""
         clock, node = self.broker.clock, self.broker.config.node
-        if not clock.initialised or clock.is_wrong() == self._wrong:
+        if not clock.initialised or clock.is_wrong() == self._is_wrong:
             return
-        self._wrong, skew_ms = not self._wrong, clock.skew_ms()
-        if self._wrong:
+        self._is_wrong, skew_ms = not self._is_wrong, clock.skew_ms()
+        if self._is_wrong:
             text = f"the clock of {node} {describe_skew(skew_ms)}"
             self.events.report("clock.went_wrong", node, text, skew_ms=skew_ms)
         else:

@@ -73,8 +73,10 @@ class Events:
 
     def all(self) -> tuple[Event, ...]:
         """Return all stored events, oldest first."""
-        numbered = sorted(entry for entries in self._events_by_key.values() for entry in entries)
-        return tuple(event for _number, event in numbered)
+        numbered_events = sorted(
+            entry for entries in self._events_by_key.values() for entry in entries
+        )
+        return tuple(event for _number, event in numbered_events)
 
     @handles(GetEvents)
     def respond(self, request: GetEvents, context: RequestContext) -> Response[None]:

@@ -22,7 +22,7 @@ class GroupEvents:
     _view: RoleView = RoleView(role="follower", term=0, leader=None, ready=False)
     _elected_term: int = -1
     _handover: tuple[str, int] = ("", -1)  # The old leader and the new term.
-    _down: set[str] = field(factory=set)
+    _down_members: set[str] = field(factory=set)
 
     def role_changed(self, view: RoleView) -> None:
         old_view, self._view = self._view, view
@@ -50,16 +50,16 @@ class GroupEvents:
     def update_followers(self, up: Mapping[str, bool]) -> None:
         """Record which followers are responding. `up` is empty unless this member is the leader."""
         for name, is_up in up.items():
-            if is_up and name in self._down:
-                self._down.remove(name)
+            if is_up and name in self._down_members:
+                self._down_members.remove(name)
                 self.events.report(
                     "member.came_back", name, f"{name} is responding to the leader again"
                 )
-            elif not is_up and name not in self._down:
-                self._down.add(name)
+            elif not is_up and name not in self._down_members:
+                self._down_members.add(name)
                 self.events.report(
                     "member.went_down", name, f"{name} is not responding to the leader"
                 )
         # If another member has become the leader, it reports on the followers instead.
         if self._view.leader is not None:
-            self._down.intersection_update(up)
+            self._down_members.intersection_update(up)

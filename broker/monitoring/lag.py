@@ -80,7 +80,7 @@ class LagSurvey:
     events: Events
     lags: list[Lag] = field(factory=list, init=False)
     _backlogs: dict[tuple[str, str], tuple[QueueBacklog, ...]] = field(factory=dict, init=False)
-    _reported: dict[str, None] = field(factory=dict, init=False)
+    _reported_groups: dict[str, None] = field(factory=dict, init=False)
     _cached_until_ms: int = field(default=0, init=False)
     _queues_seen: int = field(default=0, init=False)
     _survey_lock: trio.Lock = field(factory=trio.Lock, init=False)
@@ -90,7 +90,7 @@ class LagSurvey:
         broker = self.broker
         async with self._survey_lock:
             if not broker.leadership.leads:
-                self.lags, self._backlogs, self._reported = [], {}, {}
+                self.lags, self._backlogs, self._reported_groups = [], {}, {}
             elif broker.monotonic_ms() >= self._cached_until_ms:
                 self._queues_seen = 0
                 await self._survey()
@@ -159,14 +159,17 @@ class LagSurvey:
         return lag
 
     def _report(self, stuck_groups: dict[str, str]) -> None:
-        reported_groups, after_s = self._reported, self.broker.config.metrics.consumer_stuck_s
+        reported_groups, stuck_s = (
+            self._reported_groups,
+            self.broker.config.metrics.consumer_stuck_s,
+        )
         for group in islice(
             (name for name in stuck_groups if name not in reported_groups), EVENTS_MAX
         ):
             reported_groups[group] = None
             text = (
                 f"consumer group {group} has made no progress in a queue of topic "
-                f"{stuck_groups[group]} for {after_s} s"
+                f"{stuck_groups[group]} for {stuck_s} s"
             )
             self.events.report("consumer.stuck", group, text)
         for group in [name for name in reported_groups if name not in stuck_groups][:EVENTS_MAX]:

@@ -66,7 +66,7 @@ class BrokerMonitor(SupervisedTask):
         self._running = False
         self._scrape_scope = trio.CancelScope()
         self._disk_low = False
-        self._expiring: set[Expiry] = set()
+        self._reported_expiries: set[Expiry] = set()
 
     def why_not_ready(self) -> list[str]:
         config = self._broker.config
@@ -104,7 +104,7 @@ class BrokerMonitor(SupervisedTask):
         for purpose, expiry in self._expiries().items():
             collect_expiry(out, purpose, expiry.at.timestamp())
         with trio.CancelScope() as self._scrape_scope:
-            await self._collect_names(NameMetrics(broker, out))
+            await self._collect_name_metrics(NameMetrics(broker, out))
 
     async def work(self) -> None:
         self._broker.disk.check()  # The first scrape may precede the ticker's first disk check.
@@ -122,7 +122,7 @@ class BrokerMonitor(SupervisedTask):
             # Cancel any running scrape, because its files are about to be closed.
             self._scrape_scope.cancel()
 
-    async def _collect_names(self, metrics: NameMetrics) -> None:
+    async def _collect_name_metrics(self, metrics: NameMetrics) -> None:
         await metrics.add_topics()
         await metrics.add_groups()
         if self._broker.leadership.leads:
@@ -164,10 +164,10 @@ class BrokerMonitor(SupervisedTask):
     def _check_certificates(self) -> None:
         warn_before_s = self._broker.now_ms() / 1000 + WARNING_DAYS * DAY_S
         expiries = self._expiries()
-        self._expiring.intersection_update(expiries.values())
+        self._reported_expiries.intersection_update(expiries.values())
         for purpose, expiry in expiries.items():
-            if expiry.at.timestamp() < warn_before_s and expiry not in self._expiring:
-                self._expiring.add(expiry)
+            if expiry.at.timestamp() < warn_before_s and expiry not in self._reported_expiries:
+                self._reported_expiries.add(expiry)
                 text = f"the certificate for {purpose} expires at {expiry.at:%Y-%m-%d %H:%M} UTC"
                 self.events.keep("tls.certificate_expiring", expiry.file, text)
 

@@ -65,7 +65,7 @@ def _members(broker: BrokerContext, ledger: LedgerStatistics) -> list[MemberRepo
         up = dict.fromkeys(roles, True)
     else:
         up = {link.peer: link.connected and not broker.ledger.alone for link in ledger.links}
-    own, *others = (
+    own_report, *others = (
         MemberReport(
             broker_name=config.broker_name,
             node=name,
@@ -76,4 +76,4 @@ def _members(broker: BrokerContext, ledger: LedgerStatistics) -> list[MemberRepo
         )
         for name in dict.fromkeys((config.node, *roles))
     )
-    return [evolve(own, is_active=True, leads=own.leads and view.ready), *others]
+    return [evolve(own_report, is_active=True, leads=own_report.leads and view.ready), *others]

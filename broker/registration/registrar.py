@@ -93,19 +93,21 @@ class Registrar:
     dialer: Dialer
     _changes: int = 0
     _changed: trio.Event = field(factory=trio.Event)
-    _served: set[NameServerAddress] = field(factory=set)  # The name servers that have a task.
+    _active_servers: set[NameServerAddress] = field(
+        factory=set
+    )  # The name servers that have a task.
     # The latest change that each name server has accepted.
-    _registered: dict[NameServerAddress, int] = field(factory=dict)
+    _accepted_changes: dict[NameServerAddress, int] = field(factory=dict)
     # The name servers whose failure has been logged.
-    _unreachable: set[NameServerAddress] = field(factory=set)
+    _unreachable_servers: set[NameServerAddress] = field(factory=set)
     # The last rejection reason that was logged for each name server.
     _refused: dict[NameServerAddress, str] = field(factory=dict)
     _any_registered: trio.Event = field(factory=trio.Event)
     _connections: dict[NameServerAddress, Connection] = field(factory=dict)
-    _waiting: list[_Waiter] = field(factory=list)  # Ordered by deadline.
+    _waiters: list[_Waiter] = field(factory=list)  # Ordered by deadline.
     _waiter_added: trio.Event = field(factory=trio.Event)
     # The name servers that did not respond in time.
-    _late: set[NameServerAddress] = field(factory=set)
+    _slow_servers: set[NameServerAddress] = field(factory=set)
     _updates: dict[NameServerAddress, TopicUpdates] = field(factory=dict)  # One per connection.
 
     def changed(self, topics: Collection[str] | None = None) -> None:
@@ -128,7 +130,7 @@ class Registrar:
         if self._known_change() >= self._changes:
             callback()
             return
-        self._waiting.append(
+        self._waiters.append(
             _Waiter(self._changes, trio.current_time() + PROPAGATION_TIMEOUT_S, callback)
         )
         self._waiter_added.set()
@@ -159,13 +161,15 @@ class Registrar:
         raise failure
 
     def statistics(self) -> RegistrarStatistics:
-        current = [server for server, change in self._registered.items() if change == self._changes]
-        unresolved = set(self.config.namesrv) - {server.entry for server in self._served}
+        current = [
+            server for server, change in self._accepted_changes.items() if change == self._changes
+        ]
+        unresolved = set(self.config.namesrv) - {server.entry for server in self._active_servers}
         return RegistrarStatistics(
-            name_servers=count_servers(self._served) + len(unresolved),
+            name_servers=count_servers(self._active_servers) + len(unresolved),
             registered=count_servers(current),
-            with_routes=count_servers(self._registered),
-            known_by=tuple(dict.fromkeys(server.entry for server in self._registered)),
+            with_routes=count_servers(self._accepted_changes),
+            known_by=tuple(dict.fromkeys(server.entry for server in self._accepted_changes)),
         )
 
     async def run(self, inbox: Inbox[Never]) -> None:
@@ -173,36 +177,36 @@ class Registrar:
         try:
             async with trio.open_nursery() as nursery:
                 for entry in self.config.namesrv:
-                    nursery.start_soon(self._follow, NameServerName(entry), nursery)
+                    nursery.start_soon(self._track_addresses, NameServerName(entry), nursery)
                 nursery.start_soon(self._expire_waiters)
                 inbox.ready()
                 await inbox.wait_closed()
                 nursery.cancel_scope.cancel()
         finally:
-            self._served.clear()
+            self._active_servers.clear()
             self._connections.clear()
             self._run_waiters()
 
     def _known_change(self) -> int:
         """Return the latest change that every responsive name server has accepted."""
-        accepted = (
-            self._registered.get(name_server, -1)
+        accepted_changes = (
+            self._accepted_changes.get(name_server, -1)
             for name_server in self._connections
-            if name_server not in self._late and name_server not in self._refused
+            if name_server not in self._slow_servers and name_server not in self._refused
         )
-        return min(accepted, default=self._changes)
+        return min(accepted_changes, default=self._changes)
 
     def _run_waiters(self) -> None:
         """Run the callbacks whose change has been accepted or whose deadline has passed."""
-        accepted, now = self._known_change(), trio.current_time()
+        accepted_change, now = self._known_change(), trio.current_time()
         count = 0  # Waiters are ordered by both change and deadline.
-        for waiter in self._waiting:
-            if waiter.change > accepted and waiter.deadline > now:
+        for waiter in self._waiters:
+            if waiter.change > accepted_change and waiter.deadline > now:
                 break
             count += 1
         if count:
-            finished, self._waiting = self._waiting[:count], self._waiting[count:]
-            for finished_waiter in finished:
+            finished_waiters, self._waiters = self._waiters[:count], self._waiters[count:]
+            for finished_waiter in finished_waiters:
                 finished_waiter.callback()
             self.broker.flush()
 
@@ -210,24 +214,24 @@ class Registrar:
         while True:
             await self._waiter_added.wait()
             self._waiter_added = trio.Event()
-            while self._waiting:
-                first = self._waiting[0]
+            while self._waiters:
+                first = self._waiters[0]
                 await trio.sleep_until(first.deadline)
-                if first in self._waiting:
-                    self._late |= {
+                if first in self._waiters:
+                    self._slow_servers |= {
                         name_server
                         for name_server in self._connections
-                        if self._registered.get(name_server, -1) < first.change
+                        if self._accepted_changes.get(name_server, -1) < first.change
                     }
                 self._run_waiters()
 
-    async def _follow(self, name: NameServerName, nursery: trio.Nursery) -> None:
+    async def _track_addresses(self, name: NameServerName, nursery: trio.Nursery) -> None:
         """Keep a task running for each address of this name."""
         while True:
             await name.resolve()
             for name_server in name.addresses:
-                if name_server not in self._served:
-                    self._served.add(name_server)
+                if name_server not in self._active_servers:
+                    self._active_servers.add(name_server)
                     nursery.start_soon(self._serve, name, name_server)
             await name.wait_stale()
 
@@ -246,12 +250,15 @@ class Registrar:
                     self._connections[name_server] = connection
                     await self._keep_registered(name_server, connection)
             except ClientError as error:
-                if name_server not in self._unreachable:  # Log only once per outage.
-                    level = log.debug if name.is_alternative(name_server) else log.warning
-                    level("registrar.failed", name_server=str(name_server), reason=str(error))
-                self._unreachable.add(name_server)
+                if name_server not in self._unreachable_servers:  # Log only once per outage.
+                    log_method = log.debug if name.is_alternative(name_server) else log.warning
+                    log_method("registrar.failed", name_server=str(name_server), reason=str(error))
+                self._unreachable_servers.add(name_server)
                 name.request_refresh()
-            if self._registered.pop(name_server, None) is not None and len(name.addresses) > 1:
+            if (
+                self._accepted_changes.pop(name_server, None) is not None
+                and len(name.addresses) > 1
+            ):
                 # Another address may belong to the same name server. That server has just removed
                 # this member from its routes, so register again.
                 self.changed()
@@ -259,9 +266,9 @@ class Registrar:
             self._updates.pop(name_server, None)
             self._run_waiters()
             await trio.sleep(RECONNECT_DELAY_S)
-        self._served.discard(name_server)
-        self._unreachable.discard(name_server)
-        self._late.discard(name_server)
+        self._active_servers.discard(name_server)
+        self._unreachable_servers.discard(name_server)
+        self._slow_servers.discard(name_server)
         self._refused.pop(name_server, None)
 
     async def _keep_registered(
@@ -289,7 +296,7 @@ class Registrar:
                 if self.dialer.keys is not None and sent_users != list(self.users):
                     sent_users = list(self.users)
                     await self._register_users(connection, sent_users)
-                if self._registered.get(name_server) != changes:
+                if self._accepted_changes.get(name_server) != changes:
                     log.info(
                         "registrar.registered",
                         name_server=str(name_server),
@@ -297,9 +304,9 @@ class Registrar:
                         term=self.broker.view().term,
                         topics=len(self.topics),
                     )
-                self._registered[name_server] = changes
-                self._unreachable.discard(name_server)
-                self._late.discard(name_server)
+                self._accepted_changes[name_server] = changes
+                self._unreachable_servers.discard(name_server)
+                self._slow_servers.discard(name_server)
                 self._run_waiters()
                 self._any_registered.set()
                 wait_s = (
@@ -344,7 +351,7 @@ class Registrar:
         try:
             reply = await connection.call(request, body)
         except ResponseError as error:
-            self._registered.pop(name_server, None)
+            self._accepted_changes.pop(name_server, None)
             reason = error.remark or str(error)
             if self._refused.get(name_server) != reason:
                 log.warning("registrar.refused", name_server=str(name_server), reason=reason)

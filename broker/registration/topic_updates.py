@@ -29,23 +29,23 @@ class TopicUpdates:
 
     topics: Topics
     period_s: float
-    _changed: set[str] = field(factory=set, init=False)
-    _complete_due_s: float = field(default=-math.inf, init=False)
+    _changed_topics: set[str] = field(factory=set, init=False)
+    _full_due_s: float = field(default=-math.inf, init=False)
     _is_partial: bool = field(default=False, init=False)
 
     def changed(self, names: Iterable[str] | None) -> None:
         """Record that topics were created, updated or deleted. None forces a full registration."""
         if names is None:
-            self._complete_due_s = -math.inf
+            self._full_due_s = -math.inf
         else:
-            self._changed.update(names)
+            self._changed_topics.update(names)
 
     def next_body(self, term: int, now_s: float) -> RegisterBody:
         """Return the body of the next registration."""
-        changed, self._changed = tuple(sorted(self._changed)), set()
-        self._is_partial = now_s < self._complete_due_s
+        changed, self._changed_topics = tuple(sorted(self._changed_topics)), set()
+        self._is_partial = now_s < self._full_due_s
         if not self._is_partial:
-            self._complete_due_s = now_s + self.period_s
+            self._full_due_s = now_s + self.period_s
             table = topic_table_on_wire(self.topics, term)
             return RegisterBody(topic_config_serialize_wrapper=table)
         existing = {name: config for name in changed if (config := self.topics.get(name))}
@@ -59,5 +59,5 @@ class TopicUpdates:
         registration must follow immediately.
         """
         if not has_all_topics:
-            self._complete_due_s = -math.inf
+            self._full_due_s = -math.inf
         return has_all_topics or not self._is_partial

@@ -90,12 +90,12 @@ def choose_trim_point(
     trim_point = None
     expired_so_far = limits.age_ms > 0
     for boundary in boundaries:
-        too_long = limits.bytes > 0 and end_position - boundary.position >= limits.bytes
+        is_too_large = limits.bytes > 0 and end_position - boundary.position >= limits.bytes
         timestamp_ms = timestamps.get(boundary.index)
-        too_old = False
+        is_too_old = False
         if timestamp_ms is not None and timestamp_ms <= now_ms + SKEW_MAX_MS:
-            too_old = expired_so_far = expired_so_far and now_ms - timestamp_ms >= limits.age_ms
-        if too_long or too_old:
+            is_too_old = expired_so_far = expired_so_far and now_ms - timestamp_ms >= limits.age_ms
+        if is_too_large or is_too_old:
             trim_point = boundary
     return trim_point
 

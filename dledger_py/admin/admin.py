@@ -152,11 +152,11 @@ class Admin(MemberAdmin):
         route = await self.topic_route(topic)
         addresses = [preferred_address(group) for group in route.broker_datas]
 
-        async def ask(address: str) -> TopicStats:
+        async def query(address: str) -> TopicStats:
             reply = await self.ask(address, GetTopicStats(topic=topic))
             return decode_response(TopicStats, reply.body, address)
 
-        responses = await map_concurrently(addresses, ask)
+        responses = await map_concurrently(addresses, query)
         queues = tuple(
             QueueState(
                 broker_name=queue.broker_name,
@@ -310,11 +310,11 @@ class Admin(MemberAdmin):
         groups = groups_of(await self.cluster_routes(), cluster)
         addresses = [preferred_address(brokers) for brokers in groups]
 
-        async def ask(address: str) -> ConsumeStats:
+        async def query(address: str) -> ConsumeStats:
             request = GetConsumeStats(consumer_group=group, topic=topic)
             return decode_response(ConsumeStats, (await self.ask(address, request)).body, address)
 
-        responses = await map_concurrently(addresses, ask)
+        responses = await map_concurrently(addresses, query)
         connections = await map_concurrently(addresses, lambda a: self._consumers(a, group))
         queues = [item for stats in responses for item in stats.offset_table.items()]
         online = {client.client_id for result in connections for client in result.connection_set}
@@ -343,13 +343,13 @@ class Admin(MemberAdmin):
     # -- queries -----------------------------------------------------------------------------------
 
     async def _groups_of_brokers(self) -> set[str]:
-        async def ask(address: str) -> GroupTable:
+        async def query(address: str) -> GroupTable:
             return decode_response(
                 GroupTable, (await self.ask(address, GetAllGroups())).body, address
             )
 
         groups = groups_of(await self.cluster_routes(), None)
-        tables = await map_concurrently([preferred_address(group) for group in groups], ask)
+        tables = await map_concurrently([preferred_address(group) for group in groups], query)
         return {name for table in tables for name in table.subscription_group_table}
 
     async def topic_config(self, address: str, topic: str) -> TopicConfig | None:

@@ -125,7 +125,7 @@ async def _merged_registrations(requester: Requester) -> ClusterInfo:
     """
     failures: list[ClientError] = []
 
-    async def ask(address: str) -> ClusterInfo | None:
+    async def query(address: str) -> ClusterInfo | None:
         try:
             reply = await requester.ask(address, GetClusterInfo())
             return decode_response(ClusterInfo, reply.body, address)
@@ -134,7 +134,7 @@ async def _merged_registrations(requester: Requester) -> ClusterInfo:
             return None
 
     addresses = await expand_names(requester.name_servers)
-    responses = [info for info in await map_concurrently(addresses, ask) if info]
+    responses = [info for info in await map_concurrently(addresses, query) if info]
     if not responses:
         raise min(failures, key=_is_temporary)
     return merge_cluster_info(responses)

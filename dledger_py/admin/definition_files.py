@@ -171,14 +171,14 @@ class _Reader:
 
         As in RocketMQ, numbers and booleans may be quoted.
         """
-        spelling = str(value).lower() if isinstance(value, str | int | float) else ""
+        literal = str(value).lower() if isinstance(value, str | int | float) else ""
         match example:
             case bool():
-                if spelling in ("true", "false"):
-                    return spelling == "true"
+                if literal in ("true", "false"):
+                    return literal == "true"
                 expected = "true or false"
             case int():
-                if integer := re.fullmatch(r"([-+]?[0-9]{1,19})(\.0)?", spelling.strip()):
+                if integer := re.fullmatch(r"([-+]?[0-9]{1,19})(\.0)?", literal.strip()):
                     return int(integer[1])
                 expected = "an integer"
             case str():
@@ -191,12 +191,12 @@ class _Reader:
                 expected = "a list of integers"
             case _:
                 if isinstance(value, JsonObject):
-                    return self._members(value, example, subject)
+                    return self._object(value, example, subject)
                 expected = "an object"
         self._wrong_type(line, subject, value, expected)
         return None
 
-    def _members(self, json_object: JsonObject, example: Settings, subject: str) -> dict[str, Any]:
+    def _object(self, json_object: JsonObject, example: Settings, subject: str) -> dict[str, Any]:
         """Parse an object.
 
         If the example is empty, any key is accepted. This is the case for attributes, because the
@@ -238,10 +238,12 @@ class _Reader:
 
 
 def _suggest_key(key: str, valid_keys: Collection[str]) -> str:
-    by_spelling = {name.lower(): name for name in valid_keys}
-    close = difflib.get_close_matches(key[:SHOWN_MAX].lower(), by_spelling, n=1, cutoff=0.7)
+    by_lowercase = {name.lower(): name for name in valid_keys}
+    close_matches = difflib.get_close_matches(
+        key[:SHOWN_MAX].lower(), by_lowercase, n=1, cutoff=0.7
+    )
     return (
-        f"did you mean {by_spelling[close[0]]!r}?"
-        if close
+        f"did you mean {by_lowercase[close_matches[0]]!r}?"
+        if close_matches
         else f"the valid keys are {', '.join(valid_keys)}"
     )

@@ -101,7 +101,7 @@ class _Tables:
     groups: Mapping[str, Settings]
     system_topics: frozenset[str]
 
-    def of(self, kind: DefinitionKind) -> Mapping[str, Settings]:
+    def table_for(self, kind: DefinitionKind) -> Mapping[str, Settings]:
         return self.topics if kind is TOPIC else self.groups
 
     def is_internal(self, kind: DefinitionKind, name: str) -> bool:
@@ -158,7 +158,8 @@ async def plan(
                 left_out.append(name)
                 continue
             existing = {
-                address: tables.of(kind).get(name) for address, tables in tables_by_address.items()
+                address: tables.table_for(kind).get(name)
+                for address, tables in tables_by_address.items()
             }
             fallback_settings: Settings = next(filter(None, existing.values()), {})
             for address, old in existing.items():
@@ -220,13 +221,13 @@ async def _read_tables(
             GroupTable, (await admin.ask(address, GetAllGroups())).body, address
         )
         progress.advance(1)
-        system = decode_response(
+        system_topics = decode_response(
             TopicList, (await admin.ask(address, GetSystemTopics())).body, address
         )
         return _Tables(
             topics=plain(topics.topic_config_table),
             groups=plain(groups.subscription_group_table),
-            system_topics=SYSTEM_TOPICS.union(system.topic_list),
+            system_topics=SYSTEM_TOPICS.union(system_topics.topic_list),
         )
 
     return dict(zip(addresses, await map_concurrently(addresses, read), strict=True))
@@ -299,8 +300,10 @@ def _topics(changes: Sequence[Change]) -> tuple[TopicConfig, ...]:
     for change in changes:
         config = decode_body(TopicConfig, json.dumps(change.new).encode())
         old = change.old["attributes"] if change.old else {}
-        added = {f"+{key}": new for key, new in config.attributes.items() if old.get(key) != new}
-        configs.append(evolve(config, attributes=added))
+        attribute_updates = {
+            f"+{key}": new for key, new in config.attributes.items() if old.get(key) != new
+        }
+        configs.append(evolve(config, attributes=attribute_updates))
     return tuple(configs)
 
 

@@ -84,13 +84,15 @@ async def settings(
     """
     brokers = groups_of(await admin.cluster_routes(), cluster)
 
-    async def ask(broker: BrokerData) -> GroupSettings | None:
+    async def query(broker: BrokerData) -> GroupSettings | None:
         config = await _settings_at(admin, preferred_address(broker), group)
         if config is None:
             return None
         return GroupSettings(broker_name=broker.broker_name, config=config)
 
-    results = tuple(result for result in await map_concurrently(brokers, ask) if result is not None)
+    results = tuple(
+        result for result in await map_concurrently(brokers, query) if result is not None
+    )
     if not results:
         raise UnknownName(f"consumer group {group!r} does not exist")
     return results
@@ -180,7 +182,7 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
     """
     brokers = groups_of(await admin.cluster_routes(), cluster)
 
-    async def ask(broker: BrokerData) -> ConsumerConnections | None:
+    async def query(broker: BrokerData) -> ConsumerConnections | None:
         address = preferred_address(broker)
         try:
             reply = await admin.ask(address, GetConsumerConnections(consumer_group=group))
@@ -190,7 +192,7 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
             raise
         return decode_response(ConsumerConnections, reply.body, address)
 
-    responses = [result for result in await map_concurrently(brokers, ask) if result is not None]
+    responses = [result for result in await map_concurrently(brokers, query) if result is not None]
     if not responses:
         raise UnknownName(f"group {group!r} has no connected consumers")
     clients = {
@@ -255,7 +257,7 @@ async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientC
         preferred_address(broker) for broker in (await admin.topic_route(topic)).broker_datas
     ]
 
-    async def ask(address: str) -> ProducerConnections:
+    async def query(address: str) -> ProducerConnections:
         try:
             reply = await admin.ask(address, GetProducerConnections(producer_group=group))
         except ResponseError as error:
@@ -264,7 +266,7 @@ async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientC
             raise
         return decode_response(ProducerConnections, reply.body, address)
 
-    responses = await map_concurrently(addresses, ask)
+    responses = await map_concurrently(addresses, query)
     return tuple(
         {
             client.client_id: client
@@ -341,12 +343,12 @@ async def names(admin: Admin) -> tuple[str, ...]:
     """Return the names of all consumer groups that have a retry topic or stored settings."""
     brokers = groups_of(await admin.cluster_routes(), None)
 
-    async def ask(broker: BrokerData) -> GroupTable:
+    async def query(broker: BrokerData) -> GroupTable:
         address = preferred_address(broker)
         return decode_response(GroupTable, (await admin.ask(address, GetAllGroups())).body, address)
 
     group_names = set(await admin.consumer_groups())
-    for table in await map_concurrently(brokers, ask):
+    for table in await map_concurrently(brokers, query):
         group_names.update(table.subscription_group_table)
     return tuple(sorted(group_names))
 
@@ -357,12 +359,12 @@ async def is_known(admin: Admin, group: str) -> bool:
         preferred_address(broker) for broker in groups_of(await admin.cluster_routes(), None)
     ]
 
-    async def ask(address: str) -> bool:
+    async def query(address: str) -> bool:
         if await _settings_at(admin, address, group) is not None:
             return True
         return await _has_leftovers(admin, address, group)
 
-    return any(await map_concurrently(addresses, ask))
+    return any(await map_concurrently(addresses, query))
 
 
 async def _has_leftovers(admin: Admin, address: str, group: str) -> bool:

@@ -107,12 +107,12 @@ def evaluate_health(
         for server in name_servers
         if server.info is None
     ]
-    grouped = by_group(members)
+    members_by_group = by_group(members)
     groups = [
         _with_stable_address(
             _evaluate_group(name, group, responsive_servers), group, responsive_servers, stable
         )
-        for name, group in sorted(grouped.items())
+        for name, group in sorted(members_by_group.items())
     ]
     if responsive_servers:
         findings += [
@@ -123,9 +123,9 @@ def evaluate_health(
                 broker_name=name,
             )
             for name in dict.fromkeys(expected)
-            if name not in grouped
+            if name not in members_by_group
         ]
-        if not grouped and not expected:
+        if not members_by_group and not expected:
             findings.append(
                 Finding(
                     severity=Severity.UNAVAILABLE,
@@ -147,18 +147,18 @@ def _evaluate_group(
     name: str, members: Sequence[MemberState], name_servers: Sequence[NameServerState]
 ) -> GroupHealth:
     leader = leader_among(members) or _master_among(members)
-    views = [_member_report(member, leader) for member in members]
+    reports = [_member_report(member, leader) for member in members]
     routes = {server.address: _route(server, name) for server in name_servers}
-    voters = voting_members(views)
-    ready = [voter for voter in voters if voter.is_active and voter.lag <= LAG_ENTRIES_MAX]
+    voters = voting_members(reports)
+    ready_voters = [voter for voter in voters if voter.is_active and voter.lag <= LAG_ENTRIES_MAX]
     return GroupHealth(
         cluster=members[0].cluster,
         broker_name=name,
         leader="" if leader is None else leader.node or leader.address,
         term=None if leader is None else leader.term,
         voters=len(voters),
-        voters_ready=len(ready),
-        findings=evaluate_group(views, routes),
+        voters_ready=len(ready_voters),
+        findings=evaluate_group(reports, routes),
     )
 
 
@@ -170,15 +170,15 @@ def _with_stable_address(
 ) -> GroupHealth:
     name = group.broker_name
     states = [state for state in stable if state.broker_name == name]
-    working = next((state for state in states if state.failure is None), None)
-    if working is not None and all(member.failure for member in members):
-        group = _evaluate_from_outside(group, members, working)
+    working_state = next((state for state in states if state.failure is None), None)
+    if working_state is not None and all(member.failure for member in members):
+        group = _evaluate_from_outside(group, members, working_state)
     advertised_addresses = (name_server.stable_addresses.get(name) for name_server in name_servers)
     return evolve(
         group,
         findings=(*group.findings, *evaluate_stable_address(members, name_servers, states)),
         stable_address=next(filter(None, advertised_addresses), ""),
-        reached_node="" if working is None else working.runtime.get("raftNode", ""),
+        reached_node="" if working_state is None else working_state.runtime.get("raftNode", ""),
     )
 
 
@@ -192,13 +192,13 @@ def _evaluate_from_outside(
     """
     name, leader = group.broker_name, state.runtime.get("raftLeader", "")
     error = members_unreachable_error(name, state.address, (member.address for member in members))
-    unknown = Finding(
+    unknown_voters = Finding(
         severity=Severity.DEGRADED,
         about="member",
         text=f"{error.reason}. Their state is unknown",
         broker_name=name,
     )
-    leaderless = Finding(
+    no_leader = Finding(
         severity=Severity.UNAVAILABLE,
         about="leader",
         text=f"{name} has no leader, according to the member at its stable address",
@@ -208,7 +208,7 @@ def _evaluate_from_outside(
         group,
         leader=leader,
         term=int(state.runtime["raftTerm"]) if leader else None,
-        findings=(unknown,) if leader else (leaderless, unknown),
+        findings=(unknown_voters,) if leader else (no_leader, unknown_voters),
     )
 
 

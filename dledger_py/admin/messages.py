@@ -123,10 +123,10 @@ async def search(
     )
     route = await admin.topic_route(topic)
 
-    async def ask(group: BrokerData) -> KeyedMessages:
+    async def query(group: BrokerData) -> KeyedMessages:
         return await _search_group(admin, group, request, most + 1)
 
-    pages = await map_concurrently(route.broker_datas, ask)
+    pages = await map_concurrently(route.broker_datas, query)
     matches = [message for page in pages for message in page.messages]
     matches.sort(key=lambda message: message.stored_at, reverse=True)
     return KeyedMessages(
@@ -228,13 +228,13 @@ async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
     reply = await admin.ask(address, QueryTopicGroups(topic=topic))
     groups = decode_response(GroupList, reply.body, address).group_list
 
-    async def ask(group: str) -> Track:
+    async def query(group: str) -> Track:
         try:
             return await _track(admin, broker_groups[0], message, group)
         except ClientError as error:
             return Track(group=group, status=ConsumeStatus.UNKNOWN, detail=str(error))
 
-    return await map_concurrently(sorted(groups), ask)
+    return await map_concurrently(sorted(groups), query)
 
 
 async def trace(

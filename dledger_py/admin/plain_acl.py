@@ -254,8 +254,10 @@ def _members(node: yaml.Node, keys: Sequence[str]) -> dict[str, yaml.Node]:
     yaml.constructor.SafeConstructor().flatten_mapping(merged)
     for key, _ in merged.value:
         if key.value not in keys:
-            close = difflib.get_close_matches(str(key.value), keys, n=1)
-            raise _error_at(key, f"{expected}; did you mean {close[0]}?" if close else expected)
+            close_matches = difflib.get_close_matches(str(key.value), keys, n=1)
+            raise _error_at(
+                key, f"{expected}; did you mean {close_matches[0]}?" if close_matches else expected
+            )
     members = {key.value: value for key, value in merged.value}
     return {
         key: value

@@ -43,9 +43,9 @@ ResultT = TypeVar("ResultT")
 
 
 async def map_concurrently(
-    items: Iterable[ItemT], ask: Callable[[ItemT], Awaitable[ResultT]]
+    items: Iterable[ItemT], fn: Callable[[ItemT], Awaitable[ResultT]]
 ) -> tuple[ResultT, ...]:
-    """Call `ask(item)` for all items in parallel, and return the results in the same order.
+    """Call `fn(item)` for all items in parallel, and return the results in the same order.
 
     **Raises** the error of the first item that failed.
     """
@@ -57,7 +57,7 @@ async def map_concurrently(
     async def run_item(number: int, item: ItemT) -> None:
         async with limit:
             try:
-                results[number] = await ask(item)
+                results[number] = await fn(item)
             except ClientError as error:
                 failures[number] = error
 

@@ -37,7 +37,7 @@ async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tup
     """
     route = await admin.topic_route(topic)
     addresses = {broker.broker_name: preferred_address(broker) for broker in route.broker_datas}
-    readable = {queues.broker_name: queues.read_queue_nums for queues in route.queue_datas}
+    read_queue_counts = {queues.broker_name: queues.read_queue_nums for queues in route.queue_datas}
     # Setting `topic_list` makes brokers report the topic even if the group has unsubscribed.
     request = GetConsumeStats(consumer_group=group, topic=topic, topic_list=topic)
     progress: dict[MessageQueue, QueueProgress] = {}
@@ -60,6 +60,6 @@ async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tup
     readable_queues = [
         candidate
         for candidate in progress
-        if candidate.queue_id < readable.get(candidate.broker_name, 0)
+        if candidate.queue_id < read_queue_counts.get(candidate.broker_name, 0)
     ]
     return await map_concurrently(sorted(readable_queues), move)

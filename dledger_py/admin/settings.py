@@ -19,7 +19,7 @@ async def read_settings(
 ) -> tuple[tuple[str, Mapping[str, str]], ...]:
     """Return (address, settings) pairs for one broker, or for all leaders in a cluster."""
 
-    async def ask(address: str) -> tuple[str, Mapping[str, str]]:
+    async def query(address: str) -> tuple[str, Mapping[str, str]]:
         reply = await admin.ask(address, GetBrokerConfig())
         try:
             return address, decode_settings(reply.body)
@@ -27,7 +27,7 @@ async def read_settings(
             raise MalformedAnswer(address, str(error)) from error
 
     async with _leaders(admin, cluster, broker_address) as addresses:
-        return await map_concurrently(addresses, ask)
+        return await map_concurrently(addresses, query)
 
 
 async def update(

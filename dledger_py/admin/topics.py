@@ -53,7 +53,7 @@ async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
     """
     brokers = (await admin.topic_route(topic)).broker_datas
 
-    async def ask(broker: BrokerData) -> UnreadQueues:
+    async def query(broker: BrokerData) -> UnreadQueues:
         address = preferred_address(broker)
         config = await _config(admin, address, topic)
         reply = await admin.ask(address, GetTopicStats(topic=topic))
@@ -85,7 +85,7 @@ async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
                     waiting[queue.queue_id] = max(remaining, waiting[queue.queue_id])
         return _unread(broker.broker_name, config, waiting)
 
-    results = await map_concurrently(brokers, ask)
+    results = await map_concurrently(brokers, query)
     return tuple(unread for unread in results if unread.messages or unread.has_unread_write_queues)
 
 
@@ -99,12 +99,12 @@ async def unread_lagging_queues(
             lags.setdefault((queue.topic, queue.broker_name), {})[queue.queue_id] = queue.lag
     brokers = (await admin.cluster_routes()).broker_addr_table if lags else {}
 
-    async def ask(key: tuple[str, str]) -> UnreadQueues:
+    async def query(key: tuple[str, str]) -> UnreadQueues:
         topic, broker = key
         config = await _config(admin, preferred_address(brokers[broker]), topic)
         return _unread(broker, config, lags[key])
 
-    results = await map_concurrently([key for key in lags if key[1] in brokers], ask)
+    results = await map_concurrently([key for key in lags if key[1] in brokers], query)
     return tuple(unread for unread in results if unread.messages)
 
 

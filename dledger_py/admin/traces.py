@@ -201,8 +201,8 @@ def trace_of(message_id: str, bodies: Iterable[bytes]) -> Trace:
             (record, None) for record in parsed.records if record.message_id == message_id
         )
     ends = {record.request_id: record for record in records if isinstance(record, DeliveryFinished)}
-    begins = [record for record in records if isinstance(record, DeliveryStarted)]
-    consumed = [_consumed(begin, ends.pop(begin.request_id, None)) for begin in begins]
+    starts = [record for record in records if isinstance(record, DeliveryStarted)]
+    consumed = [_consumed(begin, ends.pop(begin.request_id, None)) for begin in starts]
     consumed += [_consumed(None, end) for end in ends.values()]
     return Trace(
         message_id=message_id,
@@ -245,7 +245,7 @@ class _Fields:
 
     values: Sequence[str]
 
-    def at_least(self, count: int) -> None:
+    def require_fields(self, count: int) -> None:
         if len(self.values) < count:
             raise _UnreadableRecord
 
@@ -265,13 +265,13 @@ class _Fields:
             raise _UnreadableRecord
         return value == "true"
 
-    def named(self, index: int, values: Sequence[str]) -> str:
+    def enum_name(self, index: int, values: Sequence[str]) -> str:
         number = self.number(index)
         return values[number] if 0 <= number < len(values) else str(number)
 
 
 def _sent(fields: _Fields) -> Sent:
-    fields.at_least(13)
+    fields.require_fields(13)
     # Clients before 4.4 omit the offset message id. The Go client appends its host address.
     has_id = len(fields.values) > 13
     return Sent(
@@ -285,7 +285,7 @@ def _sent(fields: _Fields) -> Sent:
         broker_address=fields.text(8),
         body_bytes=fields.number(9),
         cost_ms=fields.number(10),
-        kind=fields.named(11, KINDS),
+        kind=fields.enum_name(11, KINDS),
         offset_message_id=fields.text(12) if has_id else "",
         success=fields.flag(13 if has_id else 12),
         client_host=fields.text(14),
@@ -293,7 +293,7 @@ def _sent(fields: _Fields) -> Sent:
 
 
 def _delivery_started(fields: _Fields) -> DeliveryStarted:
-    fields.at_least(8)
+    fields.require_fields(8)
     return DeliveryStarted(
         at_ms=fields.number(1),
         region=fields.text(2),
@@ -307,7 +307,7 @@ def _delivery_started(fields: _Fields) -> DeliveryStarted:
 
 
 def _delivery_finished(fields: _Fields) -> DeliveryFinished:
-    fields.at_least(6)
+    fields.require_fields(6)
     success = fields.flag(4)
     has_outcome = len(fields.values) > 6  # Older clients write neither the outcome nor the time.
     return DeliveryFinished(
@@ -315,14 +315,18 @@ def _delivery_finished(fields: _Fields) -> DeliveryFinished:
         message_id=fields.text(2),
         cost_ms=fields.number(3),
         success=success,
-        outcome=fields.named(6, OUTCOMES) if has_outcome else "success" if success else "failed",
+        outcome=fields.enum_name(6, OUTCOMES)
+        if has_outcome
+        else "success"
+        if success
+        else "failed",
         at_ms=fields.number(7) if len(fields.values) > 7 else 0,
         group=fields.text(8),
     )
 
 
 def _transaction_ended(fields: _Fields) -> TransactionEnded:
-    fields.at_least(13)
+    fields.require_fields(13)
     return TransactionEnded(
         at_ms=fields.number(1),
         group=fields.text(3),
@@ -336,7 +340,7 @@ def _transaction_ended(fields: _Fields) -> TransactionEnded:
 
 
 def _recalled(fields: _Fields) -> Recalled:
-    fields.at_least(7)
+    fields.require_fields(7)
     return Recalled(
         at_ms=fields.number(1),
         group=fields.text(3),
