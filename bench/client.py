@@ -3,8 +3,8 @@
 A local cluster with asynchronous flush runs in separate processes. Each task in this process sends
 a 1 KiB message with `await mq.send(...)`, waits for the response, and sends again. The thread's
 user and system time is sampled every few thousand messages, and each such interval is called a
-slice. The table shows the median slice and the fastest slice, which is the one least affected by
-other programs.
+slice. The table shows the median slice and the fastest slice. The fastest slice is the least
+affected by other programs.
 """
 
 import argparse

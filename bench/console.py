@@ -4,7 +4,7 @@ The cluster has three nodes and uses asynchronous flush. Sixty of the topics hav
 consumer group. The load generator keeps 64 sends of 1 KiB in flight.
 
 An open page refreshes periodically, which uses CPU time in the console and in the servers. A page's
-cost is reported as a percentage of the CPU time that the servers use under load.
+cost is reported as a percentage of the servers' CPU time under load.
 
 As a cross-check, the send rate is measured with and without the console, in alternating rounds. The
 effect of one open page would be lost in the noise, so the overview page is refreshed ten times as

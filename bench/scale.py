@@ -210,9 +210,9 @@ async def _open_comparison(bench: Bench) -> AsyncIterator[Comparison]:
 
 
 async def queues(bench: Bench, _options: argparse.Namespace) -> None:
-    """Spread the same load over an increasing number of queues whose files already exist."""
+    """Spread the same load over more and more queues. The queue files are created in advance."""
     await _prepare_queues(bench)
-    # Restart the nodes. A shutdown writes all queue files, and is the fastest way to create them.
+    # Restart the nodes. A shutdown writes all queue files, which is the fastest way to create them.
     await _for_all_nodes(bench, bench.cluster.stop)
     await _for_all_nodes(bench, bench.cluster.start)
     await bench.load("send", "Many", *_spread_args(QUEUES), "--prepared", "--count", QUEUES)

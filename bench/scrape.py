@@ -1,8 +1,8 @@
 """`python -m bench.scrape`: measure the cost of a metrics scrape with 100 and 10,000 topics.
 
 The scraped broker is a leader. Each topic has four queues, with one message in each. The topic's
-consumer group has pulled once and lags on all four queues. The benchmark reports the CPU time of
-the event loop's thread.
+consumer group has pulled once and lags on all four queues. The benchmark reports the event loop
+thread's CPU time.
 """
 
 import argparse

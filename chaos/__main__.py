@@ -240,7 +240,7 @@ def _apache_clients(options: argparse.Namespace) -> tuple[str, Run]:
 
 def _machines(options: argparse.Namespace) -> tuple[str, Run]:
     if options.nodes != len(guide.ADDRESSES):
-        sys.exit(f"chaos: --nodes must be 3 to match the installation guide, not {options.nodes}")
+        sys.exit(f"chaos: --nodes must be 3 to match the installation guide, got {options.nodes}")
     plan = machines.Plan(
         clients=tuple(dict.fromkeys(options.clients)),
         faults=tuple(dict.fromkeys(options.fault)),

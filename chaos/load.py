@@ -1,9 +1,9 @@
 """The load that the scenarios run: producers, consumers and an offset committer.
 
     async with under_load(cluster, recorder, say) as load:
-        await load.more_sends()
+        await load.wait_for_sends()
         …inject a fault…
-        await load.more_sends()
+        await load.wait_for_sends()
 
 Leaving the block waits until every acknowledged message has been delivered, and then reads all
 queues for the checkers.

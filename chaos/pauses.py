@@ -1,8 +1,8 @@
 """A scenario that pauses members with SIGSTOP and then resumes them.
 
 A paused member does not respond, but its connections stay open. When the member resumes, it sees a
-jump in its clocks. If it was the leader, it briefly behaves as if it still were. There are three
-pause lengths: half the election timeout (which causes no election), just over the timeout, and much
+jump in its clocks. A former leader briefly continues to act as the leader. There are three pause
+lengths: half the election timeout (which causes no election), just over the timeout, and much
 longer.
 """
 
@@ -21,9 +21,10 @@ from dledger_py.cluster.local import LocalCluster
 ELECTION_TIMEOUT_MS: Final = 1000
 PAUSES_S: Final = (0.5, 1.1, 3.0)  # Below, just above and far above the election timeout.
 GAP_MAX_S: Final = 2.5
-"""The longest allowed write pause. Replacing a paused leader takes one election timeout plus the
-time for the election. However, a send to the paused process fails over only when the client's
-attempt times out, which takes 2 s.
+"""The longest allowed write pause.
+
+Replacing a paused leader takes one election timeout plus the election itself. However, a send to
+the paused process fails over only after the client's 2 s attempt timeout.
 """
 
 

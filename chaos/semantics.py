@@ -1,9 +1,9 @@
 """A scenario that kills leaders while the broker's advanced features are in use.
 
 In addition to the usual load, the scenario exercises delayed messages and recalls, transactions
-with and without check-backs, queue handovers between ordered consumers, retries, and pop consumers.
-At the end, the scenario reads every topic in full to find out whether a new leader dropped or
-repeated any of the old leader's pending work.
+with and without transaction checks, queue handovers between ordered consumers, retries, and pop
+consumers. At the end, the scenario reads every topic in full. This shows whether a new leader
+dropped or repeated any of the old leader's pending work.
 """
 
 from collections.abc import AsyncIterator
@@ -63,8 +63,9 @@ CHECKS_MAX: Final = 5
 ORDERED_CONSUMERS: Final = 4
 POLL_INTERVAL_S: Final = 0.5
 QUIET_PERIOD_S: Final = 2.0
-"""How long to wait for late events at the end of a run. Two kinds of event can be late: duplicate
-deliveries, and rollbacks of half messages that the broker never acknowledged.
+"""How long to wait for late events at the end of a run.
+
+Two kinds of event can be late: duplicate deliveries, and rollbacks of unacknowledged half messages.
 """
 
 TOPICS: Final = {
@@ -272,7 +273,7 @@ class _PendingWorkWaiter:
         return await self._pending() > 0
 
     async def _pending(self) -> int:
-        """Return the number of unresolved half messages that the leaders report."""
+        """Return the number of unresolved half messages, as reported by the leaders."""
         try:
             states = await self.admin.broker_status()
         except ClientError:

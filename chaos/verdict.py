@@ -1,4 +1,4 @@
-"""The verdict on a run, which consists of the checkers' findings and informational statistics."""
+"""The verdict on a run: the checkers' findings, plus statistics."""
 
 import statistics
 from collections.abc import Callable, Sequence

@@ -112,9 +112,8 @@ async def run_tool(
 ) -> str:
     """Run a program to completion, and return its output.
 
-    Unlike a server, the program has no parent-death signal. The kernel treats the thread
-    that started a process as its parent, and Trio starts the program from a worker thread that
-    exits ten seconds later.
+    Unlike a server, the program gets no parent-death signal. The kernel sends that signal when the
+    thread that started the program exits, and Trio's worker threads exit after ten idle seconds.
 
     **Raises** PeerFailed if the program fails or times out.
     """

@@ -45,7 +45,7 @@ CLUSTER_ID = "ZGxlZGdlci1weS1iZW5jaA"
 """An arbitrary cluster id, which must be 16 bytes in Base64."""
 
 SESSION_TIMEOUT_S = 9.0
-"""The default of broker.session.timeout.ms, which is the time until a silent broker is fenced."""
+"""The default for broker.session.timeout.ms. A broker is fenced after this much silence."""
 
 SEQUENTIAL_WARM_UP_SENDS = 12_000
 """The number of sequential warm-up sends.
@@ -127,7 +127,7 @@ class Kafka:
                     return all(len(response.brokers) == NODES for response in responses)
 
                 async def find_client_address() -> str:
-                    # The broker on which a topic was created is its leader.
+                    # A topic's leader is the broker on which the topic was created.
                     return next(iter(addresses))
 
                 async def find_leader(topic: str) -> str:

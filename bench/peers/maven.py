@@ -28,7 +28,7 @@ async def fetch_jars(artifacts: Iterable[str], directory: Path, *, system: str) 
     try:
         await run_tool(command, timeout_s=FETCH_TIMEOUT_S)
     except PeerFailed as error:
-        raise PeerMissing(f"{system} could not be fetched: {error}") from error
+        raise PeerMissing(f"cannot fetch {system}: {error}") from error
     marker_file.touch()
 
 

@@ -43,8 +43,9 @@ class UsageDelta:
     seconds: float
     server_cpu_s: float
     background_cpu_share: float
-    """The share of the machine's CPU capacity (0 to 1) that was used by programs other than the
-    servers, the load generator and this process.
+    """The share of the machine's CPU capacity (0 to 1) that unrelated programs used.
+
+    This excludes the servers, the load generator and this process.
     """
 
 
@@ -62,8 +63,8 @@ def sample_usage(pids: Collection[int]) -> Usage:
 def start_sample(samples: Sequence[Usage], *, seconds: float) -> Usage:
     """Return the sample that was taken approximately `seconds` before the last one.
 
-    That sample marks the start of a measurement that lasted `seconds` and ended at the last sample.
-    `samples` must be in chronological order.
+    Use this to find the start of a measurement that has just ended. `samples` must be in
+    chronological order.
     """
     return min(samples, key=lambda sample: abs(samples[-1].at_s - seconds - sample.at_s))
 

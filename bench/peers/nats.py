@@ -1,8 +1,8 @@
 """NATS JetStream with three servers, and file-backed streams with three replicas.
 
 On first use, `go install` downloads the source from the module proxy, and builds and caches the
-server. Each stream has its own leader, which may differ from the server on which the stream was
-created. Clients connect to that leader, because the results would otherwise include a hop between
+server. Each stream has its own leader, which is not necessarily the server on which the stream was
+created. Clients connect to the leader, because the results would otherwise include a hop between
 servers.
 """
 
@@ -85,7 +85,7 @@ class Nats:
         try:
             await run_tool([go, "install", MODULE], timeout_s=BUILD_TIMEOUT_S, env=env)
         except PeerFailed as error:
-            raise PeerMissing(f"nats-server could not be built: {error}") from error
+            raise PeerMissing(f"cannot build nats-server: {error}") from error
 
     @asynccontextmanager
     async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
@@ -174,9 +174,9 @@ cluster {{
 
 
 async def _stream_leader(monitors: dict[str, int], topic: str) -> str:
-    """Return the leader of the stream that the load generator created for a topic.
+    """Return the leader of a topic's stream.
 
-    Use the first stream whose name or subjects match the topic.
+    The first stream whose name or subjects match the topic is used.
     """
     for port in monitors.values():
         response = await _get_monitoring_page(port, "/jsz?streams=true&config=true&accounts=true")

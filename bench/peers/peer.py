@@ -55,8 +55,10 @@ class RunningCluster:
     one_producer_only: bool = False
     """Whether the system only supports send workloads with one connection."""
     leader_kill_extra_s: float = 0.0
-    """Extra time for the leader-kill workload. Some systems detect the failure so
-    slowly that the workload would otherwise end before writes resume.
+    """Extra time for the leader-kill workload.
+
+    Some systems detect the failure so slowly that the workload would otherwise end before writes
+    resume.
     """
 
 
@@ -85,7 +87,7 @@ class Peer(Protocol):
 
     @property
     def compared_with(self) -> str:
-        """The name of our configuration that has the most similar durability guarantee."""
+        """The name of our configuration with the closest durability guarantee."""
 
     @property
     def topics_max(self) -> int:

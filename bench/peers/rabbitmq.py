@@ -1,7 +1,7 @@
 """RabbitMQ with quorum queues on three nodes, using Debian's release or another one on the PATH.
 
-The nodes use a private epmd on a separate port, and store nothing in the directories of an
-installed RabbitMQ. By default, the node on which a queue was created is its leader, so clients
+The nodes use a private epmd on a separate port, and store nothing in the system's RabbitMQ
+directories. By default, a queue's leader is the node on which the queue was created, so clients
 connect to that node.
 """
 
@@ -20,8 +20,9 @@ from dledger_py.cluster.ports import PortReservations
 CTL_TIMEOUT_S = 60.0
 
 DEBIAN_SCRIPTS = Path("/usr/lib/rabbitmq/bin")
-"""The directory of Debian's unwrapped scripts. Any user can run these scripts, but not the wrappers
-on the PATH.
+"""The directory that contains Debian's unwrapped scripts.
+
+Unlike the wrappers on the PATH, these scripts can be run by any user.
 """
 
 INSTALL_HINT = (
@@ -74,7 +75,7 @@ class RabbitMQ:
                 addresses = {f"127.0.0.1:{port}": name for name, port in clients.items()}
 
                 async def find_client_address() -> str:
-                    # The node on which a queue was created is its leader.
+                    # A queue's leader is the node on which the queue was created.
                     return next(iter(addresses))
 
                 async def find_leader(topic: str) -> str:

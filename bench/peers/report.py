@@ -69,7 +69,7 @@ def measurement_rows(rows: Iterable[Row]) -> list[Row]:
 
 
 def at_defaults(rows: Iterable[Row]) -> list[Row]:
-    """Return the rows of systems with default settings, marked for comparison with our default."""
+    """Return the rows for systems with default settings, marked for comparison with our default."""
     return [row | {"like": OUR_DEFAULT} for row in rows if row.get("at_defaults")]
 
 
@@ -92,8 +92,8 @@ def medians(rows: Iterable[Row]) -> dict[tuple[str, str], dict[str, float]]:
 def ratios(rows: Iterable[Row], metric: str) -> dict[tuple[str, str], float]:
     """Return the median ratio of our result to the peer's, keyed by workload and peer.
 
-    The `like` field of the peer's row specifies which of our flush policies is used. Rounds in
-    which either value is missing or zero are ignored.
+    The `like` field in the peer's row selects the flush policy to compare with. A round is ignored
+    if either value is missing or zero.
     """
     by_key = {(row["workload"], row["round"], row["peer"]): row for row in measurement_rows(rows)}
     results: dict[tuple[str, str], list[float]] = {}

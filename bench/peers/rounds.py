@@ -1,8 +1,8 @@
 """Runs the rounds. In each round, every system is measured in turn on a new cluster.
 
 Only one system runs at a time, because idle systems still use page cache and CPU time (a few per
-cent of a core for each Erlang node or JVM). Any drift in the machine's speed from minute to minute
-affects all systems of a round about equally, so ratios are computed within a round.
+cent of a core for each Erlang node or JVM). The machine's speed drifts from minute to minute. This
+affects all systems in a round about equally, so ratios are computed within a round.
 
 Each cluster is warmed up first, so that a JVM can compile its hot code. Each measurement also
 starts with 10% extra messages that are not counted. A short trial run in the first round determines
@@ -35,7 +35,7 @@ WARM_UP_MESSAGES = 5_000
 """The number of messages per generator run during the warm-up."""
 
 SEQUENTIAL_WARM_UP_MESSAGES = 1_000
-"""The number of messages per generator run during `RunningCluster.sequential_warm_up_sends`."""
+"""The number of messages per generator run during the sequential part of the warm-up."""
 
 WARM_UP_ATTEMPTS_MAX = 10
 """The maximum number of warm-up attempts. RocketMQ rejects requests that have been queued for 200
@@ -43,8 +43,9 @@ ms, as often happens during JIT compilation on a slow machine. A rejection resta
 """
 
 BACKLOG_BATCHES_IN_FLIGHT = 5
-"""The number of batches in flight while the backlog for the `drain` workload is written. With
-hundreds in flight, RocketMQ rejects the batches that are queued for too long.
+"""The number of batches in flight when writing the backlog for the `drain` workload.
+
+With hundreds in flight, batches are queued for so long that RocketMQ rejects them.
 """
 
 MESSAGE_COUNT_MAX = 2_000_000
@@ -53,7 +54,7 @@ corresponds to 2 GB on each node.
 """
 
 LOAD_TIMEOUT_S = 180.0
-"""The time limit for one run of the generator, which is sixty times the intended duration."""
+"""The time limit for one generator run. It is sixty times the intended duration."""
 
 RESPONSE_TIMEOUT_S = 60
 """The generator fails if it receives no response for this long."""

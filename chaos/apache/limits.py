@@ -1,4 +1,4 @@
-"""The longest acceptable pauses of Apache's clients, derived from the timeouts in their source.
+"""The longest acceptable pauses for Apache's clients, derived from their built-in timeouts.
 
 A limit is the time that the client itself waits, plus time for the cluster to recover.
 
@@ -25,8 +25,9 @@ ALLOWANCES: Final[Mapping[Fault, Limit]] = {
     "stop": Limit(send_s=0.3, consumer_s=0.5),
     "pause": Limit(send_s=PAUSE_S + 1, consumer_s=PAUSE_S + 1),
 }
-"""The time that each limit allows for the cluster to recover. A paused leader keeps its
-connections open, so clients may wait until it resumes.
+"""The time allowed for the cluster to recover from each fault.
+
+A paused leader keeps its connections open, so clients may wait until it resumes.
 """
 
 ROUTE_REFRESH_INTERVAL_S: Final = 30.0
@@ -45,8 +46,7 @@ PULL_TIMEOUT_S: Final = 30.0
 """How long a pending pull waits on a broken connection, unless the client fails fast."""
 
 RELOCK_DELAY_S: Final = 1.0
-"""The time that an ordered consumer needs to lock its queues again after its pulls are restarted.
-"""
+"""How long an ordered consumer takes to lock its queues again after restarting its pulls."""
 
 OFFSET_COMMIT_INTERVAL_S: Final = 5.0
 """The interval between offset commits. A disconnected consumer reconnects at its next commit."""
@@ -63,8 +63,9 @@ class Behaviour:
     restarts_pulls: bool = False
     """Whether a broker behind a stable address can prompt the client to resend its lost pulls."""
     heartbeat_delay_s: float = 0.0
-    """How long the producer may wait after a reconnect before it sends a heartbeat. Until then, the
-    new broker cannot deliver reply messages to the producer.
+    """How long the producer may wait after a reconnect before it sends a heartbeat.
+
+    The new broker needs that heartbeat before it can deliver replies to the producer.
     """
     retries_sends: bool = True
     retries_ordered_sends: bool = True
@@ -90,7 +91,7 @@ BEHAVIOURS: Final[Mapping[str, Behaviour]] = {
 
 @frozen(kw_only=True)
 class Setup:
-    """The routing options of a cluster that affect a client whose broker has failed."""
+    """The cluster's routing options. They determine how a client recovers from a broker failure."""
 
     stable_address: bool = True
     groups: int = 1
@@ -127,7 +128,7 @@ def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> 
 def _failed_sends(behaviour: Behaviour, fault: Fault, ordered: bool) -> int | None:
     """Return the number of sends that may fail, or None if there is no limit.
 
-    A client that does not retry loses the send that is in flight when the broker is killed.
+    If a client does not retry, its in-flight send fails when the broker is killed.
     """
     if fault == "pause":
         return None

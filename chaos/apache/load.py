@@ -32,8 +32,9 @@ INTERVAL_MS: Final = 20
 """The time between two sends, which is also the resolution of the measured pauses."""
 
 RECOVERY_SENDS: Final = 25
-"""The number of messages that a stream must deliver to count as recovered. This is enough for two
-messages on each queue of three broker groups.
+"""A stream counts as recovered once it has delivered this many messages.
+
+This is enough for two messages per queue with three broker groups.
 """
 
 RECOVERY_TIMEOUT_S: Final = 150.0

@@ -39,7 +39,9 @@ def build(client: str) -> None:
     """
     launcher = LAUNCHERS[client]
     if missing := [tool for tool in launcher.tools if shutil.which(tool) is None]:
-        raise BuildFailed(f"the {client} client needs {' and '.join(missing)} in PATH")
+        raise BuildFailed(
+            f"cannot build the {client} client: {' and '.join(missing)} not found in PATH"
+        )
     launcher.build()
 
 

@@ -81,7 +81,7 @@ class OffsetCommitted:
 
 @frozen(kw_only=True)
 class OffsetRead:
-    """A query that started at `began_ns` returned this offset (None if no offset was stored)."""
+    """An offset query started at `began_ns` and returned `offset` (None if nothing was stored)."""
 
     began_ns: int
     at_ns: int
@@ -199,8 +199,9 @@ class QueueReleased:
 
 @frozen(kw_only=True)
 class Consumed:
-    """A queue's owner handled the message at this offset. `number` is the message's sequence number
-    within its key.
+    """A queue's owner handled the message at this offset.
+
+    `number` is the message's sequence number within its key.
     """
 
     owner: str
@@ -213,7 +214,7 @@ class Consumed:
 
 @frozen(kw_only=True)
 class SentBack:
-    """One attempt to send back a message that had already been redelivered `times` times."""
+    """One attempt to send back a message. `times` is the message's redelivery count so far."""
 
     value: str
     times: int

@@ -1,9 +1,9 @@
 """Checkers for the message and offset guarantees that must hold under any fault.
 
-Each checker returns its findings as sentences, or an empty tuple if the history passes. A client
-that gets no response sends the message again. The broker group that stored the first copy detects
-the duplicate, but other broker groups cannot. A duplicate within one broker group is therefore a
-violation, whereas duplicates across broker groups are only counted.
+Each checker returns its findings as sentences, or an empty tuple if the history passes. If a client
+gets no response, it sends the message again. Only the broker group that stored the first copy can
+detect the duplicate. A duplicate within one broker group is therefore a violation, whereas
+duplicates across broker groups are only counted.
 """
 
 from collections import Counter, defaultdict
@@ -53,7 +53,7 @@ def displaced(history: History) -> tuple[str, ...]:
 
 
 def phantom(history: History) -> tuple[str, ...]:
-    """Check that every message that was read was sent and was not rejected."""
+    """Check that consumers read only messages that were sent and not rejected."""
     sent = {event.value for event in history.of(Sent)}
     refused = {event.value for event in history.of(Refused)}
     found = []
@@ -108,7 +108,7 @@ def holes(history: History) -> tuple[str, ...]:
 
 
 def rewound(history: History) -> tuple[str, ...]:
-    """Check that a query sees every commit that was acknowledged before the query started."""
+    """Check that an offset query reflects all commits acknowledged before it started."""
     found = []
     commits: dict[tuple[str, QueueKey], list[OffsetCommitted]] = defaultdict(list)
     for commit in history.of(OffsetCommitted):

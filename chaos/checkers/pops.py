@@ -3,9 +3,9 @@
 A message is leased to one consumer at a time, and is not delivered again once it is acknowledged.
 
 Times come from broker timestamps and client clocks. They are comparable because everything runs on
-one machine. If the client receives the response before the invisible time expires, the
-acknowledgement is known to have taken effect. A later acknowledgement may have no effect even if
-the broker reports success. An acknowledgement without a response may have taken effect.
+one machine. An acknowledgement has definitely taken effect if its response arrives before the
+invisible time expires. A later acknowledgement may have no effect even if the broker reports
+success. An acknowledgement without a response may have taken effect.
 """
 
 from collections import defaultdict
@@ -99,7 +99,10 @@ def figures(history: History) -> str:
 
 
 def _acknowledged(history: History) -> Mapping[str, int]:
-    """Return, for each message, when it was first acknowledged within its invisible time."""
+    """Return the time of each message's first timely acknowledgement.
+
+    An acknowledgement is timely if it completed within the invisible time.
+    """
     first: dict[str, int] = {}
     for ack in history.of(PopAcknowledged):
         if ack.outcome is Outcome.DONE and ack.at_ms < ack.until_ms:

@@ -85,14 +85,16 @@ class Effect:
     send_pause_s: float
     """The longest time between two acknowledgements."""
     consumer_pause_s: float
-    """The longest time between two deliveries, or between acknowledging and delivering a message.
+    """The longest gap between two deliveries, or between a send's acknowledgement and its delivery.
+
     The latter reveals a stuck queue even if the other queues are still being consumed.
     """
 
 
 def effects(stream: Stream, faults_s: Sequence[float]) -> list[Effect]:
-    """Return the effect of each fault. A pause is attributed to the latest fault that started
-    before the pause ended.
+    """Return the effect of each fault.
+
+    A pause is attributed to the most recent fault at the time the pause ends.
     """
     waits = [
         (acknowledged_s, stream.delivered[key])

@@ -4,7 +4,8 @@ A delayed message is delivered exactly once, in order, and never early. A recall
 delivered.
 
 A producer retries a send only if it received no response. The retry has the same unique id, so the
-broker deduplicates it. A message that is found twice was therefore delivered twice.
+broker deduplicates it. If a message is found twice, the broker must therefore have delivered it
+twice.
 """
 
 from collections import defaultdict
@@ -57,7 +58,7 @@ def timers_early(history: History) -> tuple[str, ...]:
 
 
 def recalled_delivered(history: History) -> tuple[str, ...]:
-    """Check that a message whose recall was acknowledged is never delivered."""
+    """Check that a message is never delivered after a successful recall."""
     found = copies(history, [TOPIC])
     return tuple(
         f"{value} was recalled but is stored at {_offsets(found[value])}"

@@ -49,7 +49,7 @@ def rolled_back_visible(history: History) -> tuple[str, ...]:
 
 
 def rolled_back_expired(history: History) -> tuple[str, ...]:
-    """Check that a transaction that was rolled back does not expire."""
+    """Check that a rolled-back transaction does not expire."""
     ended = _decisions(history, commit=False, acknowledged=True)
     return tuple(
         f"{value} expired although it was rolled back"

@@ -33,9 +33,9 @@ class Site:
     async def wait_healthy(self) -> tuple[Machine, Machine]:
         """Wait until the cluster is healthy and exactly one machine has the virtual address.
 
-        Return the leader's machine and the machine with the address.
+        Return the leader's machine and the machine with the virtual address.
 
-        **Raises** TimeoutError if that takes longer than `HEALTHY_TIMEOUT_S`.
+        **Raises** TimeoutError after `HEALTHY_TIMEOUT_S`.
         """
         deadline = trio.current_time() + HEALTHY_TIMEOUT_S
         while True:

@@ -11,7 +11,7 @@ PRIORITIES: Final = {"n0": 150, "n1": 100, "n2": 50}
 VIRTUAL_ADDRESS: Final = "10.0.0.10"
 STABLE_PORT: Final = 10901
 NAMESRV: Final = f"{VIRTUAL_ADDRESS}:9866"
-"""The name server address that the guide tells applications to use."""
+"""The name server address for applications, as given in the guide."""
 
 DIRECT_NAMESRV: Final = ";".join(f"{address}:9876" for address in ADDRESSES.values())
 

@@ -175,7 +175,7 @@ async def _create(node: str, folder: Path) -> Machine:
     )
     assert namespaces.stdout is not None
     if not await namespaces.stdout.receive_some():
-        raise OSError(f"the namespaces of {node} could not be prepared; see the message above")
+        raise OSError(f"cannot set up the namespaces for {node}; see the message above")
     return Machine(node=node, folder=folder, namespaces=namespaces)
 
 

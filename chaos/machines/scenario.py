@@ -17,7 +17,7 @@ from chaos.machines.guide import NAMESRV, STABLE_PORT, VIRTUAL_ADDRESS
 from chaos.machines.network import open_machines
 
 DETECTION_MAX_S: Final = 5.0
-"""The longest acceptable send pause after a failure that can only be detected by a timeout."""
+"""The longest acceptable send pause after a silent failure, which only a timeout can detect."""
 
 PEER_SYNC_DELAY_S: Final = 0.5
 """How long to wait for HAProxy to report a new connection to its peers."""

@@ -1,8 +1,8 @@
 """Small disks that a scenario can fill.
 
-A disk is a tmpfs mounted on a member's data directory, so it is a real file system with a real size
-limit. Mounting requires privileges. Without them, mounting raises `CannotMount`, whose message
-explains how to proceed.
+Each disk is a tmpfs mounted on a member's data directory, so it is a real file system with a real
+size limit. Mounting requires privileges. Without them, `CannotMount` is raised with advice on how
+to proceed.
 """
 
 import os
@@ -88,6 +88,6 @@ def _run(*arguments: str) -> None:
     try:
         completed = subprocess.run(arguments, capture_output=True, text=True, check=False)
     except FileNotFoundError as error:
-        raise CannotMount(f"the {arguments[0]} command was not found: {HINT}") from error
+        raise CannotMount(f"command {arguments[0]} not found; {HINT}") from error
     if completed.returncode != 0:
         raise CannotMount(f"{' '.join(arguments)}: {completed.stderr.strip()}; {HINT}")

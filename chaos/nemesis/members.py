@@ -29,7 +29,7 @@ async def kill(
 async def hand_over(cluster: LocalCluster, load: Load, number: int) -> None:
     """Transfer leadership to the follower whose name sorts last. `number` selects the broker group.
 
-    Elections favour the members that sort first, so this follower would otherwise never become the
+    Elections favour names that sort first, so this follower would otherwise never become the
     leader.
     """
     groups = cluster.layout.broker_names

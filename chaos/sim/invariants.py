@@ -57,8 +57,9 @@ from dledger_py.raft.types import (
 )
 
 STEP_SENDS_MAX = 200
-"""The maximum number of messages that one event may cause. This allows a full window of 64 messages
-for each of two followers, plus a margin.
+"""The maximum number of messages that one event may trigger.
+
+This allows a full window of 64 messages for each of two followers, plus a margin.
 """
 
 PENDING_EVENTS_MAX = 6_000
@@ -71,18 +72,17 @@ SENDS_PER_SECOND_MAX = 7_500
 """The maximum number of messages that the cluster may send per follower per simulated second.
 
 A correct run approaches this limit only when every follower fetches two thousand entries one at a
-time and out of order, which takes three to four messages per entry. That traffic is proportional to
-the number of missing entries. In a message storm, by contrast, each message causes further
+time and out of order. Each entry then takes three to four messages, so the traffic is proportional
+to the number of missing entries. In a message storm, by contrast, each message causes further
 messages.
 """
 
 
 TOO_FAR_BEHIND_MAX = 200
-"""The maximum number of `TooFarBehind` messages from a leader to one follower in a simulated
-second.
+"""The maximum number of `TooFarBehind` messages per follower per simulated second.
 
 The limit allows one message per heartbeat (40 if clocks run fast) and a few more for reads. A
-leader that sends this message after every response exceeds the limit.
+leader would exceed the limit if it sent this message after every response.
 """
 
 
@@ -133,7 +133,7 @@ class Checker:
         self._require(first_index - 1 <= node.applied, "I16", node, "trims unapplied entries")
 
     def check_install(self, node: Node, copy: LogCopy) -> None:
-        """Check a member whose log is being replaced with a copy of another member's log."""
+        """Check a member whose log is being replaced with a copy from another member."""
         up_to = copy.state.index
         terms = [*copy.trimmed_terms, *(entry.term for entry in copy.entries)]
         known = [entry.term for entry in self.committed[:up_to]]
@@ -292,7 +292,12 @@ class Checker:
         node.commit = commit
         if type(core.role) is Leader:
             term = log[commit - 1].term
-            self._require(term == core.term, "I12", node, f"{commit} is of term {term}")
+            self._require(
+                term == core.term,
+                "I12",
+                node,
+                f"committed entry {commit} from an earlier term ({term})",
+            )
             nodes = self._nodes.values()
             holders = [member.name for member in nodes if member.disk.has(commit, term)]
             has_quorum = is_quorum(node.configurations[-1][1], holders)
@@ -319,7 +324,7 @@ class Checker:
                 self._require(has_entry, "I8", node, "is missing the committed entry {}", entry)
 
     def _check_configuration(self, node: Node, entry: Entry) -> None:
-        """Check a configuration entry that a leader appends, before the entry is recorded."""
+        """Check a leader's new configuration entry. Call this before recording the entry."""
         core = node.core
         index, before = node.configurations[-1]
         after = decode(entry.payload)
@@ -329,7 +334,7 @@ class Checker:
             own_term_committed,
             "I15",
             node,
-            f"appends {after} before an entry of its term is committed",
+            f"appends {after} before committing an entry in its own term",
         )
         if before.is_joint:
             allowed = (after.voters, after.voters_old) == (before.voters, ())

@@ -91,7 +91,7 @@ class Nemesis:
         names = list(world.names)
         self._random.shuffle(names)
         shape = self._random.randrange(4)
-        # Isolate a leader, so that it does not learn that the others have elected a new one.
+        # Isolate a leader, so that it is unaware of its successor.
         if shape == 3:
             leader_names = [name for name in names if type(world.nodes[name].core.role) is Leader]
             names = [*leader_names[:1], *(name for name in names if name not in leader_names[:1])]

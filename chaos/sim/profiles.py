@@ -85,7 +85,7 @@ class Knobs:
     """The number of nodes that are not members initially."""
 
     retention_rate: float = 0.0
-    """How often retention trims logs."""
+    """The number of trim decisions per second."""
 
     election_timeout_ticks: int = 10
     """The number of ticks per election timeout. A lower value makes runs faster. Leases need a

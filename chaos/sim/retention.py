@@ -3,7 +3,7 @@
 `Retention` chooses an index, and all members may trim their logs up to that index. Each member
 trims its log some time later, but never past its applied index. As a result, a member falls behind
 if it is down, partitioned or slow for too long. That member receives a copy of another member's
-log, usually from the leader that reported it as too far behind.
+log, usually from the leader that sent `TooFarBehind`.
 
 See also: nemesis.py (when retention runs), disk.py (the contents of a copy).
 """

@@ -338,7 +338,7 @@ class World:
                     )
         elif type(outcome) is Lost:
             if node.waiting.pop(outcome.index) != (ticket, outcome.term):
-                raise Violation(f"{node.name} completes {complete}, which it had not proposed")
+                raise Violation(f"{node.name} completed {complete} without proposing it")
         else:
             self.failed[self._values[ticket]] = None
 
@@ -353,7 +353,7 @@ class World:
             self.transfers_done += 1
             self.checker.check_transferred(node, outcome.leader)
         elif type(outcome) not in (Transferred, TransferFailed, NotLeader):
-            raise Violation(f"{node.name} completes a transfer with {outcome}")
+            raise Violation(f"{node.name} completed a transfer with unexpected outcome {outcome}")
 
     def _complete_change(self, node: Node, complete: Complete) -> None:
         change = node.changes.pop(complete.ticket)
@@ -362,7 +362,7 @@ class World:
             self.changes_done += 1
             self.checker.check_changed(node, change, outcome.index)
         elif type(outcome) not in (ChangeRefused, NotLeader, Transferring, Lost):
-            raise Violation(f"{node.name} completes a change with {outcome}")
+            raise Violation(f"{node.name} completed a change with unexpected outcome {outcome}")
 
     # -------------------------------------------------------------------------------------- clients
 
@@ -453,7 +453,7 @@ class World:
         elif node.up and node.incarnation == incarnation:
             self.post(node, Tick())
             if any(node.core.now - at > self.transfer_ticks_max for at in node.transfers.values()):
-                raise Violation(f"I23: {node.name} does not complete a transfer")
+                raise Violation(f"I23: {node.name} did not complete a transfer in time")
             self.at(node.tick_us, self._tick, node, incarnation)
 
     def _heal(self) -> None:

@@ -1,6 +1,6 @@
 """Sends requests once, without the client's automatic retries, and records the outcomes.
 
-Checkers can only detect a duplicate if they know how many attempts were made. An attempt goes to
+Checkers can detect a duplicate only if they know how many attempts were made. An attempt goes to
 the presumed leader of the broker group. The outcome is `DONE`, `REFUSED` (the request must not have
 taken effect) or `UNKNOWN`. After a failure, the next attempt goes to another member.
 """

@@ -165,7 +165,7 @@ class Workload:
                 )
 
     def _all_queues(self) -> list[tuple[str, int]]:
-        """Return the broker and the queue id of every queue."""
+        """Return the broker group name and queue id of every queue."""
         return [(broker, queue_id) for broker in self.brokers for queue_id in range(self.queues)]
 
 

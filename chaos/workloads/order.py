@@ -1,8 +1,8 @@
 """Producers of numbered messages, and ordered consumers that hand over their queues.
 
 A consumer reads a queue for a short time, commits its offset, and unlocks the queue for the other
-consumers. The frequent changes of owner help to expose bugs in queue locking. A consumer stops
-reading a queue if its lock has not been confirmed for `LOCK_VALID_S` seconds.
+consumers. Frequent ownership changes help to expose bugs in queue locking. A consumer stops reading
+a queue `LOCK_VALID_S` seconds after the lock was last confirmed.
 """
 
 from itertools import count

@@ -40,7 +40,7 @@ async def read_to_end(
 
 
 def found(message: Message, *, at_end: bool = False) -> Found:
-    """Return the event that records a message that was read."""
+    """Return a `Found` event for the message."""
     queue = message.queue
     return Found(
         topic=queue.topic,

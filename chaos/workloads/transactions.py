@@ -1,4 +1,4 @@
-"""A transactional producer that ends some transactions immediately and others when checked.
+"""A transactional producer that ends some transactions immediately, and others only on a check.
 
 A message's value specifies how its transaction ends, so the producer can respond to a check even if
 the half message was never acknowledged.
@@ -102,8 +102,8 @@ class TransactionWorkload:
                 by_check=False,
             )
             if outcome is not Outcome.DONE:
-                # Leave the transaction to a check-back. If the producer continued, the opposite
-                # decision might take effect first.
+                # Let a transaction check resolve the transaction. If the producer continued, the
+                # opposite decision might take effect first.
                 return
 
     async def _respond_to_check(self, frame: Frame) -> None:

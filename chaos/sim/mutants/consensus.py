@@ -94,7 +94,7 @@ def count_old_vote(raft: Raft, sender: NodeId, message: VoteGranted) -> None:
 
 
 def truncate_nothing(self: Writes, first: int) -> None:
-    """Cause an ABA race: a late write marks the entries that replaced it as durable."""
+    """Cause an ABA race, in which a late write completion marks newer entries as durable."""
 
 
 def read_unconfirmed(raft: Raft, leader: Leader, ticket: int) -> None:
@@ -177,7 +177,7 @@ CONSENSUS: tuple[Mutant, ...] = (
         patches=((Raft, "send_once_durable", send_before_durable(AppendAccepted)),),
     ),
     Mutant(
-        name="undurable term in a refusal",
+        name="rejection sent before its term is durable",
         profile="hell",
         seeds=40,
         patches=((Raft, "send_once_durable", send_before_durable(AppendRefused, VoteRefused)),),
@@ -189,7 +189,7 @@ CONSENSUS: tuple[Mutant, ...] = (
         patches=((Raft, "append_and_replicate", lead_counting_unsynced),),
     ),
     Mutant(
-        name="commit announced ahead of the own disk",
+        name="commit announced before the entry is durable locally",
         profile="hell",
         seeds=20,
         patches=((Raft, "_announce", announce_commit_before_durable),),
@@ -201,13 +201,13 @@ CONSENSUS: tuple[Mutant, ...] = (
         patches=((follower_log, "skip_known_entries", skip_no_entries),),
     ),
     Mutant(
-        name="vote for a worse log",
+        name="vote granted to a less up-to-date log",
         profile="hell",
         seeds=60,
         patches=((LogView, "is_up_to_date", always_up_to_date),),
     ),
     Mutant(
-        name="commit of an older term by counting (figure 8)",
+        name="entry from an older term committed by counting replicas (figure 8)",
         profile="hell",
         seeds=40,
         patches=((Raft, "commit_if_agreed", commit_any_term),),
@@ -223,13 +223,13 @@ CONSENSUS: tuple[Mutant, ...] = (
         ),
     ),
     Mutant(
-        name="acknowledgement claims the last entry, not what matched",
+        name="acknowledgement reports the last index instead of the match index",
         profile="hell",
         seeds=20,
         patches=((RULES, (Follower, AppendEntries), accept_and_claim_last),),
     ),
     Mutant(
-        name="append of an older term accepted",
+        name="append from an older term accepted",
         profile="hell",
         seeds=40,
         patches=((STALE, AppendEntries, follower_log.handle_append_entries),),
@@ -253,44 +253,44 @@ CONSENSUS: tuple[Mutant, ...] = (
         patches=((RULES, (Follower, RequestVote), vote_again),),
     ),
     Mutant(
-        name="votes of an older term counted",
+        name="votes from an older term counted",
         profile="hell",
         seeds=40,
         patches=((STALE, VoteGranted, count_old_vote),),
     ),
     Mutant(
-        name="late write vouches for what replaced it (ABA)",
+        name="late write completion marks newer entries as durable (ABA)",
         profile="hell",
         seeds=40,
         patches=((Writes, "truncate", truncate_nothing),),
     ),
     Mutant(
-        name="read passes without a confirmed round",
+        name="read served without confirming leadership",
         profile="cut",
         seeds=40,
         patches=((reads, "begin_read", read_unconfirmed),),
     ),
     Mutant(
-        name="read passes before an own entry is committed",
+        name="read served before the leader commits in its own term",
         profile="hell",
         seeds=60,
         patches=((reads, "complete_confirmed", read_before_own_commit),),
     ),
     Mutant(
-        name="every acknowledgement answered with an append",
+        name="every acknowledgement triggers an append",
         profile="swarm",
         seeds=40,
         seconds=2.0,
         patches=((RULES, (Leader, AppendAccepted), append_after_every_acknowledgement),),
     ),
     Mutant(
-        name="lost appends never sent again",
+        name="lost appends never resent",
         profile="swarm",
         seeds=20,
         patches=((RULES, (Leader, AppendRefused), never_probe),),
     ),
     Mutant(
-        name="commit index goes back with a late append",
+        name="late append lowers the commit index",
         profile="hell",
         seeds=20,
         patches=((Raft, "commit_up_to", let_commit_decrease),),
@@ -302,14 +302,14 @@ CONSENSUS: tuple[Mutant, ...] = (
         patches=((Raft, "_start_pre_vote", campaign_without_pre_vote),),
     ),
     Mutant(
-        name="acknowledgements of an older term counted",
+        name="acknowledgements from an older term counted",
         profile="hell",
         seeds=40,
         first_seed=760,
         patches=((STALE, AppendAccepted, count_old_match),),
     ),
     Mutant(
-        name="match falls with a late acknowledgement",
+        name="late acknowledgement lowers the match index",
         profile="hell",
         seeds=20,
         patches=((RULES, (Leader, AppendAccepted), let_match_decrease),),
@@ -317,13 +317,13 @@ CONSENSUS: tuple[Mutant, ...] = (
         "decrease with it, and the next acknowledgement raises it again",
     ),
     Mutant(
-        name="newer term adopted without writing it down",
+        name="newer term adopted without being persisted",
         profile="hell",
         seeds=20,
         patches=((Raft, "_adopt_term", adopt_without_writing),),
     ),
     Mutant(
-        name="refusal hints at the refused entry itself",
+        name="rejection hint points at the rejected entry",
         profile="hell",
         seeds=20,
         patches=((LogView, "last_index_up_to_term", go_back_one_by_one),),

@@ -58,7 +58,7 @@ def tick_with_extreme_skew(self: World, node: Node) -> None:
 
 LEASES: tuple[Mutant, ...] = (
     Mutant(
-        name="lease survives a clock that stood still",
+        name="lease survives a clock stall",
         profile="lease",
         seeds=20,
         patches=((reads, "clock_stalled", ignore_clock_stall),),
@@ -76,13 +76,13 @@ LEASES: tuple[Mutant, ...] = (
         patches=((lease, "initial_stickiness", start_without_stickiness),),
     ),
     Mutant(
-        name="lease before an own entry is committed",
+        name="lease used before the leader commits in its own term",
         profile="lease",
         seeds=40,
         patches=((lease, "holds", lease_valid_before_own_commit),),
     ),
     Mutant(
-        name="lease begins when the answer comes",
+        name="lease starts when the response arrives",
         profile="lease",
         seeds=40,
         first_seed=50,
@@ -96,7 +96,7 @@ LEASES: tuple[Mutant, ...] = (
         patches=((transfer, "send_timeout_now", send_timeout_now_and_keep_the_lease),),
     ),
     Mutant(
-        name="clocks differ by more than a lease allows for",
+        name="clock drift exceeds the lease's tolerance",
         profile="lease",
         seeds=40,
         first_seed=70,

@@ -80,7 +80,7 @@ def truncate_but_keep_configurations(self: LogView, first: int) -> None:
 
 MEMBERSHIP: tuple[Mutant, ...] = (
     Mutant(
-        name="a transfer to a dead member is never given up",
+        name="transfer to a dead member never times out",
         profile="change",
         seeds=20,
         patches=((transfer, "tick", never_give_up),),
@@ -101,13 +101,13 @@ MEMBERSHIP: tuple[Mutant, ...] = (
         patches=((LogView, "truncate", truncate_but_keep_configurations),),
     ),
     Mutant(
-        name="change begun before an entry of the own term is committed",
+        name="change started before the leader commits in its own term",
         profile="change",
         seeds=20,
         patches=((changes, "own_term_is_committed", committed_from_the_start),),
     ),
     Mutant(
-        name="change begun while another is uncommitted",
+        name="change started while another is uncommitted",
         profile="change",
         seeds=20,
         patches=((changes, "_reason_to_wait", only_own_term_matters),),
@@ -125,7 +125,7 @@ MEMBERSHIP: tuple[Mutant, ...] = (
         patches=((Configuration, "agreed", agreed_by_learners_too),),
     ),
     Mutant(
-        name="joint commits by the new voters alone",
+        name="only new voters counted for commits in a joint configuration",
         profile="change",
         seeds=40,
         patches=((Configuration, "agreed", agreed_by_new_voters_only),),
@@ -138,7 +138,7 @@ MEMBERSHIP: tuple[Mutant, ...] = (
         patches=((LogView, "may_campaign", only_voters_campaign),),
     ),
     Mutant(
-        name="joint elections by the new voters alone",
+        name="only new voters counted for elections in a joint configuration",
         profile="change",
         seeds=40,
         patches=((Configuration, "is_majority", majority_of_new_voters_only),),

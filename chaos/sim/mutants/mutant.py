@@ -18,7 +18,7 @@ class Mutant:
     """A planted bug, the profile that should catch it, and the number of seeds to try.
 
     If the change is not actually a bug, `harmless` explains why. No seed may flag a harmless
-    mutant, because the check that flagged it would also reject correct implementations.
+    mutant, because such a check would also reject correct implementations.
     """
 
     name: str

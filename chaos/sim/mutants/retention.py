@@ -139,13 +139,13 @@ def report_queued_writes_as_durable(self: SimDisk) -> int:
 
 RETENTION: tuple[Mutant, ...] = (
     Mutant(
-        name="trimmed beyond what is committed",
+        name="uncommitted entries trimmed",
         profile="retain",
         seeds=10,
         patches=((Retention, "_trim_limit", allow_trimming_whole_log),),
     ),
     Mutant(
-        name="trimmed before the state that covers it was durable",
+        name="entries trimmed before their snapshot is durable",
         profile="retain",
         seeds=10,
         patches=((SimDisk, "trim_before", trim_and_keep_the_old_state),),
@@ -163,16 +163,15 @@ RETENTION: tuple[Mutant, ...] = (
         patches=((SimDisk, "install", install_without_configuration),),
     ),
     Mutant(
-        name="copy holds uncommitted entries",
+        name="copy contains uncommitted entries",
         profile="retain",
         seeds=40,
         patches=((Retention, "copy_of", copy_whole_log),),
-        harmless="an append could have delivered the same entries, and they are truncated like "
-        "any others; only entries that were acknowledged or are considered committed must be "
-        "kept",
+        harmless="an append could have delivered the same entries, and they can be truncated in "
+        "the usual way; only acknowledged or committed entries must be kept",
     ),
     Mutant(
-        name="copy holds uncommitted entries and is taken for committed",
+        name="uncommitted entries in a copy treated as committed",
         profile="retain",
         seeds=40,
         patches=(
@@ -199,32 +198,32 @@ RETENTION: tuple[Mutant, ...] = (
         patches=((disks, "hard_state_with", forget_the_term),),
     ),
     Mutant(
-        name="too far behind a leader of an older term",
+        name="TooFarBehind from an older term accepted",
         profile="retain",
         seeds=40,
         first_seed=40,
         patches=((STALE, TooFarBehind, follower_log.handle_too_far_behind),),
     ),
     Mutant(
-        name="append from before the log start refused",
+        name="append from before the log start rejected",
         profile="retain",
         seeds=40,
         patches=((LogView, "agrees", refuse_what_was_trimmed),),
     ),
     Mutant(
-        name="start of the leader's log acknowledged without having it",
+        name="follower acknowledges trimmed entries that it never received",
         profile="retain",
         seeds=20,
         patches=((RULES, (Follower, TooFarBehind), claim_the_start_of_the_leaders_log),),
     ),
     Mutant(
-        name="every refusal answered at once",
+        name="every rejection triggers a heartbeat",
         profile="retain",
         seeds=40,
         patches=((RULES, (Leader, AppendRefused), heartbeat_after_every_rejection),),
     ),
     Mutant(
-        name="a follower too far behind gets no heartbeat",
+        name="no heartbeats for a follower that is too far behind",
         profile="retain",
         seeds=40,
         patches=((replication, "send_heartbeat", send_nothing_to_a_follower_far_behind),),
@@ -242,7 +241,7 @@ RETENTION: tuple[Mutant, ...] = (
         patches=((SimDisk, "crash", crash_and_forget_the_vote),),
     ),
     Mutant(
-        name="restart takes the last entry's term for its own",
+        name="restart uses the last entry's term as the current term",
         profile="hell",
         seeds=20,
         patches=((SimDisk, "crash", crash_and_forget_the_term),),
@@ -254,13 +253,13 @@ RETENTION: tuple[Mutant, ...] = (
         patches=((SimDisk, "crash", crash_and_remove_what_was_synced),),
     ),
     Mutant(
-        name="recovery takes all of its log for committed",
+        name="recovery treats the whole log as committed",
         profile="hell",
         seeds=20,
         patches=((SimDisk, "crash", crash_and_mark_all_committed),),
     ),
     Mutant(
-        name="one sync vouches for writes that came during it",
+        name="writes queued during a sync reported as durable",
         profile="hell",
         seeds=20,
         patches=((SimDisk, "finish_flush", report_queued_writes_as_durable),),

@@ -72,14 +72,13 @@ class Checks:
     _leaders: dict[int, str] = field(factory=dict)
     _votes: dict[tuple[str, int], str] = field(factory=dict)
     _terms: dict[str, tuple[int, int]] = field(factory=dict)
-    """For each member, its newest incarnation and the highest term sent by earlier ones.
-    """
+    """Each member's newest incarnation, and the highest term that earlier incarnations sent."""
     _highest_sent_terms: dict[str, int] = field(factory=dict)
     _streams: dict[int, _PeerStream] = field(factory=dict)
     _checked_positions: dict[Member, int] = field(factory=dict)
     _emptied: dict[str, None] = field(factory=dict)
     _durable: dict[str, tuple[int, int]] = field(factory=dict)
-    """For each member, the index and term of the last entry acknowledged since its startup."""
+    """The index and term of the last entry that each member has acknowledged since it started."""
     _states: dict[int, tuple[str, int]] = field(factory=dict)
     _corruptions: list[tuple[str, int, int, int]] = field(factory=list)
     """For each corrupted byte: the member, the log position, the original value and the new value.
@@ -216,8 +215,8 @@ class Checks:
         known = committed[checked : checked + len(found)]
         if known != found[: len(known)]:
             raise Violation(
-                f"W4: the committed bytes of {member.name} after {checked} differ from those of "
-                "other members"
+                f"W4: {member.name} differs from other members in the committed bytes after "
+                f"position {checked}"
             )
         if len(known) < len(found):
             self._check_majority(broker.context.ledger)
@@ -241,8 +240,8 @@ class Checks:
         ]
         if 2 * len(holders) <= len(ledger.members.voters):
             raise Violation(
-                f"W10: {ledger.config.node} applied entry {index}, which is not durable on a "
-                f"majority (it is on {holders or 'no member'})"
+                f"W10: {ledger.config.node} applied entry {index} before it was durable on a "
+                f"majority (durable on {holders or 'no member'})"
             )
 
     def _check_time(self, member: Member) -> None:

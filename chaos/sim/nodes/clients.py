@@ -207,7 +207,7 @@ class Clients:
             try:
                 return await call(*args)
             except ClientError as error:
-                self.event_log.add(self.machine.name, f"not read: {error}")
+                self.event_log.add(self.machine.name, f"read failed: {error}")
                 await trio.sleep(RETRY_DELAY_S)
 
     async def transfer(self, leader: str, to: str) -> None:
@@ -230,7 +230,7 @@ class Clients:
                 await connection.call(request)
         except ClientError as error:
             outcome = str(error)
-        self.event_log.add(self.machine.name, f"{leader} was to {description}: {outcome}")
+        self.event_log.add(self.machine.name, f"asked {leader} to {description}: {outcome}")
 
     def _add(self, event: Event) -> None:
         self.recorder.add(event)

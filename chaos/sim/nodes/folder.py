@@ -4,8 +4,8 @@ These files are written with real system calls, so the simulation records what w
 file and directory. At a power cut, each unsynced sector and directory entry is either kept or lost,
 as on the simulated disk in `dledger_py.storage.fault_injection`.
 
-The model only covers files that are created and then grow in place. That is sufficient because the
-simulation never deletes topics.
+The model covers only files that grow in place. That is sufficient because the simulation never
+deletes topics.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ from dledger_py.broker.store import checkpoints
 from dledger_py.storage.formats import SECTOR_BYTES
 
 ENTRY_LOSS_PROBABILITY = 0.1
-"""The probability that an unsynced directory entry is lost. The value is low so that most partly
-written files survive a crash and exercise the recovery code.
+"""The probability that an unsynced directory entry is lost.
+
+The value is low so that most partially written files survive a crash and exercise the recovery
+code.
 """
 
 

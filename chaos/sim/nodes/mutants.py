@@ -155,15 +155,15 @@ POWER_CUTS = tuple(
 
 MUTANTS = (
     Mutant(
-        name="durable is reported before the sync",
+        name="entry reported as durable before the sync",
         patches=((Log, "write", write_without_sync),),
     ),
     Mutant(
-        name="term and vote are not written down",
+        name="term and vote are not persisted",
         patches=((HardStateFile, "save", forget_to_save),),
     ),
     Mutant(
-        name="sends are answered before they are committed",
+        name="sends are acknowledged before they are committed",
         patches=((Driver, "_proposed", apply_what_is_proposed),),
     ),
     Mutant(
@@ -174,7 +174,7 @@ MUTANTS = (
         ),
     ),
     Mutant(
-        name="a snapshot names the wrong entry",
+        name="a snapshot has the wrong index",
         patches=((snapshotter, "StatePlace", snapshot_index_off_by_one),),
     ),
     Mutant(
@@ -190,7 +190,7 @@ MUTANTS = (
         faults=LOST_DIRECTORY,
     ),
     Mutant(
-        name="entries are stamped by the leader's wall clock",
+        name="entries are timestamped with the leader's wall clock",
         patches=((GroupClock, "now_ms", trust_the_wall_clock),),
         faults=LEADER_AHEAD,
     ),
@@ -203,8 +203,8 @@ MUTANTS = (
         faults=LEADER_AHEAD,
     ),
     Mutant(
-        name="a member that starts believes its wall clock",
-        patches=((GroupClock, "_propose", ignore_agreed_time),),
+        name="a starting member trusts its wall clock",
+        patches=((GroupClock, "_initial_offset_ns", ignore_agreed_time),),
         faults=RESTART_AHEAD,
     ),
 )

@@ -139,8 +139,7 @@ def _links_of(world: World, member: Member) -> list[tuple[str, str]]:
 async def _restart_while_cut_off(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Restart a member while it is partitioned.
 
-    The member restarts with entries that no other member has, and cannot find out whether those
-    entries were committed.
+    The member restarts with unreplicated entries, and cannot find out whether they were committed.
     """
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_block_links, world, fault, _links_of(world, member))
@@ -230,8 +229,8 @@ async def _slow_disk(world: World, fault: Fault, member: Member, other: Member) 
 async def _corrupt(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Flip a bit in the log of one member.
 
-    Only a minority of the members may be corrupt. Each run corrupts at most one member, because
-    confirming that the member has repaired its log would take the rest of the run.
+    Only a minority of the members may be corrupt. Each run corrupts at most one member, because it
+    would take the rest of the run to confirm the repair.
     """
     assert member.process is not None
     world.damaged = member

@@ -40,7 +40,7 @@ SYN_RETRY_S = (1.0, 3.0, 7.0)
 """The delays before an unanswered connection attempt is retried, as on Linux."""
 
 BACK_OFF_MAX_S = 2.0
-"""The longest delay before a blocked segment is retransmitted after its link is restored."""
+"""The longest retransmission delay after a blocked link is restored."""
 
 _IN, _OUT, _BROKEN = select.EPOLLIN, select.EPOLLOUT, select.EPOLLERR | select.EPOLLHUP
 
@@ -80,7 +80,7 @@ class Network:
         self._ports: dict[str, int] = {}
         self._descriptor = 1000
         self.tap: Callable[[SimSocket, bytes], None] | None = None
-        """A callback that receives all data sent by the side that opened a connection."""
+        """A callback that receives all data sent by the connecting side."""
 
     # ---- faults
 

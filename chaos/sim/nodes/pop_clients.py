@@ -1,8 +1,8 @@
 """Simulated pop consumers that acknowledge, fail or suspend each message.
 
-The consumers check invariant W13: the broker's count of failed attempts for a message never exceeds
-the number of failures that the consumer caused. A pop whose response is lost may count as a failed
-attempt, so each such pop raises the bound by one.
+The consumers check invariant W13: the broker never counts more failed attempts for a message than
+the consumer caused. If a pop's response is lost, the pop may count as a failed attempt. Each lost
+response therefore raises the bound by one.
 """
 
 from __future__ import annotations
@@ -54,7 +54,9 @@ class PopClient:
     suspended: int = 0
     _lost_pops: int = 0
     _failures: Counter[str] = field(factory=Counter)
-    """The number of deliveries of each message, except those that cannot count as attempts."""
+    """An upper bound on each message's failed attempts. Suspended and skipped deliveries are
+    excluded.
+    """
 
     @property
     def group(self) -> str:
@@ -105,8 +107,8 @@ class PopClient:
             if attempts > attempts_max:
                 self.fail(
                     Violation(
-                        f"W13: {name} has failed {attempts} times in {self.group}, not "
-                        f"{attempts_max}"
+                        f"W13: {name} has {attempts} failed attempts in {self.group} (expected "
+                        f"at most {attempts_max})"
                     )
                 )
             self._failures[name] += 1

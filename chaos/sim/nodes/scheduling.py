@@ -104,7 +104,7 @@ def clock_of(agenda: Agenda) -> MockClock:
 
     The rate calculations in Trio's MockClock take a tenth of the run time, and their rounding
     errors can cause two jumps for one deadline. MockClock cannot be subclassed, so this function
-    patches it to skip those calculations.
+    patches an instance to skip those calculations.
     """
     clock = MockClock(autojump_threshold=0)
     clock.current_time = lambda: agenda.now  # type: ignore[method-assign]

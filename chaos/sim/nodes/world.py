@@ -48,11 +48,13 @@ RECOVERY_TIMEOUT_S = 10.0
 """A healed cluster must respond to a send within this time."""
 
 REJOIN_TIMEOUT_S = 20.0 + RESPONSE_TIMEOUT_S
-"""A member that was removed or lost its data directory must be a voter again within this time."""
+"""A removed or wiped member must be a voter again within this time."""
 
 CONVERGENCE_TIMEOUT_S = 10.0 + RESPONSE_TIMEOUT_S
-"""Once clients stop writing, all members must catch up with the leader within this time. A member
-that is repairing its log may first have to wait until a request to a powered-off peer times out.
+"""Once clients stop writing, all members must catch up with the leader within this time.
+
+A member that is repairing its log may first have to wait for a request to a powered-off peer to
+time out.
 """
 
 DELIVERY_TIMEOUT_S = 90.0
