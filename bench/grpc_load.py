@@ -60,8 +60,8 @@ class Channel:
         properties.born_timestamp.GetCurrentTime()
         responses: dict[int, bytes] = {}
         stored_count, until_s = 0, time.monotonic() + seconds
-        while (sending := time.monotonic() < until_s) or responses:
-            while sending and len(responses) < IN_FLIGHT and self._window > 2 * BODY_BYTES:
+        while (is_sending := time.monotonic() < until_s) or responses:
+            while is_sending and len(responses) < IN_FLIGHT and self._window > 2 * BODY_BYTES:
                 properties.message_id = f"01{secrets.token_hex(16).upper()}"
                 responses[self._call(next(blocks), request, frames.END_STREAM)] = b""
             for kind, flags, stream_id, payload in self._exchange():
@@ -75,19 +75,19 @@ class Channel:
 
     def start_consumer(self, topic: str, group: str, broker_name: str) -> None:
         """Open a Telemetry stream and start a ReceiveMessage call."""
-        wait, everything = Duration(seconds=30), {"type": definition.TAG, "expression": "*"}
+        duration, match_all = Duration(seconds=30), {"type": definition.TAG, "expression": "*"}
         command = service.TelemetryCommand(settings={"client_type": definition.SIMPLE_CONSUMER})
         subscription = command.settings.subscription
         subscription.group.name = group
-        subscription.subscriptions.add(topic={"name": topic}, expression=everything)
+        subscription.subscriptions.add(topic={"name": topic}, expression=match_all)
         self._call(self._headers("Telemetry"), command, 0)
         receive = service.ReceiveMessageRequest(
             group={"name": group},
             message_queue={"topic": {"name": topic}, "id": -1, "broker": {"name": broker_name}},
-            filter_expression=everything,
+            filter_expression=match_all,
             batch_size=16,
-            invisible_duration=wait,
-            long_polling_timeout=wait,
+            invisible_duration=duration,
+            long_polling_timeout=duration,
         )
         self._call(self._headers("ReceiveMessage"), receive, frames.END_STREAM)
         self._flush()
@@ -104,8 +104,8 @@ class Channel:
 
         **Raises** PeerFailed if a call has ended or returned an error.
         """
-        missing = {(frames.PING, 0), (frames.DATA, 1)}
-        while missing:
+        missing_frames = {(frames.PING, 0), (frames.DATA, 1)}
+        while missing_frames:
             for kind, flags, stream_id, payload in self._exchange():
                 if (stream_id > 1 and kind == frames.DATA) or (
                     stream_id and flags & frames.END_STREAM
@@ -113,8 +113,8 @@ class Channel:
                     raise PeerFailed(f"a consumer's call ended early: {payload!r}")
                 if kind == frames.DATA:
                     _check(service.TelemetryCommand.FromString(payload[PREFIX_BYTES:]).status)
-                missing.discard((kind, stream_id))
-                if not missing:
+                missing_frames.discard((kind, stream_id))
+                if not missing_frames:
                     return
 
     def _headers(self, method: str) -> bytes:
@@ -154,13 +154,13 @@ class Channel:
     def _exchange(self) -> Iterator[frames.Frame]:
         """Flush the output, read from the socket once, and yield DATA, HEADERS and PING frames."""
         self._flush()
-        received = b""
-        if not self._reader.has_backlog and not (received := self.socket.recv(1 << 16)):
+        data = b""
+        if not self._reader.has_backlog and not (data := self.socket.recv(1 << 16)):
             raise PeerFailed("the proxy closed the connection")
-        for kind, flags, stream_id, payload in self._reader.read(received):
+        for kind, flags, stream_id, payload in self._reader.read(data):
             if kind in (frames.PING, frames.SETTINGS) and not flags & frames.ACK:
-                echoed = payload if kind == frames.PING else b""
-                self._out.append(encode_frame(kind, frames.ACK, 0, echoed))
+                ack_payload = payload if kind == frames.PING else b""
+                self._out.append(encode_frame(kind, frames.ACK, 0, ack_payload))
             elif kind == frames.WINDOW_UPDATE and not stream_id:
                 self._window += int.from_bytes(payload)
             elif kind in (frames.GOAWAY, frames.RST_STREAM):

@@ -106,9 +106,9 @@ async def run_member(
         await trio.sleep(0.5)  # Let the followers discover the leader.
         print(json.dumps({"leader": name}), flush=True)
         while line := await trio.to_thread.run_sync(sys.stdin.readline):
-            size, in_flight, seconds, last = json.loads(line)
+            size, in_flight, seconds, is_last = json.loads(line)
             loop = ClosedLoop(ledger, os.urandom(size))
-            with profiled(profile if last else ""):
+            with profiled(profile if is_last else ""):
                 start_s = perf_counter()
                 await loop.run(in_flight, seconds)
                 elapsed_s = perf_counter() - start_s
@@ -182,14 +182,14 @@ def compare(
     loads: tuple[tuple[int, int], ...],
     options: argparse.Namespace,
 ) -> None:
-    common = ["--peers", json.dumps(peers), "--folder", folder, "--flush", options.flush]
-    common += ["--profile", options.profile]
+    common_args = ["--peers", json.dumps(peers), "--folder", folder, "--flush", options.flush]
+    common_args += ["--profile", options.profile]
     if options.tls:
-        common.append("--tls")
+        common_args.append("--tls")
         issue_certificates(folder, peers)
     members = {
         name: subprocess.Popen(
-            [sys.executable, "-m", "bench.ledger_path", "--member", name, *common],
+            [sys.executable, "-m", "bench.ledger_path", "--member", name, *common_args],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=open(f"{folder}/{name}.txt", "w"),  # noqa: SIM115 - owned by the child

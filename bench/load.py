@@ -63,7 +63,7 @@ class BrokerConnection:
         host, _, port = address.rpartition(":")
         self._socket = socket.create_connection((host, int(port)))
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._rest = bytearray()
+        self._buffer = bytearray()
 
     def send(self, data: bytes) -> None:
         self._socket.sendall(data)
@@ -73,17 +73,17 @@ class BrokerConnection:
         data = self._socket.recv(RECEIVE_BYTES)
         if not data:
             raise ConnectionError("the broker closed the connection")
-        rest = self._rest
-        rest += data
-        at = 0
-        while len(rest) - at >= 8:
-            length, kind = _PREFIX.unpack_from(rest, at)
-            if len(rest) - at < length + 4:
+        buffer = self._buffer
+        buffer += data
+        position = 0
+        while len(buffer) - position >= 8:
+            length, kind = _PREFIX.unpack_from(buffer, position)
+            if len(buffer) - position < length + 4:
                 break
-            body_at = at + 8 + (kind & 0xFFFFFF)
-            yield _decode(rest[at + 8 : body_at]), at + 4 + length - body_at
-            at += 4 + length
-        del rest[:at]
+            body_start = position + 8 + (kind & 0xFFFFFF)
+            yield _decode(buffer[position + 8 : body_start]), position + 4 + length - body_start
+            position += 4 + length
+        del buffer[:position]
 
 
 def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) -> dict[str, float]:
@@ -195,15 +195,18 @@ def drain(address: str, topic: str, queues: int) -> dict[str, float]:
 
 
 def _statistics(latencies: list[float], seconds: float, cpu_s: float) -> dict[str, float]:
-    ordered = sorted(latencies)
+    sorted_latencies = sorted(latencies)
 
     def percentile(share: float) -> float:
-        return ordered[min(len(ordered) - 1, int(len(ordered) * share))] * 1000
+        return (
+            sorted_latencies[min(len(sorted_latencies) - 1, int(len(sorted_latencies) * share))]
+            * 1000
+        )
 
     return {
-        "count": len(ordered),
+        "count": len(sorted_latencies),
         "seconds": seconds,
-        "per_s": len(ordered) / seconds,
+        "per_s": len(sorted_latencies) / seconds,
         "p50_ms": percentile(0.5),
         "p99_ms": percentile(0.99),
         "p999_ms": percentile(0.999),

@@ -119,9 +119,9 @@ class Bench:
             )
             for n in range(count)
         )
-        for at in range(0, count, TOPICS_PER_REQUEST):
+        for start in range(0, count, TOPICS_PER_REQUEST):
             body = encode_body(
-                TopicConfigs(topic_config_list=configs[at : at + TOPICS_PER_REQUEST])
+                TopicConfigs(topic_config_list=configs[start : start + TOPICS_PER_REQUEST])
             )
             await self.cluster.admin().tell_masters(CreateTopics(), None, None, body)
 
@@ -272,8 +272,8 @@ async def log(bench: Bench, options: argparse.Namespace) -> None:
     async with _open_comparison(bench) as comparison:
         await comparison.run("One", *ONE_QUEUE, rounds=9)
         comparison.report(f"{options.gib:g} GiB of log")
-    for description, end in (("kill -9", cluster.kill), ("a clean shutdown", cluster.stop)):
-        await _for_all_nodes(bench, end)
+    for description, stop_node in (("kill -9", cluster.kill), ("a clean shutdown", cluster.stop)):
+        await _for_all_nodes(bench, stop_node)
         start_s = trio.current_time()
         await _for_all_nodes(bench, cluster.start)
         serving_s = trio.current_time() - start_s

@@ -174,7 +174,8 @@ class Comparison:
         for name, rounds in self.by_side.items():
             rate, p50, p99, leader, follower = map(statistics.median, zip(*rounds, strict=True))
             ratio = statistics.median(
-                own[0] / other[0] for own, other in zip(rounds, base, strict=True)
+                result[0] / baseline_result[0]
+                for result, baseline_result in zip(rounds, base, strict=True)
             )
             yield (
                 f"  {rate:>8,.0f}/s  {ratio:5.2f}  p50 {p50:6.3f} ms  p99 {p99:6.2f} ms"

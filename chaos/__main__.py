@@ -59,62 +59,66 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="chaos", description=__doc__)
     scenarios = parser.add_subparsers(required=True, metavar="SCENARIO")
 
-    kills = scenarios.add_parser("leader-kills", parents=[_common(10)], help="SIGKILL the leader")
-    kills.add_argument("--groups", type=int, default=1, help="the number of broker groups")
-    kills.add_argument("--all", action="store_true", help="kill all nodes at the same time")
-    kills.add_argument("--flush", choices=("sync", "async"), default="sync")
-    kills.add_argument(
+    kills_parser = scenarios.add_parser(
+        "leader-kills", parents=[_common(10)], help="SIGKILL the leader"
+    )
+    kills_parser.add_argument("--groups", type=int, default=1, help="the number of broker groups")
+    kills_parser.add_argument("--all", action="store_true", help="kill all nodes at the same time")
+    kills_parser.add_argument("--flush", choices=("sync", "async"), default="sync")
+    kills_parser.add_argument(
         "--snapshot-every",
         type=int,
         default=0,
         metavar="BYTES",
         help="take a snapshot every BYTES bytes, so that restarts load a snapshot",
     )
-    kills.set_defaults(prepare=_leader_kills)
+    kills_parser.set_defaults(prepare=_leader_kills)
 
-    cut = scenarios.add_parser(
+    cut_off_parser = scenarios.add_parser(
         "cut-off", parents=[_common(10)], help="partition the leader from its peers"
     )
-    cut.add_argument(
+    cut_off_parser.add_argument(
         "--one-way",
         action="store_true",
         help="block only one direction, alternating between the two",
     )
-    cut.set_defaults(prepare=_cut_off)
+    cut_off_parser.set_defaults(prepare=_cut_off)
 
-    full = scenarios.add_parser(
+    full_disk_parser = scenarios.add_parser(
         "full-disk",
         parents=[_common(1)],
         help="fill the brokers' disks (needs permission to mount)",
     )
-    full.add_argument(
+    full_disk_parser.add_argument(
         "--who", choices=full_disk.CASES, help="whose disks to fill (default: each case in turn)"
     )
-    full.set_defaults(prepare=_full_disk)
+    full_disk_parser.set_defaults(prepare=_full_disk)
 
-    change = scenarios.add_parser(
+    membership_parser = scenarios.add_parser(
         "membership", parents=[_common(1)], help="add, remove and replace members"
     )
-    change.set_defaults(prepare=_membership)
+    membership_parser.set_defaults(prepare=_membership)
 
-    pause = scenarios.add_parser(
+    pauses_parser = scenarios.add_parser(
         "pauses", parents=[_common(12)], help="pause the leader and followers with SIGSTOP"
     )
-    pause.set_defaults(prepare=_pauses)
+    pauses_parser.set_defaults(prepare=_pauses)
 
-    features = scenarios.add_parser(
+    semantics_parser = scenarios.add_parser(
         "semantics",
         parents=[_common(10)],
         help="SIGKILL the leader under delays, transactions, ordered consumption and retries",
     )
-    features.add_argument("--groups", type=int, default=1, help="the number of broker groups")
-    features.add_argument(
+    semantics_parser.add_argument(
+        "--groups", type=int, default=1, help="the number of broker groups"
+    )
+    semantics_parser.add_argument(
         "--who",
         choices=semantics.WHO,
         default="leader",
         help="kill the leader, kill all nodes, or pause the leader and followers (default: leader)",
     )
-    features.set_defaults(prepare=_semantics)
+    semantics_parser.set_defaults(prepare=_semantics)
 
     clients = scenarios.add_parser(
         "apache-clients", parents=[_common(10)], help="measure the pauses of Apache's clients"
@@ -135,15 +139,21 @@ def _parser() -> argparse.ArgumentParser:
     )
     clients.set_defaults(prepare=_apache_clients)
 
-    site = scenarios.add_parser(
+    machines_parser = scenarios.add_parser(
         "machines",
         parents=[_common(3)],
         help="run Apache's clients against the installation guide's setup (needs root)",
     )
-    site.add_argument("--clients", nargs="+", choices=programs.LAUNCHERS, default=["java"])
-    site.add_argument("--fault", nargs="+", choices=faults.FAULTS, default=list(faults.FAULTS))
-    site.add_argument("--no-build", action="store_true", help="do not rebuild the client programs")
-    site.set_defaults(prepare=_machines)
+    machines_parser.add_argument(
+        "--clients", nargs="+", choices=programs.LAUNCHERS, default=["java"]
+    )
+    machines_parser.add_argument(
+        "--fault", nargs="+", choices=faults.FAULTS, default=list(faults.FAULTS)
+    )
+    machines_parser.add_argument(
+        "--no-build", action="store_true", help="do not rebuild the client programs"
+    )
+    machines_parser.set_defaults(prepare=_machines)
     return parser
 
 

@@ -138,11 +138,11 @@ class _Scenario:
         admin = Admin(self.cluster.namesrv_address)
         address = self.cluster.members[node].address
 
-        async def shown() -> bool:
+        async def is_shown() -> bool:
             (state,) = await admin.broker_status(broker_address=address)
             return state.table.get(key) == value
 
-        await self._eventually(shown, f"{node} did not show {key} = {value}")
+        await self._eventually(is_shown, f"{node} did not show {key} = {value}")
         if logged not in self.cluster.layout.log_path(node).read_text():
             self.findings.append(f"{node} has not logged {logged}")
 
@@ -150,13 +150,13 @@ class _Scenario:
         """Wait until a send is rejected for lack of disk space, and return the error message."""
         errors: list[str] = []
 
-        async def refused() -> bool:
+        async def is_rejected() -> bool:
             self._probes += 1
             error = await self.load.workload.send("probe", self._probes, timeout_s=PROBE_TIMEOUT_S)
             errors.append(str(error))
             return "with code 14 " in errors[-1] and "disk is nearly full" in errors[-1]
 
-        await self._eventually(refused, "sends were not rejected")
+        await self._eventually(is_rejected, "sends were not rejected")
         _, _, reason = errors[-1].partition("with code ")
         return reason
 
@@ -206,9 +206,9 @@ class _Scenario:
         freed.
         """
         down = [node for node, member in self.cluster.members.items() if member.state == "down"]
-        async with trio.open_nursery() as starting:
+        async with trio.open_nursery() as nursery:
             for node in down:
-                starting.start_soon(self.cluster.start, node)
+                nursery.start_soon(self.cluster.start, node)
         return not down and await self.cluster.leader() is not None
 
     async def _sends_have_stopped(self) -> bool:
@@ -233,10 +233,10 @@ class _Scenario:
                 return leader, tuple(self.disks)
 
     async def _eventually(self, condition: Callable[[], Awaitable[bool]], failure: str) -> None:
-        with trio.move_on_after(RECOVERY_TIMEOUT_S) as waiting:
+        with trio.move_on_after(RECOVERY_TIMEOUT_S) as timeout:
             while not await condition():  # noqa: ASYNC110 - state of another process, without events
                 await trio.sleep(POLL_S)
-        if waiting.cancelled_caught:
+        if timeout.cancelled_caught:
             raise TimeoutError(f"{failure} within {RECOVERY_TIMEOUT_S:g} s")
 
 

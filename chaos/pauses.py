@@ -57,10 +57,10 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
         await cluster.wait_leader()
         async with under_load(cluster, recorder, say) as load:
             await load.wait_for_sends()
-            times = cycle(
+            pause_kinds = cycle(
                 [(s, pause_leader) for s in plan.pauses_s for pause_leader in (True, False)]
             )
             for number in range(1, plan.times + 1):
-                summary = await pause(cluster, load, *next(times))
+                summary = await pause(cluster, load, *next(pause_kinds))
                 say(f"pause {number} of {plan.times}: {summary}")
     return check_history(recorder.history(), gap_max_s=plan.gap_max_s)

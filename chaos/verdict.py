@@ -42,14 +42,14 @@ def check_history(
     for the report. `gap_max_s` is the longest acceptable time without an acknowledged send.
     """
     gaps = write_gaps(history)
-    found = [
+    checker_findings = [
         f"{checker.__name__}: {finding}"
         for checker in (*CHECKERS, *extra_checkers)
         for finding in checker(history)
     ]
-    found += [f"stalled: {finding}" for finding in stalled(gaps, at_most_s=gap_max_s)]
+    checker_findings += [f"stalled: {finding}" for finding in stalled(gaps, at_most_s=gap_max_s)]
     return Verdict(
-        findings=(*findings, *found),
+        findings=(*findings, *checker_findings),
         gaps=gaps,
         acknowledged=sum(1 for _ in history.of(Acknowledged)),
         received=sum(1 for _ in history.of(Received)),

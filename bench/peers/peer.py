@@ -123,19 +123,19 @@ def require_tool(name: str, *, install: str) -> str:
 
 
 async def wait_until(
-    fn: Callable[[], Awaitable[bool]],
+    condition: Callable[[], Awaitable[bool]],
     *,
     what: str,
     explain: Callable[[], str],
     timeout_s: float = READY_TIMEOUT_S,
 ) -> None:
-    """Poll `fn` until it returns true.
+    """Poll `condition` until it returns true.
 
     **Raises** PeerFailed on timeout. `explain` supplies the details of the message.
     """
     with trio.move_on_after(timeout_s):
         while True:
-            if await fn():
+            if await condition():
                 return
             await trio.sleep(READY_POLL_INTERVAL_S)
     raise PeerFailed(f"{what}: timed out after {timeout_s:g} s\n{explain()}")

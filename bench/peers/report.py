@@ -55,7 +55,9 @@ COMPARED_METRICS: Final = (
 )
 IGNORED_METRICS: Final = {
     "e2e": ("per_s",),  # The generator sets the rate.
-    "gap": tuple(compared.name for compared in COMPARED_METRICS if compared.name != "gap_ms"),
+    "gap": tuple(
+        metric_spec.name for metric_spec in COMPARED_METRICS if metric_spec.name != "gap_ms"
+    ),
 }
 """The metrics that do not apply, keyed by the kind of workload."""
 
@@ -104,11 +106,11 @@ def ratios(rows: Iterable[Row], metric: str) -> dict[tuple[str, str], float]:
     return {key: statistics.median(values) for key, values in results.items()}
 
 
-def format_ratio(compared: ComparedMetric, ratio: float) -> str:
+def format_ratio(metric_spec: ComparedMetric, ratio: float) -> str:
     """Format a ratio in bold if our result is better, and in italics if it is worse."""
     if abs(ratio - 1) <= TIE_MARGIN:
         return f"{ratio:.2f}"
-    mark = "**" if (ratio > 1) == compared.higher_is_better else "*"
+    mark = "**" if (ratio > 1) == metric_spec.higher_is_better else "*"
     return f"{mark}{ratio:.2f}{mark}"
 
 
@@ -119,12 +121,12 @@ def verdicts(rows: Sequence[Row]) -> dict[tuple[str, str], list[str]]:
     """
     loads = {row["workload"]: row["load"] for row in measurement_rows(rows)}
     results: dict[tuple[str, str], list[str]] = {}
-    for index, compared in enumerate(COMPARED_METRICS):
-        for key, ratio in ratios(rows, compared.name).items():
-            if compared.name in IGNORED_METRICS.get(loads[key[0]], ()):
+    for index, metric_spec in enumerate(COMPARED_METRICS):
+        for key, ratio in ratios(rows, metric_spec.name).items():
+            if metric_spec.name in IGNORED_METRICS.get(loads[key[0]], ()):
                 continue
             results.setdefault(key, [""] * len(COMPARED_METRICS))[index] = format_ratio(
-                compared, ratio
+                metric_spec, ratio
             )
     return results
 
@@ -203,7 +205,9 @@ def _table_rows(
     rows: Sequence[Row], results: Mapping[tuple[str, str], Mapping[str, float]], workload: str
 ) -> Iterable[tuple[str, list[str]]]:
     """Yield each system with its cells for `_COLUMNS`."""
-    by_metric = {compared.name: ratios(rows, compared.name) for compared in COMPARED_METRICS}
+    by_metric = {
+        metric_spec.name: ratios(rows, metric_spec.name) for metric_spec in COMPARED_METRICS
+    }
     for (name, peer), figures in results.items():
         if name != workload:
             continue
@@ -272,13 +276,15 @@ def _describe_run(rows: Sequence[Row]) -> str:
 
 def _summary_table(rows: Sequence[Row]) -> str:
     """Return a table of all compared metrics, with a line for each workload and peer."""
-    headers = ["Workload", "Other system", *(compared.title for compared in COMPARED_METRICS)]
+    headers = ["Workload", "Other system", *(metric_spec.title for metric_spec in COMPARED_METRICS)]
     table = ["| " + " | ".join(headers) + " |", "|---|---" + "|---:" * len(COMPARED_METRICS) + "|"]
-    formatted = verdicts(rows)
-    if not formatted:
+    formatted_ratios = verdicts(rows)
+    if not formatted_ratios:
         return "This run did not include the systems needed for this comparison."
     for workload, title in _workload_titles(rows).items():
-        lines = [(peer, cells) for (name, peer), cells in formatted.items() if name == workload]
+        lines = [
+            (peer, cells) for (name, peer), cells in formatted_ratios.items() if name == workload
+        ]
         for number, (peer, cells) in enumerate(lines):
             table.append("| " + " | ".join((title if not number else "", peer, *cells)) + " |")
     legend = (
@@ -292,10 +298,10 @@ def _summary_table(rows: Sequence[Row]) -> str:
 def _durability_table(rows: Sequence[Row]) -> str:
     lines = ["| System | Release | State of an acknowledged message | Compared with |"]
     lines.append("|---|---|---|---|")
-    seen = set()
+    seen_peers = set()
     for row in measurement_rows(rows):
-        if row["peer"] not in seen:
-            seen.add(row["peer"])
+        if row["peer"] not in seen_peers:
+            seen_peers.add(row["peer"])
             compared_with = "" if row["like"] == row["peer"] else row["like"]
             lines.append(
                 f"| {row['peer']} | {row['version']} | {row['promise']} | {compared_with} |"

@@ -203,8 +203,8 @@ class _Cluster:
             topics = min(topics, self.peer.topics_max)
         topic = _topic(workload)
         if topics > 1:
-            prepare = ["prepare", "--topic", topic, "--topics", str(topics)]
-            await self._run_generator(prepare)
+            prepare_args = ["prepare", "--topic", topic, "--topics", str(topics)]
+            await self._run_generator(prepare_args)
         key = (self.peer.name, workload.name)
         if key not in self.counts:
             args = send_args(workload, topic=topic, topics=topics, count=workload.probe, warm=0)
@@ -268,14 +268,14 @@ class _Cluster:
         async with _in_background(sample):
             row = await self._run_generator(args)
             samples.append(self._sample_usage())
-        difference = usage_between(
+        usage = usage_between(
             start_sample(samples, seconds=row["seconds"]), samples[-1], load_s=row["client_cpu_s"]
         )
-        per_message = 1e6 / (row["per_s"] * difference.seconds)
-        row["server_us"] = difference.server_cpu_s * per_message
+        per_message = 1e6 / (row["per_s"] * usage.seconds)
+        row["server_us"] = usage.server_cpu_s * per_message
         row["client_us"] = row["client_cpu_s"] * 1e6 / row["count"]
         row["rss_mb"] = max(rss_mb(pid) for pid in self.running.pids.values())
-        row["foreign_cpu"] = difference.background_cpu_share
+        row["foreign_cpu"] = usage.background_cpu_share
         return row
 
     def _sample_usage(self) -> Usage:
@@ -351,10 +351,10 @@ async def _read_until_ready(load: trio.Process) -> bytes:
     assert load.stderr is not None, "stderr is a pipe"
     output = b""
     while b"ready" not in output:
-        received = await load.stderr.receive_some()
-        if not received:
+        chunk = await load.stderr.receive_some()
+        if not chunk:
             break
-        output += received
+        output += chunk
     return output
 
 

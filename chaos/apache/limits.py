@@ -104,13 +104,13 @@ def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> 
     send_s, consumer_s = 0.0, behaviour.pull_retry_s
     # During shutdown, a broker responds to every request before it closes a connection. However, a
     # consumer without a retry delay has already sent its next pull when the connection closes.
-    drained = fault == "stop" and setup.stable_address
-    if not behaviour.fails_fast and not drained:
+    is_drained = fault == "stop" and setup.stable_address
+    if not behaviour.fails_fast and not is_drained:
         send_s += SEND_TIMEOUT_S
-    if not behaviour.fails_fast and not (drained and behaviour.pull_retry_s):
-        restarted = behaviour.restarts_pulls and setup.stable_address
-        consumer_s += OFFSET_COMMIT_INTERVAL_S if restarted else PULL_TIMEOUT_S
-        if restarted and ordered:
+    if not behaviour.fails_fast and not (is_drained and behaviour.pull_retry_s):
+        restarts_pulls = behaviour.restarts_pulls and setup.stable_address
+        consumer_s += OFFSET_COMMIT_INTERVAL_S if restarts_pulls else PULL_TIMEOUT_S
+        if restarts_pulls and ordered:
             consumer_s += RELOCK_DELAY_S
     if not setup.stable_address:
         consumer_s = max(consumer_s, ROUTE_REFRESH_INTERVAL_S + behaviour.pull_retry_s)

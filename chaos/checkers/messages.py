@@ -40,30 +40,30 @@ def lost(history: History) -> tuple[str, ...]:
 
 def displaced(history: History) -> tuple[str, ...]:
     """Check that all clients saw the same message at each position."""
-    seen: dict[Location, str] = {}
-    found = []
+    values_by_position: dict[Location, str] = {}
+    findings = []
     for event in history.events:
         if isinstance(event, Acknowledged | Received | Stored):
             position = (event.broker, event.queue_id, event.offset)
-            known = seen.setdefault(position, event.value)
-            if known != event.value:
+            expected = values_by_position.setdefault(position, event.value)
+            if expected != event.value:
                 at = f"{_queue(event)} offset {event.offset}"
-                found.append(f"{at} contained both {known} and {event.value}")
-    return tuple(found)
+                findings.append(f"{at} contained both {expected} and {event.value}")
+    return tuple(findings)
 
 
 def phantom(history: History) -> tuple[str, ...]:
     """Check that consumers read only messages that were sent and not rejected."""
     sent = {event.value for event in history.of(Sent)}
     refused = {event.value for event in history.of(Refused)}
-    found = []
+    findings = []
     read = {event.value: None for event in history.events if isinstance(event, Received | Stored)}
     for value in read:
         if value not in sent:
-            found.append(f"{value} was read but never sent")
+            findings.append(f"{value} was read but never sent")
         elif value in refused:
-            found.append(f"{value} was refused but is stored")
-    return tuple(found)
+            findings.append(f"{value} was refused but is stored")
+    return tuple(findings)
 
 
 def undelivered(history: History) -> tuple[str, ...]:
@@ -81,18 +81,18 @@ def reordered(history: History) -> tuple[str, ...]:
 
     A producer sends one message at a time, so its acknowledged offsets must increase.
     """
-    found = []
+    findings = []
     last: dict[tuple[str, str, int], Acknowledged] = {}
     for event in history.of(Acknowledged):
         key = (event.producer, event.broker, event.queue_id)
-        before = last.get(key)
-        if before is not None and event.offset <= before.offset:
-            found.append(
-                f"{event.producer} sent {before.value} then {event.value}, stored at"
-                f" {before.offset} then {event.offset} of {_queue(event)}"
+        previous = last.get(key)
+        if previous is not None and event.offset <= previous.offset:
+            findings.append(
+                f"{event.producer} sent {previous.value} then {event.value}, stored at"
+                f" {previous.offset} then {event.offset} of {_queue(event)}"
             )
         last[key] = event
-    return tuple(found)
+    return tuple(findings)
 
 
 def holes(history: History) -> tuple[str, ...]:
@@ -101,38 +101,40 @@ def holes(history: History) -> tuple[str, ...]:
     for event in history.of(Stored):
         offsets[_queue(event)].add(event.offset)
     return tuple(
-        f"{queue} has {len(found)} messages up to offset {max(found)}"
-        for queue, found in sorted(offsets.items())
-        if len(found) != max(found) + 1
+        f"{queue} has {len(queue_offsets)} messages up to offset {max(queue_offsets)}"
+        for queue, queue_offsets in sorted(offsets.items())
+        if len(queue_offsets) != max(queue_offsets) + 1
     )
 
 
 def rewound(history: History) -> tuple[str, ...]:
     """Check that an offset query reflects all commits acknowledged before it started."""
-    found = []
+    findings = []
     commits: dict[tuple[str, QueueKey], list[OffsetCommitted]] = defaultdict(list)
     for commit in history.of(OffsetCommitted):
         commits[commit.group, (commit.broker, commit.queue_id)].append(commit)
     for read in history.of(OffsetRead):
-        known = [
+        expected = [
             commit.offset
             for commit in commits[read.group, (read.broker, read.queue_id)]
             if commit.at_ns <= read.began_ns
         ]
-        returned = -1 if read.offset is None else read.offset
-        if known and returned < max(known):
-            found.append(
-                f"consumer group {read.group} committed offset {max(known)} for {_queue(read)}, "
+        read_offset = -1 if read.offset is None else read.offset
+        if expected and read_offset < max(expected):
+            findings.append(
+                f"consumer group {read.group} committed offset {max(expected)} for {_queue(read)}, "
                 f"but a later query returned {read.offset}"
             )
-    return tuple(found)
+    return tuple(findings)
 
 
 def idle(history: History) -> tuple[str, ...]:
     """Check that every checker had input. A run in which every call failed proves nothing."""
-    needed = (Acknowledged, Received, Stored, OffsetCommitted, OffsetRead)
+    required_kinds = (Acknowledged, Received, Stored, OffsetCommitted, OffsetRead)
     return tuple(
-        f"the history has no {kind.__name__} event" for kind in needed if not any(history.of(kind))
+        f"the history has no {kind.__name__} event"
+        for kind in required_kinds
+        if not any(history.of(kind))
     )
 
 
@@ -146,10 +148,10 @@ def repeated(history: History) -> tuple[str, ...]:
     for event in history.of(Stored):
         copies[event.broker, event.value].append(event)
     return tuple(
-        f"{value} is stored {len(found)} times, first at {_queue(found[0])} offset"
-        f" {found[0].offset}, last at {_queue(found[-1])} offset {found[-1].offset}"
-        for (_broker, value), found in copies.items()
-        if len(found) > 1
+        f"{value} is stored {len(events)} times, first at {_queue(events[0])} offset"
+        f" {events[0].offset}, last at {_queue(events[-1])} offset {events[-1].offset}"
+        for (_broker, value), events in copies.items()
+        if len(events) > 1
     )
 
 
@@ -176,17 +178,17 @@ def write_gaps(history: History) -> tuple[Gap, ...]:
     """
     faults = list(history.of(Fault))
     acks = sorted(event.at_ns for event in history.of(Acknowledged))
-    found = []
+    gaps = []
     for number, fault in enumerate(faults):
         end = faults[number + 1].at_ns if number + 1 < len(faults) else None
-        before = [at for at in acks if at <= fault.at_ns][-1:]
+        previous = [at for at in acks if at <= fault.at_ns][-1:]
         later = [at for at in acks if at > fault.at_ns]
         after = [at for at in later if end is None or at <= end]
         after = after or later[:1]  # The pause may outlast the next fault.
-        longest = max((b - a for a, b in pairwise(before + after)), default=0)
+        longest = max((b - a for a, b in pairwise(previous + after)), default=0)
         seconds = longest / 1e9 if after else float("inf")
-        found.append(Gap(what=fault.what, nodes=fault.nodes, seconds=seconds))
-    return tuple(found)
+        gaps.append(Gap(what=fault.what, nodes=fault.nodes, seconds=seconds))
+    return tuple(gaps)
 
 
 def _queue(event: Acknowledged | Received | Stored | OffsetCommitted | OffsetRead) -> str:

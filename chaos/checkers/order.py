@@ -64,12 +64,12 @@ def keys_reordered(history: History) -> tuple[str, ...]:
     last: dict[str, int] = {}
     findings = []
     for event in history.of(Consumed):
-        before = last.setdefault(event.key, -1)
-        if event.number > before + 1:
+        previous = last.setdefault(event.key, -1)
+        if event.number > previous + 1:
             findings.append(
-                f"{value_of(event.key, event.number)} was handled after number {before}"
+                f"{value_of(event.key, event.number)} was handled after number {previous}"
             )
-        last[event.key] = max(before, event.number)
+        last[event.key] = max(previous, event.number)
     return tuple(findings)
 
 
@@ -84,10 +84,10 @@ def stored_reordered(history: History) -> tuple[str, ...]:
     findings = []
     for _position, value in sorted(values.items()):
         key, _, number = value.rpartition("-")
-        before = last.setdefault(key, -1)
-        if int(number) > before + 1:
-            findings.append(f"{value} is stored after number {before}")
-        last[key] = max(before, int(number))
+        previous = last.setdefault(key, -1)
+        if int(number) > previous + 1:
+            findings.append(f"{value} is stored after number {previous}")
+        last[key] = max(previous, int(number))
     return tuple(findings)
 
 

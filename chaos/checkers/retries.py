@@ -25,12 +25,12 @@ Step = tuple[str, int, bool]
 
 def retries_lost(history: History) -> tuple[str, ...]:
     """Check that every acknowledged send-back put a copy in the retry or dead-letter topic."""
-    found = _copies_by_step(history)
+    stored = _copies_by_step(history)
     return tuple(
         f"{_describe_step(step)} {acknowledged_count} times, but is stored "
-        f"{len(found.get(step, ()))} times"
+        f"{len(stored.get(step, ()))} times"
         for step, attempts in _send_backs(history).items()
-        if len(found.get(step, ())) < (acknowledged_count := attempts.count(Outcome.DONE))
+        if len(stored.get(step, ())) < (acknowledged_count := attempts.count(Outcome.DONE))
     )
 
 
@@ -61,12 +61,12 @@ def retries_early(history: History) -> tuple[str, ...]:
 
 def originals_lost(history: History) -> tuple[str, ...]:
     """Check that each original message is stored once in its topic."""
-    found = copies(history, [TOPIC])
+    stored = copies(history, [TOPIC])
     return tuple(
-        f"{value} was acknowledged and is stored {len(found.get(value, ()))} times"
+        f"{value} was acknowledged and is stored {len(stored.get(value, ()))} times"
         for value, attempts in outcomes(history, TOPIC).items()
         if not attempts.count(Outcome.DONE)
-        <= len(found.get(value, ()))
+        <= len(stored.get(value, ()))
         <= _count_not_refused(attempts)
     )
 

@@ -26,13 +26,13 @@ must be moved within the timer wheel before it is due, so it may be delivered la
 
 def timers_lost(history: History) -> tuple[str, ...]:
     """Check that every acknowledged message is delivered unless it was recalled."""
-    found = copies(history, [TOPIC])
+    stored = copies(history, [TOPIC])
     recalls = _recalls(history)
     return tuple(
         f"{value} was acknowledged but never delivered"
         for value, attempts in outcomes(history, TOPIC).items()
         if Outcome.DONE in attempts
-        and value not in found
+        and value not in stored
         and all(outcome is Outcome.REFUSED for outcome in recalls.get(value, ()))
     )
 
@@ -59,11 +59,11 @@ def timers_early(history: History) -> tuple[str, ...]:
 
 def recalled_delivered(history: History) -> tuple[str, ...]:
     """Check that a message is never delivered after a successful recall."""
-    found = copies(history, [TOPIC])
+    stored = copies(history, [TOPIC])
     return tuple(
-        f"{value} was recalled but is stored at {_offsets(found[value])}"
+        f"{value} was recalled but is stored at {_offsets(stored[value])}"
         for value, outcome in _recalls(history).items()
-        if Outcome.DONE in outcome and value in found
+        if Outcome.DONE in outcome and value in stored
     )
 
 
@@ -83,12 +83,12 @@ def timers_reordered(history: History) -> tuple[str, ...]:
         for attempts in history.of(Tried)
         if attempts.topic == TOPIC and attempts.outcome is Outcome.DONE
     }
-    found = copies(history, [TOPIC])
+    stored = copies(history, [TOPIC])
     by_level: dict[tuple[str, int, int], list[Timed]] = defaultdict(list)
     for timed in history.of(Timed):
         delay_ms = timed.earliest_ms - acknowledged_ms.get(timed.value, timed.earliest_ms)
         exact = timed.exact and delay_ms <= ORDERED_DELAY_MAX_MS
-        if delay_ms > 0 and timed.value in found and (timed.level or exact):
+        if delay_ms > 0 and timed.value in stored and (timed.level or exact):
             by_level[timed.broker, timed.queue_id, timed.level].append(timed)
     findings = []
     for same_level in by_level.values():
@@ -96,15 +96,15 @@ def timers_reordered(history: History) -> tuple[str, ...]:
             same_level.sort(key=lambda timed: timed.earliest_ms)
         before: list[Timed] = []
         for timed in same_level:
-            offset = found[timed.value][0].offset
+            offset = stored[timed.value][0].offset
             earlier = [
                 other
                 for other in before
                 if timed.level or timed.earliest_ms - other.earliest_ms >= ORDER_RESOLUTION_MS
             ]
             before.append(timed)
-            last = max(earlier, key=lambda other: found[other.value][0].offset, default=None)
-            if last is not None and found[last.value][0].offset > offset:
+            last = max(earlier, key=lambda other: stored[other.value][0].offset, default=None)
+            if last is not None and stored[last.value][0].offset > offset:
                 findings.append(
                     f"{timed.value} was delivered before {last.value}, which was due first"
                 )
@@ -113,8 +113,8 @@ def timers_reordered(history: History) -> tuple[str, ...]:
 
 def timers_idle(history: History) -> tuple[str, ...]:
     """Check that the run included delay levels, individual delivery times and recalls."""
-    found = copies(history, [TOPIC])
-    delivered = [timed for timed in history.of(Timed) if timed.value in found]
+    stored = copies(history, [TOPIC])
+    delivered = [timed for timed in history.of(Timed) if timed.value in stored]
     recalled = any(recall.outcome is Outcome.DONE for recall in history.of(Recalled))
     kinds = {
         "message with a delay level was delivered": any(timed.level for timed in delivered),
@@ -126,11 +126,11 @@ def timers_idle(history: History) -> tuple[str, ...]:
 
 def figures(history: History) -> str:
     """Return a summary line for the report."""
-    found = copies(history, [TOPIC])
+    stored = copies(history, [TOPIC])
     lateness_ms = [
-        found[timed.value][0].stored_ms - timed.earliest_ms
+        stored[timed.value][0].stored_ms - timed.earliest_ms
         for timed in history.of(Timed)
-        if timed.value in found
+        if timed.value in stored
     ]
     recalls = _recalls(history)
     recalled = sum(1 for outcome in recalls.values() if Outcome.DONE in outcome)

@@ -19,11 +19,11 @@ EXPIRED_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
 
 def committed_missing(history: History) -> tuple[str, ...]:
     """Check that every acknowledged commit stored its message."""
-    found = copies(history, [TOPIC])
+    stored = copies(history, [TOPIC])
     return tuple(
         f"{value} was committed but is not stored"
         for value in _decisions(history, commit=True, acknowledged=True)
-        if value not in found
+        if value not in stored
     )
 
 
@@ -38,12 +38,12 @@ def committed_twice(history: History) -> tuple[str, ...]:
 
 def rolled_back_visible(history: History) -> tuple[str, ...]:
     """Check that every stored message was committed and was not rolled back."""
-    found = copies(history, [TOPIC])
+    stored = copies(history, [TOPIC])
     rolled_back = _decisions(history, commit=False, acknowledged=True)
     committed = _decisions(history, commit=True, acknowledged=False)
     return tuple(
         f"{value} was {'rolled back' if value in rolled_back else 'never committed'} but is stored"
-        for value in found
+        for value in stored
         if value in rolled_back or value not in committed
     )
 
@@ -70,12 +70,12 @@ def ended_twice(history: History) -> tuple[str, ...]:
 
 def unresolved(history: History) -> tuple[str, ...]:
     """Check that every acknowledged half message is committed, rolled back or expired."""
-    found = copies(history, [TOPIC, EXPIRED_TOPIC])
+    stored = copies(history, [TOPIC, EXPIRED_TOPIC])
     rolled_back = _decisions(history, commit=False, acknowledged=False)
     return tuple(
         f"the half message {value} was acknowledged but was neither committed nor expired"
         for value, attempts in outcomes(history, TOPIC).items()
-        if Outcome.DONE in attempts and value not in found and value not in rolled_back
+        if Outcome.DONE in attempts and value not in stored and value not in rolled_back
     )
 
 

@@ -66,9 +66,9 @@ def small_disks(*directories: Path, size_bytes: int) -> Iterator[dict[Path, Smal
 
     **Raises** CannotMount if mounting or unmounting fails.
     """
-    with ExitStack() as mounted:
+    with ExitStack() as stack:
         yield {
-            directory: mounted.enter_context(_mounted(directory, size_bytes))
+            directory: stack.enter_context(_mounted(directory, size_bytes))
             for directory in directories
         }
 

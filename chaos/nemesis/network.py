@@ -199,7 +199,7 @@ async def _pump(
 
 
 def _listener(host: str) -> trio.SocketListener:
-    bound = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-    bound.bind((host, 0))
-    bound.listen()
-    return trio.SocketListener(trio.socket.from_stdlib_socket(bound))
+    sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+    sock.bind((host, 0))
+    sock.listen()
+    return trio.SocketListener(trio.socket.from_stdlib_socket(sock))

@@ -103,17 +103,17 @@ class SimDisk:
 
     def crash(self, random: Random) -> None:
         """Keep a random prefix of the unsynced writes, and discard the rest."""
-        pending = [*self.flushing, *self.queue]
+        pending_writes = [*self.flushing, *self.queue]
         self.flushing.clear()
         self.queue.clear()
-        if not pending:
+        if not pending_writes:
             return
-        survivors = random.randrange(len(pending) + 1)
-        for persist in pending[:survivors]:
+        survivors = random.randrange(len(pending_writes) + 1)
+        for persist in pending_writes[:survivors]:
             self._store(persist, len(persist.entries))
-        if survivors < len(pending) and random.random() < 0.5:
-            torn = pending[survivors]
-            self._store(torn, random.randrange(len(torn.entries) + 1))
+        if survivors < len(pending_writes) and random.random() < 0.5:
+            torn_write = pending_writes[survivors]
+            self._store(torn_write, random.randrange(len(torn_write.entries) + 1))
 
     def log_view(self) -> LogView:
         """Return the log as a core would see it after recovery."""
@@ -175,9 +175,9 @@ class SimDisk:
 
     def install(self, copy: LogCopy) -> None:
         """Replace the log with the copy, preserving the term and the vote."""
-        hard = HardState(term=self.term, vote=self.vote)
-        hard = hard_state_with(hard, copy.state.index, copy.last_term)
-        self.term, self.vote, self.commit = hard.term, hard.vote, hard.commit
+        hard_state = HardState(term=self.term, vote=self.vote)
+        hard_state = hard_state_with(hard_state, copy.state.index, copy.last_term)
+        self.term, self.vote, self.commit = hard_state.term, hard_state.vote, hard_state.commit
         self.trimmed_terms = list(copy.trimmed_terms)
         self.log = list(copy.entries)
         self.configuration = copy.configuration

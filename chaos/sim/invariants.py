@@ -113,8 +113,8 @@ class Checker:
         self._require(node.core.term >= sent_term, "I3", node, f"had already sent term {sent_term}")
         vote = self._votes.get((node.name, node.core.term), node.core.vote)
         self._require(node.core.vote == vote, "I2", node, f"forgot its vote for {vote}")
-        for entry, known in zip(node.log[: node.commit], self.committed, strict=False):
-            self._require(entry.term == known.term, "I7", node, "starts with {}", entry)
+        for entry, expected in zip(node.log[: node.commit], self.committed, strict=False):
+            self._require(entry.term == expected.term, "I7", node, "starts with {}", entry)
         self._require(
             node.commit <= len(self.committed),
             "I5",
@@ -122,8 +122,10 @@ class Checker:
             "starts with a commit index that is too high",
         )
         state = node.disk.state
-        covered = state.index >= node.disk.first_index - 1
-        self._require(covered, "I16", node, f"has a gap between {state} and the start of its log")
+        is_covered = state.index >= node.disk.first_index - 1
+        self._require(
+            is_covered, "I16", node, f"has a gap between {state} and the start of its log"
+        )
         self._require(state.state == self.states[state.index], "I14", node, f"starts with {state}")
 
     def check_trim(self, node: Node, first_index: Index) -> None:
@@ -136,13 +138,13 @@ class Checker:
         """Check a member whose log is being replaced with a copy from another member."""
         up_to = copy.state.index
         terms = [*copy.trimmed_terms, *(entry.term for entry in copy.entries)]
-        known = [entry.term for entry in self.committed[:up_to]]
+        expected = [entry.term for entry in self.committed[:up_to]]
         self._require(
-            terms[:up_to] == known, "I16", node, f"receives an incorrect copy up to {up_to}"
+            terms[:up_to] == expected, "I16", node, f"receives an incorrect copy up to {up_to}"
         )
         for entry in self.committed[copy.last_index :]:
-            present = node.disk.has(entry.index, entry.term)
-            self._require(not present, "I16", node, "loses {}, which is committed", entry)
+            is_present = node.disk.has(entry.index, entry.term)
+            self._require(not is_present, "I16", node, "loses {}, which is committed", entry)
 
     def check_persist(self, node: Node, persist: Persist) -> None:
         """Check a write request. Call this before updating the record of the member's log."""
@@ -158,10 +160,12 @@ class Checker:
         prev_term = log[first - 2].term if first > 1 else 0
         for offset, entry in enumerate(persist.entries):
             self._require(entry.index == first + offset, "form", node, f"gap at {entry.index}")
-            known = self._entries.setdefault((entry.index, entry.term), (prev_term, entry.payload))
-            same = known == (prev_term, entry.payload)
+            expected = self._entries.setdefault(
+                (entry.index, entry.term), (prev_term, entry.payload)
+            )
+            is_same = expected == (prev_term, entry.payload)
             self._require(
-                same, "I9", node, "{} differs from the same entry on other members", entry
+                is_same, "I9", node, "{} differs from the same entry on other members", entry
             )
             prev_term = entry.term
             if entry.kind == Kind.CONFIG and type(node.core.role) is Leader:
@@ -179,26 +183,28 @@ class Checker:
         self._sent_terms[node.name] = term
         if type(message) is AppendAccepted:
             match = message.match
-            durable = match <= len(node.log) and (
+            is_durable = match <= len(node.log) and (
                 match == 0 or disk.has(match, node.log[match - 1].term)
             )
             self._require(
-                durable, "I11", node, "{}: the durable log ends at {}", message, disk.last_index
+                is_durable, "I11", node, "{}: the durable log ends at {}", message, disk.last_index
             )
         elif type(message) in (VoteGranted, RequestVote, RequestVoteNow):
             vote = send.to if type(message) is VoteGranted else node.name
-            known = self._votes.setdefault((node.name, term), vote)
-            self._require(known == vote, "I2", node, "votes for {} and {} in {}", known, vote, term)
-            durable = disk.term > term or disk.vote == vote
+            expected = self._votes.setdefault((node.name, term), vote)
             self._require(
-                durable, "I11", node, "{}: the durable vote is for {}", message, disk.vote
+                expected == vote, "I2", node, "votes for {} and {} in {}", expected, vote, term
+            )
+            is_durable = disk.term > term or disk.vote == vote
+            self._require(
+                is_durable, "I11", node, "{}: the durable vote is for {}", message, disk.vote
             )
         elif type(message) in (AppendEntries, TooFarBehind):
             # Within one step, a leader may send a message and then learn that it has been removed.
-            led = self._leaders.get(term) == (node.name, node.incarnation)
-            leaving = led and node.name not in node.configurations[-1][1].voters
+            was_leader = self._leaders.get(term) == (node.name, node.incarnation)
+            is_leaving = was_leader and node.name not in node.configurations[-1][1].voters
             is_leader = type(node.core.role) is Leader
-            self._require(is_leader or leaving, "I1", node, "{}", message)
+            self._require(is_leader or is_leaving, "I1", node, "{}", message)
             if type(message) is TooFarBehind:
                 notices = self._notices.get((node.name, send.to), 0) + 1
                 self._notices[node.name, send.to] = notices
@@ -249,9 +255,11 @@ class Checker:
 
     def check_transferred(self, node: Node, leader: NodeId) -> None:
         """Check a member's report that leadership has been transferred."""
-        known = self._leaders.get(node.core.term)
-        moved = known is not None and known[0] == leader
-        self._require(moved, "I23", node, f"reports {leader} as the leader, but it is {known}")
+        expected = self._leaders.get(node.core.term)
+        is_transferred = expected is not None and expected[0] == leader
+        self._require(
+            is_transferred, "I23", node, f"reports {leader} as the leader, but it is {expected}"
+        )
 
     def check_changed(self, node: Node, change: Change, index: Index) -> None:
         """Check a member's report that a membership change is complete."""
@@ -259,14 +267,14 @@ class Checker:
         after = decode(node.log[index - 1].payload)
         match change:
             case AddLearner(node=name):
-                done = name in after.learners
+                is_done = name in after.learners
             case Promote(node=name):
-                done = name in after.voters
+                is_done = name in after.voters
             case Remove(node=name):
-                done = name not in after.members
+                is_done = name not in after.members
             case Replace(old=old, new=new):
-                done = new in after.voters and old not in after.members
-        self._require(done and not after.is_joint, "I15", node, f"{change} led to {after}")
+                is_done = new in after.voters and old not in after.members
+        self._require(is_done and not after.is_joint, "I15", node, f"{change} led to {after}")
 
     def check_pending_events(self, pending: int) -> None:
         """Check the number of pending events."""
@@ -282,9 +290,9 @@ class Checker:
         for index in range(node.commit + 1, commit + 1):
             entry = log[index - 1]
             if index <= len(self.committed):
-                known = self.committed[index - 1]
-                same = known.term == entry.term and known.payload == entry.payload
-                self._require(same, "I7", node, "{}, others committed {}", entry, known)
+                expected = self.committed[index - 1]
+                is_same = expected.term == entry.term and expected.payload == entry.payload
+                self._require(is_same, "I7", node, "{}, others committed {}", entry, expected)
             else:
                 self.committed.append(entry)
                 self.committed_in.append(core.term)
@@ -306,9 +314,12 @@ class Checker:
     def _check_leader(self, node: Node) -> None:
         core = node.core
         identity = (node.name, node.incarnation)
-        known = self._leaders.setdefault(core.term, identity)
+        expected = self._leaders.setdefault(core.term, identity)
         self._require(
-            known == identity, "I1", node, f"{known} was already the leader of term {core.term}"
+            expected == identity,
+            "I1",
+            node,
+            f"{expected} was already the leader of term {core.term}",
         )
         votes = [
             name
@@ -337,14 +348,14 @@ class Checker:
             f"appends {after} before committing an entry in its own term",
         )
         if before.is_joint:
-            allowed = (after.voters, after.voters_old) == (before.voters, ())
+            is_allowed = (after.voters, after.voters_old) == (before.voters, ())
         elif after.is_joint:
             newcomers = [name for name in after.voters if name not in before.voters]
             were_learners = all(name in before.learners for name in newcomers)
-            allowed = after.voters_old == before.voters and were_learners
+            is_allowed = after.voters_old == before.voters and were_learners
         else:
-            allowed = after.voters == before.voters
-        self._require(allowed, "I15", node, f"{before} must not become {after}")
+            is_allowed = after.voters == before.voters
+        self._require(is_allowed, "I15", node, f"{before} must not become {after}")
 
     def _check_matches(self, node: Node, role: Leader) -> None:
         matches = node.matches
@@ -353,9 +364,11 @@ class Checker:
                 matches[name] = match
                 disk = self._nodes[name].disk
                 if disk.term == node.core.term and match > 0:
-                    correct = match <= len(node.log) and disk.has(match, node.log[match - 1].term)
+                    is_correct = match <= len(node.log) and disk.has(
+                        match, node.log[match - 1].term
+                    )
                     self._require(
-                        correct, "I13", node, f"has a wrong match index {match} for {name}"
+                        is_correct, "I13", node, f"has a wrong match index {match} for {name}"
                     )
 
     def _require(

@@ -94,12 +94,12 @@ class SingleAttemptClient:
         except ResponseError as error:
             if retry.member_failed(error.code):
                 await self._switch_member(topic, group, address)
-            unknown = error.code == ResponseCode.SYSTEM_ERROR
-            return AttemptResult(Outcome.UNKNOWN if unknown else Outcome.REFUSED)
+            is_unknown = error.code == ResponseCode.SYSTEM_ERROR
+            return AttemptResult(Outcome.UNKNOWN if is_unknown else Outcome.REFUSED)
         except ClientError as error:
             await self._switch_member(topic, group, address)
-            unknown = isinstance(error, Indefinite)
-            return AttemptResult(Outcome.UNKNOWN if unknown else Outcome.REFUSED)
+            is_unknown = isinstance(error, Indefinite)
+            return AttemptResult(Outcome.UNKNOWN if is_unknown else Outcome.REFUSED)
 
     async def send(
         self,

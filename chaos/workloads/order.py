@@ -80,7 +80,7 @@ class OrderWorkload:
         for number in count(first):
             queue = queues[number % len(queues)]
             if await self._lock(owner, queue):
-                await self._work(owner, queue, hold_s)
+                await self._consume_queue(owner, queue, hold_s)
                 await self._unlock(owner, queue)
             await trio.sleep(LOCK_RETRY_DELAY_S)
 
@@ -103,7 +103,7 @@ class OrderWorkload:
         )
         await self.attempts.call(TOPIC, broker, UnlockQueues(), _lock_body(owner, queue))
 
-    async def _work(self, owner: str, queue: Queue, hold_s: float) -> None:
+    async def _consume_queue(self, owner: str, queue: Queue, hold_s: float) -> None:
         """Handle and commit messages. The next owner repeats anything that was not committed."""
         deadline = trio.current_time() + hold_s
         offset: int | None = None
@@ -111,14 +111,14 @@ class OrderWorkload:
             while trio.current_time() < deadline:
                 try:
                     if offset is None:
-                        offset = await self._committed(queue)
+                        offset = await self._committed_offset(queue)
                     offset = await self._handle(owner, queue, offset)
                     await self._commit(queue, offset)
                 except ClientError:
                     # There is no leader at the moment, but the lock is still valid.
                     await trio.sleep(RETRY_DELAY_S)
 
-    async def _committed(self, queue: Queue) -> int:
+    async def _committed_offset(self, queue: Queue) -> int:
         broker, queue_id = queue
         began_ns = now_ns()
         offset = await self.client.committed_offset(GROUP, TOPIC, queue_id, broker=broker)

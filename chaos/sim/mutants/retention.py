@@ -66,15 +66,15 @@ def always_fits(self: Retention, node: Node, copy: LogCopy) -> bool:
     return True
 
 
-def forget_the_vote(hard: HardState, commit: int, last_term: int) -> HardState:
-    return HardState(term=max(hard.term, last_term), vote=None, commit=commit)
+def forget_the_vote(hard_state: HardState, commit: int, last_term: int) -> HardState:
+    return HardState(term=max(hard_state.term, last_term), vote=None, commit=commit)
 
 
-def forget_the_term(hard: HardState, commit: int, last_term: int) -> HardState:
+def forget_the_term(hard_state: HardState, commit: int, last_term: int) -> HardState:
     return HardState(term=last_term, vote=None, commit=commit)
 
 
-def refuse_what_was_trimmed(self: LogView, index: int, term: int) -> bool:
+def reject_trimmed_entries(self: LogView, index: int, term: int) -> bool:
     return self.matches(index, term)
 
 
@@ -118,7 +118,7 @@ def crash_and_forget_the_term(self: SimDisk, random: Random) -> None:
     self.term = self.log_view().last_term
 
 
-def crash_and_remove_what_was_synced(self: SimDisk, random: Random) -> None:
+def crash_and_drop_synced_entry(self: SimDisk, random: Random) -> None:
     original_crash(self, random)
     if self.last_index > self.committed and random.random() < 0.5:
         del self.log[-1:]
@@ -208,7 +208,7 @@ RETENTION: tuple[Mutant, ...] = (
         name="append from before the log start rejected",
         profile="retain",
         seeds=40,
-        patches=((LogView, "agrees", refuse_what_was_trimmed),),
+        patches=((LogView, "agrees", reject_trimmed_entries),),
     ),
     Mutant(
         name="follower acknowledges trimmed entries that it never received",
@@ -250,7 +250,7 @@ RETENTION: tuple[Mutant, ...] = (
         name="recovery removes a synced entry as torn",
         profile="hell",
         seeds=40,
-        patches=((SimDisk, "crash", crash_and_remove_what_was_synced),),
+        patches=((SimDisk, "crash", crash_and_drop_synced_entry),),
     ),
     Mutant(
         name="recovery treats the whole log as committed",

@@ -125,14 +125,14 @@ class Checks:
             self._check_durable(self.members[name], message.match)
 
     def _check_vote(self, name: str, term: int, candidate: str) -> None:
-        known = self._votes.setdefault((name, term), candidate)
-        if known != candidate:
-            raise Violation(f"W2: {name} voted for {known} and {candidate} in term {term}")
+        expected = self._votes.setdefault((name, term), candidate)
+        if expected != candidate:
+            raise Violation(f"W2: {name} voted for {expected} and {candidate} in term {term}")
 
     def _check_leader(self, name: str, term: int) -> None:
-        known = self._leaders.setdefault(term, name)
-        if known != name:
-            raise Violation(f"W1: both {known} and {name} are leaders in term {term}")
+        expected = self._leaders.setdefault(term, name)
+        if expected != name:
+            raise Violation(f"W1: both {expected} and {name} are leaders in term {term}")
 
     def _check_durable(self, member: Member, match: int) -> None:
         """Check that the entry at index `match` would survive a power cut."""
@@ -148,19 +148,19 @@ class Checks:
 
     # ---- roles and logs
 
-    def corrupted(self, name: str, position: int, good: int, bad: int) -> None:
+    def corrupted(self, name: str, position: int, original: int, corrupt: int) -> None:
         """Record that a byte in a member's log was corrupted without the member's knowledge."""
-        self._corruptions.append((name, position, good, bad))
+        self._corruptions.append((name, position, original, corrupt))
 
     def _original_bytes(self, member: Member, first: int, size: int) -> bytearray:
         """Return part of a member's log as it was written, undoing any later corruption."""
         assert member.broker is not None
-        found = member.broker.context.ledger.log.read_bytes(first, size)
-        for name, position, good, bad in reversed(self._corruptions):
+        content = member.broker.context.ledger.log.read_bytes(first, size)
+        for name, position, original, corrupt in reversed(self._corruptions):
             at = position - first
-            if name == member.name and 0 <= at < size and found[at] == bad:
-                found[at] = good
-        return found
+            if name == member.name and 0 <= at < size and content[at] == corrupt:
+                content[at] = original
+        return content
 
     def role_changed(self, member: Member, view: RoleView) -> None:
         if view.role != "leader":
@@ -206,22 +206,24 @@ class Checks:
         """
         broker = member.broker
         assert broker is not None
-        checked = max(self._checked_positions[member], broker.context.ledger.first_position)
+        checked_position = max(
+            self._checked_positions[member], broker.context.ledger.first_position
+        )
         position = broker.context.ledger.committed_position
-        if position <= checked:
+        if position <= checked_position:
             return
-        found = self._original_bytes(member, checked, position - checked)
+        content = self._original_bytes(member, checked_position, position - checked_position)
         committed = self.committed
-        known = committed[checked : checked + len(found)]
-        if known != found[: len(known)]:
+        expected = committed[checked_position : checked_position + len(content)]
+        if expected != content[: len(expected)]:
             raise Violation(
                 f"W4: {member.name} differs from other members in the committed bytes after "
-                f"position {checked}"
+                f"position {checked_position}"
             )
-        if len(known) < len(found):
+        if len(expected) < len(content):
             self._check_majority(broker.context.ledger)
             self._check_time(member)
-        committed += found[len(known) :]
+        committed += content[len(expected) :]
         self._checked_positions[member] = position
 
     def _check_majority(self, ledger: Ledger) -> None:
@@ -272,12 +274,12 @@ class Checks:
                     first = broker.context.state.queues.min_offset(topic, queue_id)
                     end = broker.context.state.queues.next_offset(topic, queue_id)
                     units = broker.context.queues.range(topic, queue_id, first, end - first)
-                    name, known = queues.setdefault((topic, queue_id), (member.name, units))
-                    if known != units or len(units) != (end - first) * 20:
+                    name, expected = queues.setdefault((topic, queue_id), (member.name, units))
+                    if expected != units or len(units) != (end - first) * 20:
                         raise Violation(
                             f"W8: queue {queue_id} of {topic} differs between {member.name} and "
-                            f"{name}: {len(units)} and {len(known)} bytes for offsets {first} to "
-                            f"{end}"
+                            f"{name}: {len(units)} and {len(expected)} bytes for offsets {first} "
+                            f"to {end}"
                         )
 
     def compare_state(self, member: Member) -> None:
@@ -295,8 +297,8 @@ class Checks:
         state = 0
         for chunk in capture(broker.context.state, at).chunks():
             state = crc32(chunk, state)
-        name, known = self._states.setdefault(index, (member.name, state))
-        if known != state:
+        name, expected = self._states.setdefault(index, (member.name, state))
+        if expected != state:
             raise Violation(f"W6: the states of {member.name} and {name} differ at entry {index}")
         if name != member.name:
             self.states_compared += 1

@@ -148,16 +148,16 @@ class Clients:
     async def _commit_offsets(self, client: Client) -> None:
         """Commit increasing offsets for this machine's consumer group, and read each one back."""
         group = f"{COMMITTER_GROUP}-{self.machine.name}"
-        registered = False
+        is_registered = False
         while not self.stopped:
             self._offset += 1
             queue_id = self._offset % QUEUES
             location = (TOPIC, queue_id)
             try:
                 # The broker rejects offsets from a consumer group that has never pulled.
-                if not registered:
+                if not is_registered:
                     await client.pull(*location, 0, group=group)
-                    registered = True
+                    is_registered = True
                 await client.commit_offset(group, *location, self._offset)
                 self._add(
                     OffsetCommitted(
@@ -176,7 +176,7 @@ class Clients:
                     )
                 )
             except ClientError as error:
-                registered = False
+                is_registered = False
                 self.event_log.add(self.machine.name, f"offset unknown: {error}")
             await trio.sleep(self.random.expovariate(1 / COMMITTER_PAUSE_S))
 

@@ -44,10 +44,10 @@ class DataDirectories:
         sync_with = checkpoints._sync_with
 
         def record_sync(sync: Callable[[int], None], path: Path, flags: int) -> bool:
-            found = path.exists()
-            if found:
+            exists = path.exists()
+            if exists:
                 self._record_sync(path)
-            return found
+            return exists
 
         checkpoints._sync_with = record_sync
         try:
@@ -57,8 +57,8 @@ class DataDirectories:
 
     def _record_sync(self, path: Path) -> None:
         if path.is_dir():
-            for known in [known for known in self._durable_entries if known.parent == path]:
-                del self._durable_entries[known]
+            for entry in [entry for entry in self._durable_entries if entry.parent == path]:
+                del self._durable_entries[entry]
             self._durable_entries |= dict.fromkeys(sorted(path.iterdir()))
         else:
             self._durable_contents[path] = path.read_bytes()

@@ -225,15 +225,15 @@ class Process:
     async def _wait(self, target: Socket | int, mask: int) -> None:
         self.check_alive()
         if isinstance(target, int):
-            found: SimSocket | SimPoller = self._pollers[target]
+            waitable: SimSocket | SimPoller = self._pollers[target]
         else:
             assert isinstance(target, SimSocket)
-            found = target
-        if found.events() & mask:
+            waitable = target
+        if waitable.events() & mask:
             await trio.lowlevel.checkpoint()
         else:
-            await found.wait_queue.wait(self.waiting_tasks, mask)
-        if isinstance(found, SimSocket) and found.closed:
+            await waitable.wait_queue.wait(self.waiting_tasks, mask)
+        if isinstance(waitable, SimSocket) and waitable.closed:
             raise trio.ClosedResourceError
 
 

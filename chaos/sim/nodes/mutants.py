@@ -65,7 +65,7 @@ def forget_to_save(self: HardStateFile, term: int, vote: str | None, commit: int
     self._state = HardState(term, vote, commit)
 
 
-def apply_what_is_proposed(self: Driver, effect: Any) -> None:
+def apply_on_proposal(self: Driver, effect: Any) -> None:
     """Apply the leader's entries and respond to clients before the entries are committed."""
     original_proposed(self, effect)
     self._applier.advance(effect.index)
@@ -90,9 +90,9 @@ def perform_with_hint(self: LogWriter, writes: list[Write]) -> float:
 original_perform = LogWriter._perform
 
 
-def snapshot_index_off_by_one(**place: int) -> StatePlace:
+def snapshot_index_off_by_one(**fields: int) -> StatePlace:
     """Label a snapshot with an index that is one too high."""
-    return StatePlace(**(place | {"index": place["index"] + 1}))
+    return StatePlace(**(fields | {"index": fields["index"] + 1}))
 
 
 def skip_file_sync(path: Path) -> bool:
@@ -164,7 +164,7 @@ MUTANTS = (
     ),
     Mutant(
         name="sends are acknowledged before they are committed",
-        patches=((Driver, "_proposed", apply_what_is_proposed),),
+        patches=((Driver, "_proposed", apply_on_proposal),),
     ),
     Mutant(
         name="the commit hint is the end of the log",

@@ -27,7 +27,7 @@ class Nemesis:
         for fault in self.faults:
             await trio.sleep_until(fault.at_s)
             member = world.leader() if fault.target == LEADER else world.members[fault.target]
-            if member is None or not _possible(world, fault, member):
+            if member is None or not _is_applicable(world, fault, member):
                 continue
             other = world.members[fault.other]
             if other is member:
@@ -37,7 +37,7 @@ class Nemesis:
             world.faults.start_soon(_INJECTORS[fault.kind], world, fault, member, other)
 
 
-def _possible(world: World, fault: Fault, member: Member) -> bool:
+def _is_applicable(world: World, fault: Fault, member: Member) -> bool:
     """Check whether the fault would have an effect and the broker group would survive it."""
     operator = world.operator
     match fault.kind:
@@ -61,9 +61,11 @@ def _possible(world: World, fault: Fault, member: Member) -> bool:
             process = member.process
             return process is not None and process.alive and not process.tasks.paused
         case "clock jump":  # Only a minority of the current voters may be affected.
-            wrong = [other for other in world.members.values() if other.machine.clock_offset_s]
-            return not wrong or (
-                len(wrong) == 1 and len(world.members) > 3 and operator.has_all_voters()
+            skewed_members = [
+                other for other in world.members.values() if other.machine.clock_offset_s
+            ]
+            return not skewed_members or (
+                len(skewed_members) == 1 and len(world.members) > 3 and operator.has_all_voters()
             )
         case "torn write":
             return member.alive
@@ -265,9 +267,9 @@ def _flip_a_bit(world: World, fault: Fault, member: Member) -> None:
             disk.flip_bit(path, offset, bit)
             start = segment_start(path.removeprefix(f"{folder}/"))
             assert start is not None
-            good = content[offset]
+            original = content[offset]
             position = start + offset - HEADER_BLOCK_BYTES
-            world.checks.corrupted(member.name, position, good, good ^ 1 << bit)
+            world.checks.corrupted(member.name, position, original, original ^ 1 << bit)
 
 
 async def _transfer(world: World, fault: Fault, member: Member, other: Member) -> None:

@@ -102,14 +102,14 @@ class Network:
 
     def break_connections(self, first: str, second: str) -> int:
         """Reset both ends of every connection between two machines."""
-        between = [
+        sockets = [
             sock
             for sock in self._connected
             if (sock.machine, sock.peer_address[0]) in ((first, second), (second, first))
         ]
-        for sock in between:
+        for sock in sockets:
             sock.fail(errno.ECONNRESET)
-        return len(between)
+        return len(sockets)
 
     def switch_off(self, machine: str) -> None:
         """Cut the machine's power. Its peers are not notified, and it receives no more data."""
@@ -154,10 +154,10 @@ class Network:
         **Raises** ConnectionRefusedError if nothing accepts connections there, and TimeoutError
         after a long wait if the machine does not respond.
         """
-        link, back = (machine, to[0]), (to[0], machine)
+        link, reverse_link = (machine, to[0]), (to[0], machine)
         for retry_delay_s in SYN_RETRY_S:
-            await pause(self._delay_s(link) + self._delay_s(back))
-            if link not in self._cut and back not in self._cut and to[0] not in self._off:
+            await pause(self._delay_s(link) + self._delay_s(reverse_link))
+            if link not in self._cut and reverse_link not in self._cut and to[0] not in self._off:
                 break
             await pause(retry_delay_s)
         else:

@@ -18,8 +18,8 @@ class WaitingTasks:
 
     _tasks: dict[trio.lowlevel.Task, tuple[WaitQueue, int]] = field(factory=dict)
 
-    def add(self, task: trio.lowlevel.Task, where: WaitQueue) -> None:
-        self._tasks[task] = (where, 0)
+    def add(self, task: trio.lowlevel.Task, queue: WaitQueue) -> None:
+        self._tasks[task] = (queue, 0)
 
     def remove(self, task: trio.lowlevel.Task) -> None:
         self._tasks.pop(task, None)
@@ -27,8 +27,8 @@ class WaitingTasks:
     def end_all(self) -> None:
         """Wake every task with a PowerCut exception."""
         tasks, self._tasks = self._tasks, {}
-        for task, (where, _) in tasks.items():
-            where.forget(task)
+        for task, (queue, _) in tasks.items():
+            queue.forget(task)
             trio.lowlevel.reschedule(task, outcome.Error(PowerCut()))
 
 
