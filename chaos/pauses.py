@@ -1,8 +1,8 @@
 """A scenario that pauses members with SIGSTOP and then resumes them.
 
 A paused member does not respond, but its connections stay open. When the member resumes, it sees a
-jump in its clocks. If it was the leader, it briefly behaves as if it still were. There are three
-pause lengths: half the election timeout (which causes no election), just over the timeout, and much
+jump in its clocks. A former leader briefly continues to act as the leader. There are three pause
+lengths: half the election timeout (which causes no election), just over the timeout, and much
 longer.
 """
 
@@ -21,9 +21,10 @@ from dledger_py.cluster.local import LocalCluster
 ELECTION_TIMEOUT_MS: Final = 1000
 PAUSES_S: Final = (0.5, 1.1, 3.0)  # Below, just above and far above the election timeout.
 GAP_MAX_S: Final = 2.5
-"""The longest allowed write pause. Replacing a paused leader takes one election timeout plus the
-time for the election. However, a send to the paused process fails over only when the client's
-attempt times out, which takes 2 s.
+"""The longest allowed write pause.
+
+Replacing a paused leader takes one election timeout plus the election itself. However, a send to
+the paused process fails over only after the client's 2 s attempt timeout.
 """
 
 
@@ -56,10 +57,10 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
         await cluster.wait_leader()
         async with under_load(cluster, recorder, say) as load:
             await load.wait_for_sends()
-            times = cycle(
+            pause_kinds = cycle(
                 [(s, pause_leader) for s in plan.pauses_s for pause_leader in (True, False)]
             )
             for number in range(1, plan.times + 1):
-                summary = await pause(cluster, load, *next(times))
+                summary = await pause(cluster, load, *next(pause_kinds))
                 say(f"pause {number} of {plan.times}: {summary}")
     return check_history(recorder.history(), gap_max_s=plan.gap_max_s)

@@ -55,8 +55,10 @@ class RunningCluster:
     one_producer_only: bool = False
     """Whether the system only supports send workloads with one connection."""
     leader_kill_extra_s: float = 0.0
-    """Extra time for the leader-kill workload. Some systems detect the failure so
-    slowly that the workload would otherwise end before writes resume.
+    """Extra time for the leader-kill workload.
+
+    Some systems detect the failure so slowly that the workload would otherwise end before writes
+    resume.
     """
 
 
@@ -85,7 +87,7 @@ class Peer(Protocol):
 
     @property
     def compared_with(self) -> str:
-        """The name of our configuration that has the most similar durability guarantee."""
+        """The name of our configuration with the closest durability guarantee."""
 
     @property
     def topics_max(self) -> int:
@@ -121,19 +123,19 @@ def require_tool(name: str, *, install: str) -> str:
 
 
 async def wait_until(
-    fn: Callable[[], Awaitable[bool]],
+    condition: Callable[[], Awaitable[bool]],
     *,
     what: str,
     explain: Callable[[], str],
     timeout_s: float = READY_TIMEOUT_S,
 ) -> None:
-    """Poll `fn` until it returns true.
+    """Poll `condition` until it returns true.
 
     **Raises** PeerFailed on timeout. `explain` supplies the details of the message.
     """
     with trio.move_on_after(timeout_s):
         while True:
-            if await fn():
+            if await condition():
                 return
             await trio.sleep(READY_POLL_INTERVAL_S)
     raise PeerFailed(f"{what}: timed out after {timeout_s:g} s\n{explain()}")

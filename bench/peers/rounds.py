@@ -1,8 +1,8 @@
 """Runs the rounds. In each round, every system is measured in turn on a new cluster.
 
 Only one system runs at a time, because idle systems still use page cache and CPU time (a few per
-cent of a core for each Erlang node or JVM). Any drift in the machine's speed from minute to minute
-affects all systems of a round about equally, so ratios are computed within a round.
+cent of a core for each Erlang node or JVM). The machine's speed drifts from minute to minute. This
+affects all systems in a round about equally, so ratios are computed within a round.
 
 Each cluster is warmed up first, so that a JVM can compile its hot code. Each measurement also
 starts with 10% extra messages that are not counted. A short trial run in the first round determines
@@ -35,7 +35,7 @@ WARM_UP_MESSAGES = 5_000
 """The number of messages per generator run during the warm-up."""
 
 SEQUENTIAL_WARM_UP_MESSAGES = 1_000
-"""The number of messages per generator run during `RunningCluster.sequential_warm_up_sends`."""
+"""The number of messages per generator run during the sequential part of the warm-up."""
 
 WARM_UP_ATTEMPTS_MAX = 10
 """The maximum number of warm-up attempts. RocketMQ rejects requests that have been queued for 200
@@ -43,8 +43,9 @@ ms, as often happens during JIT compilation on a slow machine. A rejection resta
 """
 
 BACKLOG_BATCHES_IN_FLIGHT = 5
-"""The number of batches in flight while the backlog for the `drain` workload is written. With
-hundreds in flight, RocketMQ rejects the batches that are queued for too long.
+"""The number of batches in flight when writing the backlog for the `drain` workload.
+
+With hundreds in flight, batches are queued for so long that RocketMQ rejects them.
 """
 
 MESSAGE_COUNT_MAX = 2_000_000
@@ -53,7 +54,7 @@ corresponds to 2 GB on each node.
 """
 
 LOAD_TIMEOUT_S = 180.0
-"""The time limit for one run of the generator, which is sixty times the intended duration."""
+"""The time limit for one generator run. It is sixty times the intended duration."""
 
 RESPONSE_TIMEOUT_S = 60
 """The generator fails if it receives no response for this long."""
@@ -202,8 +203,8 @@ class _Cluster:
             topics = min(topics, self.peer.topics_max)
         topic = _topic(workload)
         if topics > 1:
-            prepare = ["prepare", "--topic", topic, "--topics", str(topics)]
-            await self._run_generator(prepare)
+            prepare_args = ["prepare", "--topic", topic, "--topics", str(topics)]
+            await self._run_generator(prepare_args)
         key = (self.peer.name, workload.name)
         if key not in self.counts:
             args = send_args(workload, topic=topic, topics=topics, count=workload.probe, warm=0)
@@ -267,14 +268,14 @@ class _Cluster:
         async with _in_background(sample):
             row = await self._run_generator(args)
             samples.append(self._sample_usage())
-        difference = usage_between(
+        usage = usage_between(
             start_sample(samples, seconds=row["seconds"]), samples[-1], load_s=row["client_cpu_s"]
         )
-        per_message = 1e6 / (row["per_s"] * difference.seconds)
-        row["server_us"] = difference.server_cpu_s * per_message
+        per_message = 1e6 / (row["per_s"] * usage.seconds)
+        row["server_us"] = usage.server_cpu_s * per_message
         row["client_us"] = row["client_cpu_s"] * 1e6 / row["count"]
         row["rss_mb"] = max(rss_mb(pid) for pid in self.running.pids.values())
-        row["foreign_cpu"] = difference.background_cpu_share
+        row["foreign_cpu"] = usage.background_cpu_share
         return row
 
     def _sample_usage(self) -> Usage:
@@ -350,10 +351,10 @@ async def _read_until_ready(load: trio.Process) -> bytes:
     assert load.stderr is not None, "stderr is a pipe"
     output = b""
     while b"ready" not in output:
-        received = await load.stderr.receive_some()
-        if not received:
+        chunk = await load.stderr.receive_some()
+        if not chunk:
             break
-        output += received
+        output += chunk
     return output
 
 

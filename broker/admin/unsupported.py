@@ -1,7 +1,7 @@
-"""Rejects the requests that RocketMQ's brokers support but this broker does not.
+"""Rejects RocketMQ requests that this broker does not support.
 
-The response code is the same as for an unknown request code. The remark tells the operator that the
-request is valid but the feature is missing, and what to do instead.
+The response code is the same as for an unknown request code. The remark explains that the request
+is valid but the feature is missing, and suggests an alternative.
 
 See also: `docs/request-codes.md` lists the supported and unsupported codes.
 """
@@ -101,16 +101,16 @@ def with_unsupported_routes(routes: Routes) -> Routes:
         raise TypeError(
             f"codes {sorted(handled_codes)} have handlers, but are listed as unsupported"
         )
-    refusals = {
+    rejecting_routes = {
         # The fields are not decoded, because the response does not depend on them.
-        code: Route(Request, lambda fields: None, _refuse(unsupported), False)
+        code: Route(Request, lambda fields: None, _rejecting_handler(unsupported), False)
         for code, unsupported in UNSUPPORTED.items()
     }
-    return evolve(routes, by_code={**routes.by_code, **refusals})
+    return evolve(routes, by_code={**routes.by_code, **rejecting_routes})
 
 
-def _refuse(unsupported: UnsupportedRequest) -> Any:
-    def refuse(_request: None, _caller: RequestContext) -> Never:
+def _rejecting_handler(unsupported: UnsupportedRequest) -> Any:
+    def reject(_request: None, _context: RequestContext) -> Never:
         raise NotSupported(unsupported.what, unsupported.instead)
 
-    return refuse
+    return reject

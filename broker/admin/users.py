@@ -59,7 +59,7 @@ class UserHandler:
     """Handles user and ACL requests (codes 3001 to 3010, and 59004)."""
 
     broker: BrokerContext
-    _digested_users: list[User] | None = field(default=None, init=False)
+    _users_in_digest: list[User] | None = field(default=None, init=False)
     _digest: str = field(default="", init=False)
 
     @handles(CreateUser)
@@ -67,7 +67,7 @@ class UserHandler:
         with self._checked_request(context) as caller:
             update = self._update_command(request.username, caller, context)
         if update.encrypted_secret is None:
-            raise InvalidParameter(f"user {update.name} needs a password")
+            raise InvalidParameter(f"a password is required for user {update.name}")
         user = User(
             name=update.name,
             encrypted_secret=self._ciphertext_to_store(update.name, update.encrypted_secret),
@@ -99,7 +99,9 @@ class UserHandler:
     def list_users(self, request: ListUsers, context: RequestContext) -> Response[None]:
         with self._checked_request(context):
             users = self.broker.state.users
-            return _array(_user_info(user) for user in users if request.filter in user.name)
+            return _array_response(
+                _user_info(user) for user in users if request.filter in user.name
+            )
 
     @handles(GetUserTable)
     def table(self, request: GetUserTable, context: RequestContext) -> Response[UserTableReply]:
@@ -113,8 +115,8 @@ class UserHandler:
                 code=ResponseCode.SERVICE_NOT_AVAILABLE,
             )
         users = list(broker.state.users) if broker.guard.keys else []
-        if users != self._digested_users:
-            self._digested_users = users
+        if users != self._users_in_digest:
+            self._users_in_digest = users
             self._digest = hashlib.sha256(msgspec.json.encode(users)).hexdigest()
         header = UserTableReply(
             cluster_name=broker.config.cluster_name,
@@ -166,7 +168,7 @@ class UserHandler:
                 )
                 for user in self.broker.state.users
             )
-            return _array(
+            return _array_response(
                 acl for acl in acls if acl.policies and request.subject_filter in acl.subject
             )
 
@@ -194,7 +196,7 @@ class UserHandler:
         try:
             info = decode_body(UserInfo, context.frame.body)
         except MalformedBody:  # The error message might quote the password.
-            raise ValueError("the body is not a JSON object that describes a user") from None
+            raise ValueError("the request body must be a JSON object describing a user") from None
         secret = is_super = enabled = None
         if info.password:
             check_secret(info.password)
@@ -239,7 +241,7 @@ class UserHandler:
             return broker.leadership.relay(context)
         if not broker.state.feature_level.has(USERS):
             raise Refused(
-                "the broker group cannot store users until all its members have been running "
+                "cannot store users yet: all members of the broker group must first be running "
                 "release 0.2 or newer at the same time",
                 code=ResponseCode.SERVICE_NOT_AVAILABLE,
             )
@@ -275,5 +277,5 @@ def _user_info(user: User) -> UserInfo:
     )
 
 
-def _array(records: Iterable[object]) -> Response[None]:
+def _array_response(records: Iterable[object]) -> Response[None]:
     return Response(body=b"[%b]" % b",".join(map(encode_body, records)))

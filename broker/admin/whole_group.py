@@ -71,9 +71,9 @@ def for_whole_group(broker: BrokerContext, routes: Routes) -> Routes:
         return routes
     strategies: dict[int, Strategy] = {
         **dict.fromkeys(LEADER_READ_CODES, _read_at_leader),
-        RequestCode.VIEW_MESSAGE_BY_ID: _read_here_or_at_leader,
-        RequestCode.GET_CONSUME_STATS: partial(_combined, _combine_progress),
-        RequestCode.VIEW_BROKER_STATS_DATA: partial(_combined, _combine_counts),
+        RequestCode.VIEW_MESSAGE_BY_ID: _read_locally_or_at_leader,
+        RequestCode.GET_CONSUME_STATS: partial(_combine_responses, _combine_progress),
+        RequestCode.VIEW_BROKER_STATS_DATA: partial(_combine_responses, _combine_counts),
     }
     adapted_routes = {
         code: _with_strategy(broker, routes.by_code[code], strategy)
@@ -105,10 +105,13 @@ async def _read_at_leader(
     return await _leader_response(broker, context) or await local_response()
 
 
-async def _read_here_or_at_leader(
+async def _read_locally_or_at_leader(
     broker: BrokerContext, context: RequestContext, local_response: LocalResponse
 ) -> Response[Any]:
-    """Read locally, and try the leader only if the message is missing. Messages never change."""
+    """Read locally, and fall back to the leader if the message is missing.
+
+    A local copy cannot be stale, because messages never change.
+    """
     response = await local_response()
     if response.code != ResponseCode.SYSTEM_ERROR:
         return response
@@ -125,7 +128,7 @@ async def _leader_response(broker: BrokerContext, context: RequestContext) -> Re
     return None if frame is None else relayed_response(frame)
 
 
-async def _combined(
+async def _combine_responses(
     combine: Callable[[Sequence[bytes]], bytes],
     broker: BrokerContext,
     context: RequestContext,
@@ -157,8 +160,8 @@ async def _combined(
 def _combine_progress(bodies: Sequence[bytes]) -> bytes:
     """Combine the leader's offsets with the pull offsets and rates of all members."""
     reports = [decode_body(ConsumeStats, body, dialect_bytes_max=len(body)) for body in bodies]
-    # Prefer members that are serving consumers. Any other member may still have a pull offset from
-    # before an offset reset.
+    # Prefer members that are serving consumers. An idle member may still have a stale pull offset
+    # from before a reset.
     active_reports = [report for report in reports if report.consume_tps] or reports
     table = {}
     for queue, progress in reports[0].offset_table.items():

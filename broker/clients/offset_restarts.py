@@ -1,8 +1,7 @@
-"""Resets the offsets of running consumers when their group is deleted together with its offsets.
+"""Resets running consumers when their group and its offsets are deleted.
 
-Without a reset, these consumers would continue from the offsets that they have in memory. Their
-next heartbeat would re-create the group anyway, so each queue is reset to the offset at which a new
-group would start.
+Without a reset, these consumers would continue from their in-memory offsets. Their next heartbeat
+would re-create the group anyway, so each queue is reset to the starting offset for a new group.
 """
 
 from collections.abc import Iterator
@@ -29,14 +28,14 @@ def restart_resets(
         if config is None or is_retry_topic(topic):
             continue
         queues = tuple(
-            (queue_id, _start(state, topic, queue_id, from_first=from_first))
+            (queue_id, _start_offset(state, topic, queue_id, from_first=from_first))
             for queue_id in sorted(state.offsets.of_topic(group.name, topic))
             if queue_id < config.queues
         )
         yield ResetOffsets(stamped_ms=now_ms, group=group.name, topic=topic, queues=queues)
 
 
-def _start(state: ReplicatedState, topic: str, queue_id: int, *, from_first: bool) -> int:
+def _start_offset(state: ReplicatedState, topic: str, queue_id: int, *, from_first: bool) -> int:
     first = state.queues.min_offset(topic, queue_id)
     if from_first or first == state.deletions.first_offset(topic, queue_id):
         return first

@@ -25,8 +25,9 @@ log = structlog.get_logger()
 ROUND_INTERVAL_S: Final = 1.0
 
 INITIAL_ROUND_INTERVAL_S: Final = 0.1
-"""The pause between rounds until the clock is initialised. The pause is short because a new leader
-cannot serve clients without a clock.
+"""The pause between rounds before the clock is initialised.
+
+It is short because a new leader cannot serve clients without a clock.
 """
 
 SAVE_INTERVAL_S: Final = 60.0
@@ -76,8 +77,8 @@ class ClockMonitor(SupervisedTask):
                 await self._hand_over_if_wrong()
                 if clock.initialised and trio.current_time() >= self._save_at:
                     self._save_at = trio.current_time() + SAVE_INTERVAL_S
-                    save = partial(save_time, files, directory, clock.saved_state())
-                    await broker.run_in_thread(save, abandon_on_cancel=True)
+                    save_clock = partial(save_time, files, directory, clock.saved_state())
+                    await broker.run_in_thread(save_clock, abandon_on_cancel=True)
                 with trio.move_on_after(
                     ROUND_INTERVAL_S if clock.initialised else INITIAL_ROUND_INTERVAL_S
                 ):

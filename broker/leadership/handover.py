@@ -1,13 +1,12 @@
 """Avoids an election by transferring leadership at the start of a graceful shutdown.
 
 The supervisor starts this task last and therefore stops it first, while all other components are
-still running. A process that is the leader of several broker groups transfers leadership in all of
-them concurrently.
+still running. If a process leads several broker groups, the transfers run concurrently.
 
 The member's health probes start failing when the shutdown begins. A member behind a load balancer
 keeps serving for another `drain_ms`, so that no new connection arrives at a closed port.
 
-See also: `client_listener` performs the next step, which closes client connections.
+See also: `client_listener` performs the next step, which is to close the client connections.
 """
 
 from typing import Final, Never
@@ -36,7 +35,7 @@ def handover_child(members: tuple[BrokerContext, ...]) -> Child[Never]:
 
 @define(eq=False)
 class LeadershipHandover:
-    """Waits for shutdown, and then transfers leadership of all of this process's groups."""
+    """Waits for shutdown, and then transfers leadership in every group that this process leads."""
 
     members: tuple[BrokerContext, ...]
 
@@ -48,18 +47,18 @@ class LeadershipHandover:
         async with trio.open_nursery() as nursery:
             for member in self.members:
                 member.stopping = True
-                nursery.start_soon(_leave, member)
+                nursery.start_soon(_hand_over_and_drain, member)
 
 
 def _drain_s(member: BrokerContext) -> float:
     return member.config.drain_ms / 1000 if member.config.stable_address else 0.0
 
 
-async def _leave(member: BrokerContext) -> None:
-    drained_at = trio.current_time() + _drain_s(member)
+async def _hand_over_and_drain(member: BrokerContext) -> None:
+    drain_deadline = trio.current_time() + _drain_s(member)
     await _hand_over(member)
-    if trio.current_time() < drained_at:
-        await trio.sleep_until(drained_at)
+    if trio.current_time() < drain_deadline:
+        await trio.sleep_until(drain_deadline)
         # If this member is the preferred leader, it may have regained leadership in the meantime.
         await _hand_over(member)
 

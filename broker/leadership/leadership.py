@@ -2,24 +2,25 @@
 
 Clients cache a route for up to 30 seconds, so they keep sending to the old address after the leader
 changes. A follower forwards such a request to the leader unchanged, and returns the leader's
-response. If there is no leader, the request waits up to `forward_wait_ms` and is then
-rejected with a code that makes every client retry. A member that cannot reach any other member
-rejects the request immediately, so that clients can try another member without delay.
+response. If there is no leader, the request waits up to `forward_wait_ms` and is then rejected with
+a code that makes every client retry. An isolated member rejects the request immediately, so that
+clients can try another member without delay.
 
 Invariants:
+
 - A forwarded request carries the name of the member that forwarded it, and is never forwarded
   again.
 - A request is sent a second time only if the first leader definitely did not execute it. Either the
-  request was never written to the connection, or the leader responded with SERVICE_NOT_AVAILABLE,
-  which members use only for definite rejections. As an exception, a send is also repeated if the
-  next leader would deduplicate it. This helps the Go client and ordered sends, which are not
-  retried automatically.
+  request was never written to the connection, or the leader responded with SERVICE_NOT_AVAILABLE.
+  Members use that code only for definite rejections. As an exception, a send request is also
+  repeated if the next leader would deduplicate it. This helps where clients do not retry
+  automatically: in the Go client, and for ordered sends.
 - During a handover, writes wait for the next leader, as they do during an election.
 - The writes on one connection keep their order (`forwarding_order`).
 - If the outcome of a request is unknown, the client is told so promptly. A deposed leader has
-  `DEPOSED_GRACE_S` to respond. After that, the connection to it is aborted, which discards any
-  requests that have not arrived. This matters because the client retries elsewhere, and an offset
-  commit that arrived late would overwrite newer ones.
+  `DEPOSED_GRACE_S` to respond. After that, the connection is aborted, and any requests still in
+  transit are discarded. This matters because the client retries elsewhere, and a late offset commit
+  would overwrite newer ones.
 """
 
 from collections import deque
@@ -64,8 +65,7 @@ PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
 # This equals the server's memory limit for incomplete frames.
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 RESPONSE_TIMEOUT_S: Final = 3.0  # Measured from arrival. It equals the clients' send timeout.
-# How long to wait for a deposed leader, which normally responds to all pending requests
-# immediately.
+# How long to wait for a deposed leader. It normally responds to all pending requests immediately.
 DEPOSED_GRACE_S: Final = 0.05
 DIAL_TIMEOUT_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
 RECONNECT_DELAY_S: Final = (
@@ -81,7 +81,7 @@ DRAIN_POLL_INTERVAL_S: Final = 0.001
 
 @frozen(kw_only=True)
 class LeadershipStatistics:
-    """The numbers of pending requests, and of requests forwarded or rejected since startup."""
+    """Counts of pending requests, and of requests forwarded or rejected since startup."""
 
     forwarded: int
     refused: int
@@ -113,7 +113,7 @@ class Leadership:
     leads: bool = field(default=False, init=False)
     """Whether this member may write: it is the leader and has applied all earlier entries."""
     on_handover: Callable[[], None] = field(default=lambda: None, init=False)
-    """Called when a handover starts or ends, which may change `leads`."""
+    """Called when a handover starts or ends. Either event may change `leads`."""
     _handovers: int = field(default=0, init=False)
     _changed: trio.Event = field(factory=trio.Event)
     _nursery: trio.Nursery | None = None
@@ -202,14 +202,14 @@ class Leadership:
         ledger = self.broker.ledger
         await self._prepare(successor)
         self.broker.flush()
-        self._count_handovers(+1)
+        self._adjust_handover_count(+1)
         try:
             with trio.move_on_after(DRAIN_TIMEOUT_S):
                 while ledger.has_pending_proposals:  # noqa: ASYNC110 - no event on the hot path
                     await trio.sleep(DRAIN_POLL_INTERVAL_S)
             await ledger.transfer_leadership(successor)
         finally:
-            self._count_handovers(-1)
+            self._adjust_handover_count(-1)
 
     async def _prepare(self, successor: str) -> None:
         """Ask the successor to prepare for leadership.
@@ -225,7 +225,7 @@ class Leadership:
             async with connection_manager as connection:
                 await connection.call(PrepareToLead())
 
-    def _count_handovers(self, change: int) -> None:
+    def _adjust_handover_count(self, change: int) -> None:
         self._handovers += change
         self.role_changed()
         self.on_handover()
@@ -312,17 +312,17 @@ class Leadership:
                 break
             pause_until = deadline
             if leader is not None and (leader != self.node or self.leads):
-                response, final = await self._send_to_leader(leader, write, order, deadline)
+                response, is_final = await self._send_to_leader(leader, write, order, deadline)
                 if response is not None and write.repeatable and _is_outcome_unknown(response):
                     write.may_be_stored = True
                     deadline = write.received_at + RESPONSE_TIMEOUT_S - DEPOSED_GRACE_S
-                elif response is not None and final:
+                elif response is not None and is_final:
                     return _account_for_unknown_outcome(write, response)
                 rejection = response or rejection
                 pause_until = min(trio.current_time() + RECONNECT_DELAY_S, deadline)
             if not write.is_open():
                 break
-            order.must_wait(write)
+            order.requeue(write)
             with trio.move_on_at(pause_until):
                 await role_change.wait()
             if trio.current_time() >= deadline and write.is_open():
@@ -346,7 +346,7 @@ class Leadership:
             connection = None
             try:
                 with (
-                    self._while_leading(leader),
+                    self._cancel_if_deposed(leader),
                     trio.move_on_at(max(deadline, write.received_at + DIAL_TIMEOUT_S)),
                 ):
                     connection = await self._connection(leader)
@@ -355,13 +355,13 @@ class Leadership:
         if connection is None or connection.closed or write.has_ended:
             return None, False
         self._forwarded += 1
-        order.sent(write)
+        order.mark_sent(write)
         remaining_s = max(
             write.received_at + RESPONSE_TIMEOUT_S - trio.current_time(), DEPOSED_GRACE_S
         )
         reply = None
         try:
-            with self._while_leading(leader):
+            with self._cancel_if_deposed(leader):
                 reply = await connection.call_frame(
                     self._forwarded_frame(write.context), timeout_s=remaining_s
                 )
@@ -390,7 +390,7 @@ class Leadership:
         return replace(context.frame, fields=fields, flag=0)
 
     @contextmanager
-    def _while_leading(self, member: str) -> Iterator[None]:
+    def _cancel_if_deposed(self, member: str) -> Iterator[None]:
         """Cancel the block `DEPOSED_GRACE_S` after `member` stops being the leader."""
         with trio.CancelScope() as scope:
             self._leader_calls[scope] = member

@@ -26,8 +26,8 @@ from dledger_py.runtime.certificates import DAY_S, WARNING_DAYS, Expiry
 log = structlog.get_logger()
 
 CHECK_INTERVAL_S: Final = 1.0
-# During the first checks, followers that have never responded are not reported as down, because
-# they may still be starting.
+# For this many checks after startup, a follower that has never responded is not reported as down.
+# It may still be starting.
 STARTUP_CHECKS: Final = 10
 # The number of lag surveys in each `metrics.consumer_stuck_s` period. Scrapes can trigger more.
 SURVEYS_PER_STUCK_PERIOD: Final = 5
@@ -66,7 +66,7 @@ class BrokerMonitor(SupervisedTask):
         self._running = False
         self._scrape_scope = trio.CancelScope()
         self._disk_low = False
-        self._expiring: set[Expiry] = set()
+        self._reported_expiries: set[Expiry] = set()
 
     def why_not_ready(self) -> list[str]:
         config = self._broker.config
@@ -104,7 +104,7 @@ class BrokerMonitor(SupervisedTask):
         for purpose, expiry in self._expiries().items():
             collect_expiry(out, purpose, expiry.at.timestamp())
         with trio.CancelScope() as self._scrape_scope:
-            await self._collect_names(NameMetrics(broker, out))
+            await self._collect_name_metrics(NameMetrics(broker, out))
 
     async def work(self) -> None:
         self._broker.disk.check()  # The first scrape may precede the ticker's first disk check.
@@ -119,10 +119,10 @@ class BrokerMonitor(SupervisedTask):
                     await trio.sleep(FAILURE_PAUSE_S)
         finally:
             self._running = False
-            # Cancel any scrape, because the files that it reads are about to be closed.
+            # Cancel any running scrape, because its files are about to be closed.
             self._scrape_scope.cancel()
 
-    async def _collect_names(self, metrics: NameMetrics) -> None:
+    async def _collect_name_metrics(self, metrics: NameMetrics) -> None:
         await metrics.add_topics()
         await metrics.add_groups()
         if self._broker.leadership.leads:
@@ -164,10 +164,10 @@ class BrokerMonitor(SupervisedTask):
     def _check_certificates(self) -> None:
         warn_before_s = self._broker.now_ms() / 1000 + WARNING_DAYS * DAY_S
         expiries = self._expiries()
-        self._expiring.intersection_update(expiries.values())
+        self._reported_expiries.intersection_update(expiries.values())
         for purpose, expiry in expiries.items():
-            if expiry.at.timestamp() < warn_before_s and expiry not in self._expiring:
-                self._expiring.add(expiry)
+            if expiry.at.timestamp() < warn_before_s and expiry not in self._reported_expiries:
+                self._reported_expiries.add(expiry)
                 text = f"the certificate for {purpose} expires at {expiry.at:%Y-%m-%d %H:%M} UTC"
                 self.events.keep("tls.certificate_expiring", expiry.file, text)
 

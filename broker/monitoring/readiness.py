@@ -29,7 +29,7 @@ def why_not_ready(broker: BrokerContext, ledger: LedgerStatistics) -> list[str]:
 def findings(broker: BrokerContext, ledger: LedgerStatistics) -> tuple[Finding, ...]:
     """Return the problems that this member can detect in its broker group.
 
-    A name server that knows this member is assumed to know the other members too.
+    If a name server knows this member, it is assumed to know the other members too.
     """
     members = _members(broker, ledger)
     ids = {LEADER_ID if member.leads else n: member.address for n, member in enumerate(members, 1)}
@@ -65,7 +65,7 @@ def _members(broker: BrokerContext, ledger: LedgerStatistics) -> list[MemberRepo
         up = dict.fromkeys(roles, True)
     else:
         up = {link.peer: link.connected and not broker.ledger.alone for link in ledger.links}
-    own, *others = (
+    own_report, *others = (
         MemberReport(
             broker_name=config.broker_name,
             node=name,
@@ -76,4 +76,4 @@ def _members(broker: BrokerContext, ledger: LedgerStatistics) -> list[MemberRepo
         )
         for name in dict.fromkeys((config.node, *roles))
     )
-    return [evolve(own, is_active=True, leads=own.leads and view.ready), *others]
+    return [evolve(own_report, is_active=True, leads=own_report.leads and view.ready), *others]

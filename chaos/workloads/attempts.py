@@ -1,6 +1,6 @@
 """Sends requests once, without the client's automatic retries, and records the outcomes.
 
-Checkers can only detect a duplicate if they know how many attempts were made. An attempt goes to
+Checkers can detect a duplicate only if they know how many attempts were made. An attempt goes to
 the presumed leader of the broker group. The outcome is `DONE`, `REFUSED` (the request must not have
 taken effect) or `UNKNOWN`. After a failure, the next attempt goes to another member.
 """
@@ -94,12 +94,12 @@ class SingleAttemptClient:
         except ResponseError as error:
             if retry.member_failed(error.code):
                 await self._switch_member(topic, group, address)
-            unknown = error.code == ResponseCode.SYSTEM_ERROR
-            return AttemptResult(Outcome.UNKNOWN if unknown else Outcome.REFUSED)
+            is_unknown = error.code == ResponseCode.SYSTEM_ERROR
+            return AttemptResult(Outcome.UNKNOWN if is_unknown else Outcome.REFUSED)
         except ClientError as error:
             await self._switch_member(topic, group, address)
-            unknown = isinstance(error, Indefinite)
-            return AttemptResult(Outcome.UNKNOWN if unknown else Outcome.REFUSED)
+            is_unknown = isinstance(error, Indefinite)
+            return AttemptResult(Outcome.UNKNOWN if is_unknown else Outcome.REFUSED)
 
     async def send(
         self,

@@ -152,11 +152,11 @@ class Admin(MemberAdmin):
         route = await self.topic_route(topic)
         addresses = [preferred_address(group) for group in route.broker_datas]
 
-        async def ask(address: str) -> TopicStats:
+        async def query(address: str) -> TopicStats:
             reply = await self.ask(address, GetTopicStats(topic=topic))
             return decode_response(TopicStats, reply.body, address)
 
-        responses = await map_concurrently(addresses, ask)
+        responses = await map_concurrently(addresses, query)
         queues = tuple(
             QueueState(
                 broker_name=queue.broker_name,
@@ -184,12 +184,12 @@ class Admin(MemberAdmin):
     ) -> tuple[str, ...]:
         """Create or update a topic, and return the addresses of the brokers that were contacted.
 
-        The change is sent to the broker at *broker_address*, or else to every broker group of
-        *cluster*. *cluster* is required if there are several clusters.
+        The change is sent to the broker at *broker_address*, or else to every broker group in
+        *cluster*. The *cluster* argument is required if there are several clusters.
 
-        Unlike in mqadmin, arguments that are omitted keep their current values. By default, a new
-        topic is unordered and has 8 read queues, 8 write queues and permission 6 (read and write).
-        *attributes* has the form `+key=value,-key`.
+        Unlike mqadmin, this method keeps the current value of any omitted setting. By default, a
+        new topic is unordered and has 8 read queues, 8 write queues and permission 6 (read and
+        write). *attributes* has the form `+key=value,-key`.
         """
         addresses = await self.masters(cluster, broker_address)
 
@@ -302,19 +302,19 @@ class Admin(MemberAdmin):
     ) -> GroupProgress:
         """Return the progress of a consumer group in all its topics, or only in *topic*.
 
-        The method queries every broker group, not only those that have the consumer group's retry
-        topic. As a result, it also finds groups whose consumers have never connected.
+        The method queries every broker group, whether or not it hosts the consumer group's retry
+        topic. As a result, it also finds consumer groups that have never had a connected consumer.
 
         **Raises** UnknownName if the consumer group has neither offsets nor connected consumers.
         """
         groups = groups_of(await self.cluster_routes(), cluster)
         addresses = [preferred_address(brokers) for brokers in groups]
 
-        async def ask(address: str) -> ConsumeStats:
+        async def query(address: str) -> ConsumeStats:
             request = GetConsumeStats(consumer_group=group, topic=topic)
             return decode_response(ConsumeStats, (await self.ask(address, request)).body, address)
 
-        responses = await map_concurrently(addresses, ask)
+        responses = await map_concurrently(addresses, query)
         connections = await map_concurrently(addresses, lambda a: self._consumers(a, group))
         queues = [item for stats in responses for item in stats.offset_table.items()]
         online = {client.client_id for result in connections for client in result.connection_set}
@@ -343,13 +343,13 @@ class Admin(MemberAdmin):
     # -- queries -----------------------------------------------------------------------------------
 
     async def _groups_of_brokers(self) -> set[str]:
-        async def ask(address: str) -> GroupTable:
+        async def query(address: str) -> GroupTable:
             return decode_response(
                 GroupTable, (await self.ask(address, GetAllGroups())).body, address
             )
 
         groups = groups_of(await self.cluster_routes(), None)
-        tables = await map_concurrently([preferred_address(group) for group in groups], ask)
+        tables = await map_concurrently([preferred_address(group) for group in groups], query)
         return {name for table in tables for name in table.subscription_group_table}
 
     async def topic_config(self, address: str, topic: str) -> TopicConfig | None:

@@ -1,10 +1,11 @@
-"""Sends requests to all broker groups in a cluster, for state that each stores separately.
+"""Sends requests to all broker groups in a cluster, for state that each group stores separately.
 
 Invariants:
-- If one broker group fails, the others still apply the change. The error lists the groups that
-  succeeded and those that failed.
-- A broker group that is down is still contacted if a name server lists it, so no group is silently
-  skipped.
+
+- If one broker group fails, the others still apply the change. The error lists which groups
+  succeeded and which failed.
+- Every broker group listed by a name server is contacted, even if it is down, so no group is
+  silently skipped.
 - Requests are safe to repeat. A request that fails because of an election is retried on the next
   member.
 """
@@ -124,7 +125,7 @@ async def _merged_registrations(requester: Requester) -> ClusterInfo:
     """
     failures: list[ClientError] = []
 
-    async def ask(address: str) -> ClusterInfo | None:
+    async def query(address: str) -> ClusterInfo | None:
         try:
             reply = await requester.ask(address, GetClusterInfo())
             return decode_response(ClusterInfo, reply.body, address)
@@ -133,7 +134,7 @@ async def _merged_registrations(requester: Requester) -> ClusterInfo:
             return None
 
     addresses = await expand_names(requester.name_servers)
-    responses = [info for info in await map_concurrently(addresses, ask) if info]
+    responses = [info for info in await map_concurrently(addresses, query) if info]
     if not responses:
         raise min(failures, key=_is_temporary)
     return merge_cluster_info(responses)

@@ -1,8 +1,8 @@
-"""The settings, connected clients and offsets of consumer groups and producer groups.
+"""Manages the settings, connected clients and offsets of consumer groups and producer groups.
 
-Each broker group stores a consumer group's settings separately. These functions therefore read and
-change the settings in all broker groups, or in all broker groups of the specified cluster. An
-update changes only the settings that it specifies.
+Each broker group stores a consumer group's settings separately. These functions therefore act on
+all broker groups, or on all broker groups in the specified cluster. An update changes only the
+specified settings.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -78,19 +78,21 @@ class NewOffset:
 async def settings(
     admin: Admin, group: str, *, cluster: str | None = None
 ) -> tuple[GroupSettings, ...]:
-    """Return the consumer group's settings in each broker group in which it exists.
+    """Return the consumer group's settings from each broker group that has them.
 
     **Raises** UnknownName if the consumer group does not exist in any broker group.
     """
     brokers = groups_of(await admin.cluster_routes(), cluster)
 
-    async def ask(broker: BrokerData) -> GroupSettings | None:
+    async def query(broker: BrokerData) -> GroupSettings | None:
         config = await _settings_at(admin, preferred_address(broker), group)
         if config is None:
             return None
         return GroupSettings(broker_name=broker.broker_name, config=config)
 
-    results = tuple(result for result in await map_concurrently(brokers, ask) if result is not None)
+    results = tuple(
+        result for result in await map_concurrently(brokers, query) if result is not None
+    )
     if not results:
         raise UnknownName(f"consumer group {group!r} does not exist")
     return results
@@ -150,8 +152,8 @@ async def delete(
 ) -> tuple[str, ...]:
     """Delete a consumer group, and return the addresses of the brokers that stored its data.
 
-    If *clean* is true, also delete its offsets, retry topic and dead letters. If the group did not
-    exist, the result is empty and no error is raised.
+    If *clean* is true, also delete the group's offsets, retry topic and dead letters. If the group
+    did not exist, the result is empty and no error is raised.
     """
     request = DeleteGroup(group_name=group, clean_offset=clean)
     addresses = await admin.masters(cluster, broker_address)
@@ -180,7 +182,7 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
     """
     brokers = groups_of(await admin.cluster_routes(), cluster)
 
-    async def ask(broker: BrokerData) -> ConsumerConnections | None:
+    async def query(broker: BrokerData) -> ConsumerConnections | None:
         address = preferred_address(broker)
         try:
             reply = await admin.ask(address, GetConsumerConnections(consumer_group=group))
@@ -190,9 +192,9 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
             raise
         return decode_response(ConsumerConnections, reply.body, address)
 
-    responses = [result for result in await map_concurrently(brokers, ask) if result is not None]
+    responses = [result for result in await map_concurrently(brokers, query) if result is not None]
     if not responses:
-        raise UnknownName(f"no consumer of group {group!r} is online")
+        raise UnknownName(f"group {group!r} has no connected consumers")
     clients = {
         client.client_id: client
         for connections in responses
@@ -246,7 +248,7 @@ async def consumer_running_info(
             return parse(reply.body)
         except MalformedBody:  # The JSON dialect is unknown, so return the raw text.
             return reply.body.decode(errors="replace")
-    raise UnknownName(f"no client {client_id!r} of group {group!r} is online")
+    raise UnknownName(f"client {client_id!r} is not connected to group {group!r}")
 
 
 async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientConnection, ...]:
@@ -255,7 +257,7 @@ async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientC
         preferred_address(broker) for broker in (await admin.topic_route(topic)).broker_datas
     ]
 
-    async def ask(address: str) -> ProducerConnections:
+    async def query(address: str) -> ProducerConnections:
         try:
             reply = await admin.ask(address, GetProducerConnections(producer_group=group))
         except ResponseError as error:
@@ -264,7 +266,7 @@ async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientC
             raise
         return decode_response(ProducerConnections, reply.body, address)
 
-    responses = await map_concurrently(addresses, ask)
+    responses = await map_concurrently(addresses, query)
     return tuple(
         {
             client.client_id: client
@@ -329,8 +331,8 @@ async def reset(
 async def clone(admin: Admin, source: str, destination: str, topic: str, *, offline: bool) -> None:
     """Copy a topic's offsets from the consumer group *source* to the group *destination*.
 
-    Unless *offline* is true, the topic is skipped if the connected consumers of *source* do not
-    subscribe to it.
+    If *source* has connected consumers that do not subscribe to the topic, the topic is skipped.
+    Set *offline* to copy the offsets anyway.
     """
     request = CloneOffsets(src_group=source, dest_group=destination, topic=topic, offline=offline)
     addresses = [leader_of(broker) for broker in (await admin.topic_route(topic)).broker_datas]
@@ -341,12 +343,12 @@ async def names(admin: Admin) -> tuple[str, ...]:
     """Return the names of all consumer groups that have a retry topic or stored settings."""
     brokers = groups_of(await admin.cluster_routes(), None)
 
-    async def ask(broker: BrokerData) -> GroupTable:
+    async def query(broker: BrokerData) -> GroupTable:
         address = preferred_address(broker)
         return decode_response(GroupTable, (await admin.ask(address, GetAllGroups())).body, address)
 
     group_names = set(await admin.consumer_groups())
-    for table in await map_concurrently(brokers, ask):
+    for table in await map_concurrently(brokers, query):
         group_names.update(table.subscription_group_table)
     return tuple(sorted(group_names))
 
@@ -357,12 +359,12 @@ async def is_known(admin: Admin, group: str) -> bool:
         preferred_address(broker) for broker in groups_of(await admin.cluster_routes(), None)
     ]
 
-    async def ask(address: str) -> bool:
+    async def query(address: str) -> bool:
         if await _settings_at(admin, address, group) is not None:
             return True
         return await _has_leftovers(admin, address, group)
 
-    return any(await map_concurrently(addresses, ask))
+    return any(await map_concurrently(addresses, query))
 
 
 async def _has_leftovers(admin: Admin, address: str, group: str) -> bool:

@@ -1,6 +1,7 @@
 """Converts RocketMQ's `plain_acl.yml` (ACL 1.0) into equivalent users and policy entries.
 
 Invariants:
+
 - Values are read literally. For example, the secret 01234567 is not parsed as an octal number.
 - Errors and notes give line numbers and never quote unchecked text, because incorrect indentation
   can move a secret into any field.
@@ -214,8 +215,7 @@ class _Reader:
                 if "*" in name:
                     self._note(
                         node,
-                        "this entry is skipped, because a name that contains * matches "
-                        "nothing in ACL 1.0",
+                        "skipping this entry; a name containing * matches nothing in ACL 1.0",
                     )
                     continue
                 resource = re.sub("^Topic:%RETRY%", "Group:", f"{kind}:{name.strip()}")
@@ -254,8 +254,10 @@ def _members(node: yaml.Node, keys: Sequence[str]) -> dict[str, yaml.Node]:
     yaml.constructor.SafeConstructor().flatten_mapping(merged)
     for key, _ in merged.value:
         if key.value not in keys:
-            close = difflib.get_close_matches(str(key.value), keys, n=1)
-            raise _error_at(key, f"{expected}; did you mean {close[0]}?" if close else expected)
+            close_matches = difflib.get_close_matches(str(key.value), keys, n=1)
+            raise _error_at(
+                key, f"{expected}; did you mean {close_matches[0]}?" if close_matches else expected
+            )
     members = {key.value: value for key, value in merged.value}
     return {
         key: value

@@ -1,4 +1,4 @@
-"""Sends administrative requests, and selects the members of a broker group that receive them."""
+"""Sends administrative requests, and chooses which member of a broker group to contact."""
 
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
@@ -30,7 +30,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
 PARALLEL_REQUESTS_MAX = 16
-"""The maximum number of parallel requests. It keeps a command from overloading a large cluster."""
+"""The maximum number of parallel requests, so that a command cannot overload a large cluster."""
 
 TIMEOUT_S = 5.0
 """The default request timeout, which is the same as mqadmin's."""
@@ -43,9 +43,9 @@ ResultT = TypeVar("ResultT")
 
 
 async def map_concurrently(
-    items: Iterable[ItemT], ask: Callable[[ItemT], Awaitable[ResultT]]
+    items: Iterable[ItemT], fn: Callable[[ItemT], Awaitable[ResultT]]
 ) -> tuple[ResultT, ...]:
-    """Call `ask(item)` for all items in parallel, and return the results in the same order.
+    """Call `fn(item)` for all items in parallel, and return the results in the same order.
 
     **Raises** the error of the first item that failed.
     """
@@ -57,7 +57,7 @@ async def map_concurrently(
     async def run_item(number: int, item: ItemT) -> None:
         async with limit:
             try:
-                results[number] = await ask(item)
+                results[number] = await fn(item)
             except ClientError as error:
                 failures[number] = error
 

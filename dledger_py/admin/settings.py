@@ -19,7 +19,7 @@ async def read_settings(
 ) -> tuple[tuple[str, Mapping[str, str]], ...]:
     """Return (address, settings) pairs for one broker, or for all leaders in a cluster."""
 
-    async def ask(address: str) -> tuple[str, Mapping[str, str]]:
+    async def query(address: str) -> tuple[str, Mapping[str, str]]:
         reply = await admin.ask(address, GetBrokerConfig())
         try:
             return address, decode_settings(reply.body)
@@ -27,7 +27,7 @@ async def read_settings(
             raise MalformedAnswer(address, str(error)) from error
 
     async with _leaders(admin, cluster, broker_address) as addresses:
-        return await map_concurrently(addresses, ask)
+        return await map_concurrently(addresses, query)
 
 
 async def update(
@@ -64,18 +64,16 @@ async def _leaders(
 
 
 async def resume_transaction(admin: Admin, message_id: str) -> str:
-    """Resume the checks of an expired transaction.
+    """Resume transaction checks for an expired transaction, and return the broker's address.
 
-    *message_id* is the offset message id of the half message's copy in TRANS_CHECK_MAX_TIME_TOPIC.
-    Return the broker's address.
+    An expired half message is copied to TRANS_CHECK_MAX_TIME_TOPIC. *message_id* is the offset
+    message id of that copy.
 
     **Raises** UnknownName if *message_id* is any other kind of id.
     """
     group, _position = await locate_message(admin, message_id)
     if group is None:
-        raise UnknownName(
-            f"{message_id!r} is not the offset message id of a message on any registered broker"
-        )
+        raise UnknownName(f"{message_id!r} is not an offset message id from any registered broker")
     address = leader_of(group)
     await admin.ask(address, ResumeCheck(msg_id=message_id))
     return address

@@ -72,14 +72,13 @@ class Checks:
     _leaders: dict[int, str] = field(factory=dict)
     _votes: dict[tuple[str, int], str] = field(factory=dict)
     _terms: dict[str, tuple[int, int]] = field(factory=dict)
-    """For each member, its newest incarnation and the highest term sent by earlier ones.
-    """
+    """Each member's newest incarnation, and the highest term that earlier incarnations sent."""
     _highest_sent_terms: dict[str, int] = field(factory=dict)
     _streams: dict[int, _PeerStream] = field(factory=dict)
     _checked_positions: dict[Member, int] = field(factory=dict)
     _emptied: dict[str, None] = field(factory=dict)
     _durable: dict[str, tuple[int, int]] = field(factory=dict)
-    """For each member, the index and term of the last entry acknowledged since its startup."""
+    """The index and term of the last entry that each member has acknowledged since it started."""
     _states: dict[int, tuple[str, int]] = field(factory=dict)
     _corruptions: list[tuple[str, int, int, int]] = field(factory=list)
     """For each corrupted byte: the member, the log position, the original value and the new value.
@@ -126,14 +125,14 @@ class Checks:
             self._check_durable(self.members[name], message.match)
 
     def _check_vote(self, name: str, term: int, candidate: str) -> None:
-        known = self._votes.setdefault((name, term), candidate)
-        if known != candidate:
-            raise Violation(f"W2: {name} voted for {known} and {candidate} in term {term}")
+        expected = self._votes.setdefault((name, term), candidate)
+        if expected != candidate:
+            raise Violation(f"W2: {name} voted for {expected} and {candidate} in term {term}")
 
     def _check_leader(self, name: str, term: int) -> None:
-        known = self._leaders.setdefault(term, name)
-        if known != name:
-            raise Violation(f"W1: both {known} and {name} are leaders in term {term}")
+        expected = self._leaders.setdefault(term, name)
+        if expected != name:
+            raise Violation(f"W1: both {expected} and {name} are leaders in term {term}")
 
     def _check_durable(self, member: Member, match: int) -> None:
         """Check that the entry at index `match` would survive a power cut."""
@@ -149,19 +148,19 @@ class Checks:
 
     # ---- roles and logs
 
-    def corrupted(self, name: str, position: int, good: int, bad: int) -> None:
+    def corrupted(self, name: str, position: int, original: int, corrupt: int) -> None:
         """Record that a byte in a member's log was corrupted without the member's knowledge."""
-        self._corruptions.append((name, position, good, bad))
+        self._corruptions.append((name, position, original, corrupt))
 
     def _original_bytes(self, member: Member, first: int, size: int) -> bytearray:
         """Return part of a member's log as it was written, undoing any later corruption."""
         assert member.broker is not None
-        found = member.broker.context.ledger.log.read_bytes(first, size)
-        for name, position, good, bad in reversed(self._corruptions):
+        content = member.broker.context.ledger.log.read_bytes(first, size)
+        for name, position, original, corrupt in reversed(self._corruptions):
             at = position - first
-            if name == member.name and 0 <= at < size and found[at] == bad:
-                found[at] = good
-        return found
+            if name == member.name and 0 <= at < size and content[at] == corrupt:
+                content[at] = original
+        return content
 
     def role_changed(self, member: Member, view: RoleView) -> None:
         if view.role != "leader":
@@ -207,22 +206,24 @@ class Checks:
         """
         broker = member.broker
         assert broker is not None
-        checked = max(self._checked_positions[member], broker.context.ledger.first_position)
+        checked_position = max(
+            self._checked_positions[member], broker.context.ledger.first_position
+        )
         position = broker.context.ledger.committed_position
-        if position <= checked:
+        if position <= checked_position:
             return
-        found = self._original_bytes(member, checked, position - checked)
+        content = self._original_bytes(member, checked_position, position - checked_position)
         committed = self.committed
-        known = committed[checked : checked + len(found)]
-        if known != found[: len(known)]:
+        expected = committed[checked_position : checked_position + len(content)]
+        if expected != content[: len(expected)]:
             raise Violation(
-                f"W4: the committed bytes of {member.name} after {checked} differ from those of "
-                "other members"
+                f"W4: {member.name} differs from other members in the committed bytes after "
+                f"position {checked_position}"
             )
-        if len(known) < len(found):
+        if len(expected) < len(content):
             self._check_majority(broker.context.ledger)
             self._check_time(member)
-        committed += found[len(known) :]
+        committed += content[len(expected) :]
         self._checked_positions[member] = position
 
     def _check_majority(self, ledger: Ledger) -> None:
@@ -241,8 +242,8 @@ class Checks:
         ]
         if 2 * len(holders) <= len(ledger.members.voters):
             raise Violation(
-                f"W10: {ledger.config.node} applied entry {index}, which is not durable on a "
-                f"majority (it is on {holders or 'no member'})"
+                f"W10: {ledger.config.node} applied entry {index} before it was durable on a "
+                f"majority (durable on {holders or 'no member'})"
             )
 
     def _check_time(self, member: Member) -> None:
@@ -273,12 +274,12 @@ class Checks:
                     first = broker.context.state.queues.min_offset(topic, queue_id)
                     end = broker.context.state.queues.next_offset(topic, queue_id)
                     units = broker.context.queues.range(topic, queue_id, first, end - first)
-                    name, known = queues.setdefault((topic, queue_id), (member.name, units))
-                    if known != units or len(units) != (end - first) * 20:
+                    name, expected = queues.setdefault((topic, queue_id), (member.name, units))
+                    if expected != units or len(units) != (end - first) * 20:
                         raise Violation(
                             f"W8: queue {queue_id} of {topic} differs between {member.name} and "
-                            f"{name}: {len(units)} and {len(known)} bytes for offsets {first} to "
-                            f"{end}"
+                            f"{name}: {len(units)} and {len(expected)} bytes for offsets {first} "
+                            f"to {end}"
                         )
 
     def compare_state(self, member: Member) -> None:
@@ -296,8 +297,8 @@ class Checks:
         state = 0
         for chunk in capture(broker.context.state, at).chunks():
             state = crc32(chunk, state)
-        name, known = self._states.setdefault(index, (member.name, state))
-        if known != state:
+        name, expected = self._states.setdefault(index, (member.name, state))
+        if expected != state:
             raise Violation(f"W6: the states of {member.name} and {name} differ at entry {index}")
         if name != member.name:
             self.states_compared += 1

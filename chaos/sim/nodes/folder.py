@@ -4,8 +4,8 @@ These files are written with real system calls, so the simulation records what w
 file and directory. At a power cut, each unsynced sector and directory entry is either kept or lost,
 as on the simulated disk in `dledger_py.storage.fault_injection`.
 
-The model only covers files that are created and then grow in place. That is sufficient because the
-simulation never deletes topics.
+The model covers only files that grow in place. That is sufficient because the simulation never
+deletes topics.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ from dledger_py.broker.store import checkpoints
 from dledger_py.storage.formats import SECTOR_BYTES
 
 ENTRY_LOSS_PROBABILITY = 0.1
-"""The probability that an unsynced directory entry is lost. The value is low so that most partly
-written files survive a crash and exercise the recovery code.
+"""The probability that an unsynced directory entry is lost.
+
+The value is low so that most partially written files survive a crash and exercise the recovery
+code.
 """
 
 
@@ -42,10 +44,10 @@ class DataDirectories:
         sync_with = checkpoints._sync_with
 
         def record_sync(sync: Callable[[int], None], path: Path, flags: int) -> bool:
-            found = path.exists()
-            if found:
+            exists = path.exists()
+            if exists:
                 self._record_sync(path)
-            return found
+            return exists
 
         checkpoints._sync_with = record_sync
         try:
@@ -55,8 +57,8 @@ class DataDirectories:
 
     def _record_sync(self, path: Path) -> None:
         if path.is_dir():
-            for known in [known for known in self._durable_entries if known.parent == path]:
-                del self._durable_entries[known]
+            for entry in [entry for entry in self._durable_entries if entry.parent == path]:
+                del self._durable_entries[entry]
             self._durable_entries |= dict.fromkeys(sorted(path.iterdir()))
         else:
             self._durable_contents[path] = path.read_bytes()

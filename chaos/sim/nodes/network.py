@@ -40,7 +40,7 @@ SYN_RETRY_S = (1.0, 3.0, 7.0)
 """The delays before an unanswered connection attempt is retried, as on Linux."""
 
 BACK_OFF_MAX_S = 2.0
-"""The longest delay before a blocked segment is retransmitted after its link is restored."""
+"""The longest retransmission delay after a blocked link is restored."""
 
 _IN, _OUT, _BROKEN = select.EPOLLIN, select.EPOLLOUT, select.EPOLLERR | select.EPOLLHUP
 
@@ -80,7 +80,7 @@ class Network:
         self._ports: dict[str, int] = {}
         self._descriptor = 1000
         self.tap: Callable[[SimSocket, bytes], None] | None = None
-        """A callback that receives all data sent by the side that opened a connection."""
+        """A callback that receives all data sent by the connecting side."""
 
     # ---- faults
 
@@ -102,14 +102,14 @@ class Network:
 
     def break_connections(self, first: str, second: str) -> int:
         """Reset both ends of every connection between two machines."""
-        between = [
+        sockets = [
             sock
             for sock in self._connected
             if (sock.machine, sock.peer_address[0]) in ((first, second), (second, first))
         ]
-        for sock in between:
+        for sock in sockets:
             sock.fail(errno.ECONNRESET)
-        return len(between)
+        return len(sockets)
 
     def switch_off(self, machine: str) -> None:
         """Cut the machine's power. Its peers are not notified, and it receives no more data."""
@@ -154,10 +154,10 @@ class Network:
         **Raises** ConnectionRefusedError if nothing accepts connections there, and TimeoutError
         after a long wait if the machine does not respond.
         """
-        link, back = (machine, to[0]), (to[0], machine)
+        link, reverse_link = (machine, to[0]), (to[0], machine)
         for retry_delay_s in SYN_RETRY_S:
-            await pause(self._delay_s(link) + self._delay_s(back))
-            if link not in self._cut and back not in self._cut and to[0] not in self._off:
+            await pause(self._delay_s(link) + self._delay_s(reverse_link))
+            if link not in self._cut and reverse_link not in self._cut and to[0] not in self._off:
                 break
             await pause(retry_delay_s)
         else:
