@@ -162,9 +162,9 @@ def test_consumers_with_different_subscriptions_are_reported(
 
 FAILURES = {
     "getConsumerConfig -g nobody": (1, "consumer group 'nobody' does not exist"),
-    "consumerConnection -g nobody": (1, "no consumer of group 'nobody' is online"),
-    "consumerStatus -g nobody": (1, "no consumer of group 'nobody' is online"),
-    "consumerStatus -g billing -i c-9": (1, "no client 'c-9' of group 'billing' is online"),
+    "consumerConnection -g nobody": (1, "group 'nobody' has no connected consumers"),
+    "consumerStatus -g nobody": (1, "group 'nobody' has no connected consumers"),
+    "consumerStatus -g billing -i c-9": (1, "client 'c-9' is not connected to group 'billing'"),
     "producerConnection -g nobody -t Orders": (1, "no producer of group nobody"),
     "resetOffsetByTime -g billing -t Nobody -s 0": (1, "'Nobody'"),
     "resetOffsetByTime -g billing -t Orders -s 0 -b broker-z": (1, "'broker-z'"),

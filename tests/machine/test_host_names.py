@@ -147,7 +147,7 @@ async def test_broker_registers_with_every_address_of_a_host_name_and_follows_ch
         ):
             await group.start()
             registrar = group.members["n0"].broker.context.registrar
-            await until(lambda: logged(logs, "registrar.failed", "is waiting for the name"))
+            await until(lambda: logged(logs, "registrar.failed", "cannot resolve"))
             async with name_servers(tmp_path, reserved_port, ips[0], tls=tls) as (first,):
                 hosts["names.test"] = list(ips[:2])
                 await until(lambda: knows_a_broker(first) and knows_a_broker(second))
