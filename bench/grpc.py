@@ -63,7 +63,7 @@ class Launcher:
     ports: PortReservations
 
     async def start_ours(self, name: str) -> Proxy:
-        port = self.ports.take_any()
+        port = self.ports.reserve_any()
         command = [sys.executable, "-m", "dledger_py.proxy", f"--set=listen={HOST}:{port}"]
         command.append(f"--set=namesrv={self.cluster.namesrv_address}")
         proxy = await self._start(name, port, command, "proxy.started")
@@ -74,12 +74,12 @@ class Launcher:
         jars = cache / f"rocketmq-proxy-{APACHE_VERSION}"
         artifact = f"org.apache.rocketmq:rocketmq-proxy:{APACHE_VERSION}"
         await fetch_jars([artifact], jars, system="Apache's proxy")
-        port, file = self.ports.take_any(), self.cluster.directory / "rmq-proxy.json"
+        port, file = self.ports.reserve_any(), self.cluster.directory / "rmq-proxy.json"
         settings = {
             "rocketMQClusterName": self.cluster.cluster_name,
             "namesrvAddr": self.cluster.namesrv_address,
             "grpcServerPort": port,
-            "remotingListenPort": self.ports.take_any(),
+            "remotingListenPort": self.ports.reserve_any(),
         }
         file.write_text(json.dumps(settings))
         command = [

@@ -171,7 +171,7 @@ def main() -> None:
     if options.load:
         loads = tuple((int(a), int(b)) for a, b in (load.split("x") for load in options.load))
     ports = PortReservations()
-    peers = {f"n{number}": f"127.0.0.1:{ports.take_any()}" for number in range(3)}
+    peers = {f"n{number}": f"127.0.0.1:{ports.reserve_any()}" for number in range(3)}
     with closing(ports), tempfile.TemporaryDirectory(dir=options.folder) as folder:
         compare(folder, peers, loads, options)
 

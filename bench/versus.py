@@ -183,7 +183,7 @@ class Comparison:
             )
 
 
-def compared(
+def run_comparisons(
     sides: Sequence[Side], kinds: Sequence[Kind], rounds: int, generator: Path
 ) -> Iterator[Comparison]:
     """Run each kind of burst on all sides, reversing the order of the sides in each round."""
@@ -216,7 +216,7 @@ def main() -> int:
             )
         for side in clusters:
             print(f"idle: {side.memory()}   {side.name}", flush=True)
-        for comparison in compared(clusters, KINDS, options.rounds, generator):
+        for comparison in run_comparisons(clusters, KINDS, options.rounds, generator):
             print(*comparison.lines(), sep="\n", flush=True)
         for side in clusters:
             print(f"at the end: {side.memory()}   {side.name}")

@@ -293,7 +293,7 @@ def open_context(
             host=environment.host,
             on_loaded=on_deduplication_loaded,
         )
-    name, port = split_address(config.routed_address, of=config.node)
+    name, port = split_address(config.routed_address, owner=config.node)
     return BrokerContext(
         settings,
         environment,

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from attrs import field, frozen
 
-from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
+from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.storage import FileSystem, RealFiles
@@ -21,7 +21,7 @@ class Environment:
     files: FileSystem = field(factory=RealFiles)
     memory: MemoryBudget = field(factory=MemoryBudget)
     """The memory budget for clients, shared by all broker groups in the process."""
-    client: ClientEnvironment = THIS_MACHINE
+    client: ClientEnvironment = DEFAULT_ENVIRONMENT
     """The client environment used to connect to name servers and other members."""
     shared_listeners: Mapping[int, Socket] = field(factory=dict)
     """The listening sockets that all members on this machine share, by port."""

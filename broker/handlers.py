@@ -18,7 +18,7 @@ from dledger_py.broker.admin.settings import SettingsHandler
 from dledger_py.broker.admin.topics import TopicHandler
 from dledger_py.broker.admin.unsupported import with_unsupported_routes
 from dledger_py.broker.admin.users import UserHandler
-from dledger_py.broker.admin.whole_group import for_whole_group
+from dledger_py.broker.admin.whole_group import with_group_wide_routes
 from dledger_py.broker.consume.assignments import AssignmentHandler
 from dledger_py.broker.consume.locks import LockHandler
 from dledger_py.broker.consume.offsets import OffsetHandler
@@ -102,4 +102,4 @@ def request_handlers(
             )
         )
     )
-    return for_whole_group(broker, all_routes)
+    return with_group_wide_routes(broker, all_routes)

@@ -100,12 +100,14 @@ class MessageAccess:
         return b"".join(parts)
 
     def covers_every_topic(self) -> bool:
-        return not self.broker.guard.enforces or self.requester.may((EVERY_TOPIC, self.actions))
+        return not self.broker.guard.enforces or self.requester.has_permission(
+            (EVERY_TOPIC, self.actions)
+        )
 
     def _allows(self, permission: Permission) -> bool:
         if permission not in self._decisions:
             try:
-                if not self.requester.may(permission):
+                if not self.requester.has_permission(permission):
                     # This call logs the denial. In permissive mode, it does not raise an error.
                     self.broker.guard.require(self.context, permission)
             except AccessDenied:
@@ -115,7 +117,9 @@ class MessageAccess:
         return self._decisions[permission]
 
 
-def needs_of_record(broker: BrokerContext, record: Record, actions: Actions) -> list[Permission]:
+def permissions_for_record(
+    broker: BrokerContext, record: Record, actions: Actions
+) -> list[Permission]:
     """Return the extra permissions needed to access a message, beyond those for its own topic."""
     return _permissions_for(sorted(OriginalTopics(broker).of_record(record)), actions)
 
@@ -128,7 +132,7 @@ def require_original_topics(
     **Raises** the same errors as `Guard.admit`.
     """
     if broker.guard.checks:
-        for permission in needs_of_record(broker, record, actions):
+        for permission in permissions_for_record(broker, record, actions):
             broker.guard.require(context, permission)
 
 
@@ -141,7 +145,7 @@ def filter_for_pop(
     """Return a filter that combines `requested_filter` with the user's permissions.
 
     The filter never skips a group's own retries. If the user may not consume a retry,
-    `require_popped` rejects the pop instead.
+    `check_popped_access` rejects the pop instead.
 
     **Raises** the same errors as `Guard.admit`.
     """
@@ -159,7 +163,7 @@ def filter_for_pop(
     def evaluate(properties: Properties) -> bool:
         if all(
             map(
-                requester.may,
+                requester.has_permission,
                 _permissions_for(original_topics.of_properties(topic, properties), SUB),
             )
         ):
@@ -173,7 +177,7 @@ def filter_for_pop(
     )
 
 
-def require_popped(
+def check_popped_access(
     broker: BrokerContext, context: RequestContext, stored_topic: str, body: bytes
 ) -> None:
     """Check that the user may consume the messages that were popped from one topic.

@@ -271,7 +271,7 @@ def _peer_acceptor(
 ) -> PeerAcceptor:
     address = config.ledger.listen or config.ledger_config().peers[config.node]
     try:
-        listener = open_listener(*split_address(address, of=config.node), environment.host)
+        listener = open_listener(*split_address(address, owner=config.node), environment.host)
     except OSError as error:
         raise FailStop(f"{config.node} cannot listen for peers on {address}: {error}") from error
     return PeerAcceptor(listener, environment.host, credentials)

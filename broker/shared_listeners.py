@@ -34,7 +34,7 @@ def listeners_of(broker: BrokerContext) -> list[Socket]:
     """Return the shared sockets for this group's stable address and its VIP port, if any."""
     if not broker.config.stable_address:
         return []
-    _host, port = split_address(broker.config.stable_address, of="stable_address")
+    _host, port = split_address(broker.config.stable_address, owner="stable_address")
     listeners_by_port = broker.environment.shared_listeners
     return [
         listener

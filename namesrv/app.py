@@ -136,7 +136,7 @@ async def serve(config: NamesrvConfig) -> None:
     listen = ListenAddress(setting="listen", host=host, port=port)
     descriptors.reserve()
     async with open_name_waiter(partial(_open_metrics_port, config)) as names:
-        for address in (listen, *config.metrics.given_addresses()):
+        for address in (listen, *config.metrics.configured_addresses()):
             await names.wait_local(address)
     try:
         await trio.to_thread.run_sync(check_listening, [listen], abandon_on_cancel=True)
@@ -144,7 +144,7 @@ async def serve(config: NamesrvConfig) -> None:
         raise FailStop(f"the name server {error}") from error
     await trio.to_thread.run_sync(config.access.check_start, host, port)
     try:
-        with KvFile(config.data_dir).held():
+        with KvFile(config.data_dir).locked():
             await _serve(config)
     except* AddressUnavailable as group:
         raise FailStop(str(_first(group))) from None

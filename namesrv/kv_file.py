@@ -32,7 +32,7 @@ class KvFile:
         return self.directory / FILE_NAME
 
     @contextmanager
-    def held(self) -> Iterator[None]:
+    def locked(self) -> Iterator[None]:
         """Create and lock the directory, so that no other name server can overwrite the file.
 
         **Raises** FailStop if the directory is in use, or cannot be created or written to.

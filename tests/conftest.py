@@ -181,7 +181,7 @@ def instant_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
 def reserved_port() -> Iterator[int]:
     """Reserve a port that no other test can get, even while nothing listens on it."""
     with closing(PortReservations()) as ports:
-        yield ports.take_any()
+        yield ports.reserve_any()
 
 
 @pytest.fixture(scope="module")

@@ -161,8 +161,8 @@ class Kafka:
     ) -> dict[str, str]:
         """Format the data directories, start the servers, and return their names by address."""
         java = ["java", *JVM_OPTIONS, "-Dlog4j2.level=WARN", "-cp", str(self._jars / "*")]
-        controllers = [f"127.0.0.1:{ports.take_any()}" for _ in range(NODES)]
-        addresses = {f"127.0.0.1:{ports.take_any()}": f"n{number}" for number in range(NODES)}
+        controllers = [f"127.0.0.1:{ports.reserve_any()}" for _ in range(NODES)]
+        addresses = {f"127.0.0.1:{ports.reserve_any()}": f"n{number}" for number in range(NODES)}
         for number, (address, name) in enumerate(addresses.items()):
             settings = _node_settings(number, address, controllers, scratch / name) | self.settings
             path = scratch / f"{name}.properties"

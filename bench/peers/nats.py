@@ -94,9 +94,9 @@ class Nats:
         ports = PortReservations()
         try:
             async with open_children() as children:
-                clients = {f"n{n}": ports.take_any() for n in range(NODES)}
-                routes = {name: ports.take_any() for name in clients}
-                monitors = {name: ports.take_any() for name in clients}
+                clients = {f"n{n}": ports.reserve_any() for n in range(NODES)}
+                routes = {name: ports.reserve_any() for name in clients}
+                monitors = {name: ports.reserve_any() for name in clients}
                 for name in clients:
                     path = scratch / f"{name}.conf"
                     path.write_text(self._config(name, scratch, clients, routes, monitors))

@@ -58,15 +58,15 @@ class RabbitMQ:
         ports = PortReservations()
         try:
             async with open_children() as children:
-                epmd = ports.take_any()
+                epmd = ports.reserve_any()
                 command = ["epmd", "-address", "127.0.0.1", "-port", str(epmd)]
                 children.start("epmd", command, folder=scratch)
                 await _wait_epmd(epmd, children)
-                clients = {f"rabbit{n}": ports.take_any() for n in range(NODES)}
+                clients = {f"rabbit{n}": ports.reserve_any() for n in range(NODES)}
                 common_env = _write_common_config(scratch, epmd, list(clients))
                 for name, port in clients.items():
                     env = common_env | _node_environment(
-                        name, scratch / name, port, ports.take_any()
+                        name, scratch / name, port, ports.reserve_any()
                     )
                     children.start(
                         name, [_script("rabbitmq-server")], folder=scratch / name, env=env

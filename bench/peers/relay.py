@@ -47,7 +47,7 @@ class Relay:
     async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
         """See `Peer.running`."""
         with closing(PortReservations()) as reservations:
-            ports = [str(reservations.take_any()) for _ in range(NODES)]
+            ports = [str(reservations.reserve_any()) for _ in range(NODES)]
             names = {f"127.0.0.1:{port}": port for port in ports}
             *followers, leader = ports
             async with open_children() as children:

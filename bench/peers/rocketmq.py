@@ -70,7 +70,7 @@ class RocketMQ:
         ports = PortReservations()
         try:
             async with open_children() as children:
-                namesrv = f"127.0.0.1:{ports.take_any()}"
+                namesrv = f"127.0.0.1:{ports.reserve_any()}"
                 addresses = self._start(children, scratch, ports, namesrv)
 
                 async def registered_brokers() -> Mapping[int, str]:
@@ -121,15 +121,15 @@ class RocketMQ:
             children, "namesrv", main_class, scratch / "namesrv", scratch / "namesrv.conf"
         )
         names = [f"n{number}" for number in range(NODES)]
-        raft = {name: ports.take_any() for name in names}
+        raft = {name: ports.reserve_any() for name in names}
         peers = ";".join(f"{name}-127.0.0.1:{port}" for name, port in raft.items())
         addresses = {}
         for name in names:
-            port = ports.take_any_with_vip()
+            port = ports.reserve_any_with_vip()
             addresses[f"127.0.0.1:{port}"] = name
             path = scratch / f"{name}.conf"
             path.write_text(
-                _broker_config(name, scratch / name, port, ports.take_any(), namesrv, peers)
+                _broker_config(name, scratch / name, port, ports.reserve_any(), namesrv, peers)
             )
             main_class = "org.apache.rocketmq.broker.BrokerStartup"
             self._start_java(children, name, main_class, scratch / name, path)

@@ -10,7 +10,7 @@ from attrs import define
 from dledger_py.access.permissions import CREATE_GROUP, UPDATE_GROUP, on_group
 from dledger_py.broker.admin.dry_run import dry_run_groups, errors_prefixed_with
 from dledger_py.broker.clients.group_creation import recreate_group
-from dledger_py.broker.clients.offset_restarts import restart_resets
+from dledger_py.broker.clients.offset_restarts import reset_commands_for_deleted_group
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.consume.retry_policies import policy_of
 from dledger_py.broker.context import BrokerContext
@@ -116,7 +116,11 @@ class GroupHandler:
         if not clean_offsets:
             return broker.proposer.propose_and_respond([deletion], context)
         online_group = broker.client_table.consumer_group(name)
-        resets = [*restart_resets(broker.state, online_group, now_ms)] if online_group else []
+        resets = (
+            [*reset_commands_for_deleted_group(broker.state, online_group, now_ms)]
+            if online_group
+            else []
+        )
         retry_topic_deletions = (
             commands.DeleteTopic(stamped_ms=now_ms, name=topic)
             for topic in retry_topics.of_group(broker.state, name)

@@ -12,7 +12,7 @@ from typing import Final
 from attrs import define
 
 from dledger_py.access.permissions import GET
-from dledger_py.broker.clients.client_table import has_left
+from dledger_py.broker.clients.client_table import has_unsubscribed
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_access import MessageAccess
@@ -180,7 +180,7 @@ class QueueStatisticsHandler:
                 topic = broker.state.topics.get(name)
                 if topic is None or (request.is_order and not topic.order):
                     continue
-                if has_left(broker.client_table.consumer_group(group), name):
+                if has_unsubscribed(broker.client_table.consumer_group(group), name):
                     continue
                 topic_stats = await self._consume_stats(group, topic)
                 group_stats.append(topic_stats)
@@ -303,14 +303,14 @@ class QueueStatisticsHandler:
         if topic_list:
             topics = topic_list.split(";")
         elif topic:
-            topics = [] if has_left(online_group, topic) else [topic]
+            topics = [] if has_unsubscribed(online_group, topic) else [topic]
         else:
             subscriptions = online_group.subscriptions if online_group else {}
             topics = sorted({*broker.state.offsets.topics_of(group), *subscriptions})
             retry_topic = names.retry_topic_name(group)
             if retry_topic in broker.state.topics and retry_topic not in topics:
                 topics.append(retry_topic)
-            topics = [name for name in topics if not has_left(online_group, name)]
+            topics = [name for name in topics if not has_unsubscribed(online_group, name)]
         for name in topics:
             config = broker.state.topics.get(name)
             if config is not None:

@@ -22,7 +22,7 @@ from dledger_py.broker.errors import (
     NotOnline,
     TooManyCalls,
 )
-from dledger_py.broker.message_access import needs_of_record
+from dledger_py.broker.message_access import permissions_for_record
 from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
@@ -133,7 +133,7 @@ class RelayHandler:
         """Check that the consumer is authorised for the message. **Raises** AccessDenied if not."""
         broker = self.broker
         topic_permission = on_consumed_topic(destination_of(record), group)
-        for permission in (topic_permission, *needs_of_record(broker, record, SUB)):
+        for permission in (topic_permission, *permissions_for_record(broker, record, SUB)):
             if client.behind_proxy:
                 # The connection belongs to the proxy, which has checked the subscriptions.
                 online_group = broker.client_table.consumer_group(group)
@@ -143,7 +143,7 @@ class RelayHandler:
                 )
                 is_allowed = any(permission == on_topic(topic, SUB) for topic in topics)
             else:
-                is_allowed = broker.guard.connection_may(client.connection, permission)
+                is_allowed = broker.guard.connection_has_permission(client.connection, permission)
             if not is_allowed:
                 resource = permission[0]
                 reason = (

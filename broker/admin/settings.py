@@ -77,7 +77,9 @@ class SettingsHandler:
         failures: list[str] = []
 
         async def forward(member: str) -> None:
-            reply: Any = await self.broker.leadership.ask(member, context, MEMBER_TIMEOUT_S)
+            reply: Any = await self.broker.leadership.relay_to_member(
+                member, context, MEMBER_TIMEOUT_S
+            )
             if reply is None:
                 failures.append(f"{member} did not respond")
             elif reply.code != 0:

@@ -17,11 +17,11 @@ from attrs import define, field
 
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.access.policies import (
-    acl_of,
     parse_acl,
     parse_policy_type,
     parse_resource,
     parse_word,
+    to_acl_info,
 )
 from dledger_py.access.users import User, check_name, check_secret
 from dledger_py.broker.context import BrokerContext
@@ -156,13 +156,13 @@ class UserHandler:
         user = self.broker.state.users.get(name)
         if user is None:
             raise Refused(f"user {name} does not exist", code=ResponseCode.USER_NOT_EXIST)
-        return Response(body=encode_body(acl_of(name, user.entries)) if user.entries else b"")
+        return Response(body=encode_body(to_acl_info(name, user.entries)) if user.entries else b"")
 
     @handles(ListAcls)
     def list_acls(self, request: ListAcls, context: RequestContext) -> Response[None]:
         with self._checked_request(context):
             acls = (
-                acl_of(
+                to_acl_info(
                     user.name,
                     [entry for entry in user.entries if request.resource_filter in entry.resource],
                 )

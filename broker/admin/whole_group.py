@@ -65,7 +65,7 @@ LocalResponse = Callable[[], Awaitable[Response[Any]]]
 Strategy = Callable[[BrokerContext, RequestContext, LocalResponse], Awaitable[Response[Any]]]
 
 
-def for_whole_group(broker: BrokerContext, routes: Routes) -> Routes:
+def with_group_wide_routes(broker: BrokerContext, routes: Routes) -> Routes:
     """Return the routes, adapted to cover the whole broker group if it has a stable address."""
     if not broker.config.stable_address:
         return routes
@@ -124,7 +124,7 @@ async def _leader_response(broker: BrokerContext, context: RequestContext) -> Re
         return None
     is_search = context.frame.code == RequestCode.QUERY_MESSAGE
     timeout_s = SEARCH_TIMEOUT_S if is_search else MEMBER_TIMEOUT_S
-    frame = await broker.leadership.ask(leader, context, timeout_s)
+    frame = await broker.leadership.relay_to_member(leader, context, timeout_s)
     return None if frame is None else relayed_response(frame)
 
 
@@ -142,7 +142,9 @@ async def _combine_responses(
     responses = {broker.config.node: own_response}
 
     async def query_member(member: str) -> None:
-        if (frame := await broker.leadership.ask(member, context, MEMBER_TIMEOUT_S)) is not None:
+        if (
+            frame := await broker.leadership.relay_to_member(member, context, MEMBER_TIMEOUT_S)
+        ) is not None:
             responses[member] = relayed_response(frame)
 
     async with trio.open_nursery() as nursery:

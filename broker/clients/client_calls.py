@@ -103,7 +103,7 @@ class ClientCalls:
 
         async def query_member(member: str) -> None:
             nonlocal response
-            frame = await self.broker.leadership.ask(member, context, MEMBER_TIMEOUT_S)
+            frame = await self.broker.leadership.relay_to_member(member, context, MEMBER_TIMEOUT_S)
             if frame is not None and CLIENT_UNKNOWN not in frame.fields:
                 response = response or frame
                 nursery.cancel_scope.cancel()

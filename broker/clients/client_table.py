@@ -578,7 +578,7 @@ def _filters(subscriptions: dict[str, SubscriptionData]) -> dict[str, tuple[str,
     return {topic: (s.sub_string, s.expression_type) for topic, s in subscriptions.items()}
 
 
-def has_left(group: ConsumerGroup | None, topic: str) -> bool:
+def has_unsubscribed(group: ConsumerGroup | None, topic: str) -> bool:
     """Check whether a consumer group has unsubscribed from `topic`.
 
     A group has unsubscribed if its connected consumers subscribe only to other topics. The result

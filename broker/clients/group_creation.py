@@ -26,18 +26,20 @@ def ensure_group(broker: BrokerContext, name: str) -> None:
 
     **Raises** GroupNotFound if it does not exist and may not be created automatically.
     """
-    if not may_exist(broker, name):
+    if not exists_or_can_be_created(broker, name):
         raise GroupNotFound(name)
     ensure_groups(broker, (name,))
 
 
 def ensure_groups(broker: BrokerContext, group_names: Iterable[str]) -> None:
     """Create any of the consumer groups that do not exist, if the settings allow it."""
-    for command in missing_groups(broker, group_names):
+    for command in commands_for_missing_groups(broker, group_names):
         broker.proposer.propose(command)
 
 
-def missing_groups(broker: BrokerContext, group_names: Iterable[str]) -> Sequence[EnsureGroups]:
+def commands_for_missing_groups(
+    broker: BrokerContext, group_names: Iterable[str]
+) -> Sequence[EnsureGroups]:
     """Return the commands that the leader must propose to create any missing groups."""
     if not broker.leadership.leads:
         return ()
@@ -46,7 +48,7 @@ def missing_groups(broker: BrokerContext, group_names: Iterable[str]) -> Sequenc
         [
             name
             for name in dict.fromkeys(group_names)
-            if not _exists(broker, name) and may_exist(broker, name)
+            if not _exists(broker, name) and exists_or_can_be_created(broker, name)
         ],
     )
 
@@ -61,7 +63,7 @@ def recreate_group(broker: BrokerContext, name: str) -> None:
             broker.proposer.propose(command)
 
 
-def may_exist(broker: BrokerContext, name: str) -> bool:
+def exists_or_can_be_created(broker: BrokerContext, name: str) -> bool:
     """Check whether a consumer group exists or may be created automatically."""
     return (
         broker.config.auto_create_groups

@@ -13,7 +13,7 @@ from dledger_py.broker.state.names import is_retry_topic
 from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere, MessageModel
 
 
-def restart_resets(
+def reset_commands_for_deleted_group(
     state: ReplicatedState, group: ConsumerGroup, now_ms: int
 ) -> Iterator[ResetOffsets]:
     """Yield a reset command for each topic that the group has consumed.

@@ -260,7 +260,9 @@ class ClientSharing(SupervisedTask):
         if address is None:
             return
         failure: ClientError | MalformedBody
-        connection_manager = self.broker.dialer.open_as_server(*split_address(address, of=member))
+        connection_manager = self.broker.dialer.open_as_server(
+            *split_address(address, owner=member)
+        )
         async with connection_manager as connection, trio.open_nursery() as calls:
             link, after, has_responded = MemberLink(connection, calls), 0, False
             try:

@@ -12,7 +12,7 @@ import structlog
 from attrs import frozen
 
 from dledger_py.broker.state.codec import decode_command
-from dledger_py.broker.state.errors import Unappliable
+from dledger_py.broker.state.errors import CannotApply
 from dledger_py.storage import Corrupt, FileSystem, Log
 from dledger_py.storage.files import replace_file
 from dledger_py.storage.formats import KIND_COMMAND
@@ -65,7 +65,7 @@ def newest_timestamp(entries: Log) -> int | None:
     """
     first_index = max(entries.first_index, entries.last_index - SEARCH_ENTRIES_MAX)
     # These errors can be ignored here, because other readers of the log report them.
-    with suppress(LookupError, Corrupt, OSError, Unappliable):
+    with suppress(LookupError, Corrupt, OSError, CannotApply):
         for index in range(entries.last_index, first_index - 1, -1):
             entry = entries.read(index, 1)[0]
             if entry.kind == KIND_COMMAND:

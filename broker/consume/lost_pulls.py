@@ -58,7 +58,7 @@ class _Consumer:
     known_topics: set[str] = field(factory=set)
     stalled_topics: set[str] = field(factory=set)
     is_restarting: bool = False
-    is_left_out: bool = False
+    is_omitted: bool = False
 
 
 @define(eq=False)
@@ -103,10 +103,10 @@ class LostPulls(SupervisedTask):
             assert self._nursery is not None
             self._nursery.start_soon(_restart, context.connection, group, consumer)
 
-    def is_left_out(self, connection: Connection, group: str) -> bool:
+    def is_omitted(self, connection: Connection, group: str) -> bool:
         """Check whether this connection should be sent the placeholder consumer list."""
         consumer: _Consumer | None = connection.attributes.get(_CONSUMERS_KEY, {}).get(group)
-        return consumer is not None and consumer.is_left_out
+        return consumer is not None and consumer.is_omitted
 
     def _consumer(self, context: RequestContext, name: str, topic: str) -> _Consumer | None:
         """Return the state of the consumer that sent the request.
@@ -134,12 +134,12 @@ async def _restart(connection: Connection, group: str, consumer: _Consumer) -> N
     for _ in range(ATTEMPTS_MAX):
         if connection.closed or not consumer.stalled_topics:
             break
-        consumer.is_left_out = True
+        consumer.is_omitted = True
         connection.request(rebalance)
         try:
             await trio.sleep(OMISSION_DURATION_S)
         finally:
-            consumer.is_left_out = False
+            consumer.is_omitted = False
             connection.request(rebalance)
         await trio.sleep(REACQUIRE_TIMEOUT_S)
     consumer.stalled_topics.clear()

@@ -58,7 +58,12 @@ from dledger_py.broker.original_topics import holds_other_topics, is_retry_topic
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.names import RETRY_PREFIX
 from dledger_py.broker.state.resets import Reset
-from dledger_py.broker.store.message_reader import BYTES_MAX, MESSAGES_MAX, FetchedRecords, matching
+from dledger_py.broker.store.message_reader import (
+    BYTES_MAX,
+    MESSAGES_MAX,
+    FetchedRecords,
+    matching_indexes,
+)
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.pull import (
     CARRIES_SUBSCRIPTION,
@@ -280,7 +285,7 @@ class PullHandler:
         if isinstance(message_filter, SqlFilter):
             read = partial(self._select, units, offset, message_filter, limit)
         else:
-            indexes = matching(units, message_filter)
+            indexes = matching_indexes(units, message_filter)
             if not indexes:
                 self._respond_empty(pull, RETRY, NO_MATCH, offset + len(units) // UNIT.size)
                 return

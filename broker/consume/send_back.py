@@ -38,7 +38,7 @@ from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.state.timer_wheel import DelayQueue, queue_for_level, queue_for_time
 from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, retry_topic
-from dledger_py.broker.store.message_lookup import candidate_at, confirmed
+from dledger_py.broker.store.message_lookup import candidate_at, confirm_record
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire import properties as props
@@ -119,7 +119,9 @@ class SendBackHandler:
         retry topic is not writable.
         """
         broker = self.broker
-        encoded_record = confirmed(broker.queues, request.offset, candidate) if candidate else None
+        encoded_record = (
+            confirm_record(broker.queues, request.offset, candidate) if candidate else None
+        )
         if encoded_record is None:
             raise Refused(f"look message by offset failed, {request.offset}")
         record = decode_record(encoded_record)

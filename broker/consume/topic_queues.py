@@ -68,7 +68,7 @@ class TopicQueues:
         if cache_entry is not None and now_ms - cache_entry[0] < ROUTE_CACHE_TTL_MS:
             return cache_entry[1]
         try:
-            counts = _counts(await self.broker.registrar.ask(GetRoute(topic=topic)))
+            counts = _counts(await self.broker.registrar.query_name_servers(GetRoute(topic=topic)))
         except ResponseError as error:
             if error.code != ResponseCode.TOPIC_NOT_EXIST:
                 return None

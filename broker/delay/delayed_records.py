@@ -19,15 +19,17 @@ from dledger_py.broker.state.feature_level import PACKED_PROPERTIES, FeatureLeve
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
 
-PACKED: Final = "__PACKED_PROPERTIES_BYTES"
+PACKED_SIZE_PROPERTY: Final = "__PACKED_PROPERTIES_BYTES"
 """The property that holds the size, in bytes, of the packed properties."""
 
-DESTINATION: Final = frozenset({props.REAL_TOPIC, props.REAL_QUEUE_ID, props.TIMER_OUT_MS})
+DESTINATION_PROPERTIES: Final = frozenset(
+    {props.REAL_TOPIC, props.REAL_QUEUE_ID, props.TIMER_OUT_MS}
+)
 """The properties that specify where and when a delayed message is delivered. The broker sets these
 properties itself, and discards any values that the sender supplied.
 """
 
-_DELIVERY_PROPERTIES: Final = DESTINATION | {props.RETRY_TOPIC}
+_DELIVERY_PROPERTIES: Final = DESTINATION_PROPERTIES | {props.RETRY_TOPIC}
 _REQUIRED_PROPERTIES: Final = _DELIVERY_PROPERTIES | {props.UNIQ_KEY, props.CLUSTER}
 
 
@@ -46,7 +48,7 @@ def delayed_record_content(
     `properties` must include the destination. Return None if the message needs to be packed but the
     feature level does not allow that yet.
     """
-    properties = {key: value for key, value in properties.items() if key != PACKED}
+    properties = {key: value for key, value in properties.items() if key != PACKED_SIZE_PROPERTY}
     encoded_properties = fit_properties(properties, required=_REQUIRED_PROPERTIES)
     if encoded_properties is not None:
         return Content(encoded_properties, body)
@@ -57,7 +59,8 @@ def delayed_record_content(
         return None
     destination = {key: value for key, value in properties.items() if key in _DELIVERY_PROPERTIES}
     record_properties = fit_properties(
-        {**destination, PACKED: str(len(packed_properties))}, required=DESTINATION
+        {**destination, PACKED_SIZE_PROPERTY: str(len(packed_properties))},
+        required=DESTINATION_PROPERTIES,
     )
     assert (
         record_properties is not None
@@ -65,10 +68,13 @@ def delayed_record_content(
     return Content(record_properties, packed_properties + body)
 
 
-def unpacked(record: Record, properties: Mapping[str, str]) -> Record:
+def unpack_record(record: Record, properties: Mapping[str, str]) -> Record:
     """Unpack the record if it is packed. `properties` contains its decoded properties."""
-    # A producer could also set `PACKED`, but such a record would also have other properties.
-    if PACKED not in properties or properties.keys() - _DELIVERY_PROPERTIES != {PACKED}:
+    # A producer could also set `PACKED_SIZE_PROPERTY`, but such a record would also have other
+    # properties.
+    if PACKED_SIZE_PROPERTY not in properties or properties.keys() - _DELIVERY_PROPERTIES != {
+        PACKED_SIZE_PROPERTY
+    }:
         return record
-    size = int(properties[PACKED])
+    size = int(properties[PACKED_SIZE_PROPERTY])
     return evolve(record, properties=record.body[:size].decode(), body=record.body[size:])

@@ -29,7 +29,7 @@ from typing import Final
 import structlog
 from attrs import define, field, frozen
 
-from dledger_py.broker.delay.delayed_records import unpacked
+from dledger_py.broker.delay.delayed_records import unpack_record
 from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.leadership.scheduler import Scheduler
@@ -305,7 +305,7 @@ class _MoveBuilder:
                 record.properties,
             )
             return
-        record = unpacked(record, property_map)
+        record = unpack_record(record, property_map)
         properties = record.properties
         if deliver_ms is not None:
             self.times_ms.append(int(deliver_ms))

@@ -23,7 +23,11 @@ from dledger_py.broker.clients.client_table import (
     ConnectedClient,
     HeartbeatChanges,
 )
-from dledger_py.broker.clients.group_creation import ensure_groups, may_exist, missing_groups
+from dledger_py.broker.clients.group_creation import (
+    commands_for_missing_groups,
+    ensure_groups,
+    exists_or_can_be_created,
+)
 from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.shared_table import ClientIdentity
 from dledger_py.broker.clients.sharing import ClientSharing
@@ -146,7 +150,7 @@ class HeartbeatHandler:
             filter(None, map(_unsupported_reason, full_heartbeat.consumer_data_set)), None
         ):
             response.code, response.remark = ResponseCode.REQUEST_CODE_NOT_SUPPORTED, reason
-        create_commands = missing_groups(
+        create_commands = commands_for_missing_groups(
             broker, (consumer.group_name for consumer in data.consumer_data_set)
         )
         if not create_commands and not (data.consumer_data_set and broker.leadership.leads):
@@ -205,7 +209,7 @@ class HeartbeatHandler:
     @handles(GetConsumerIds)
     def consumer_ids(self, request: GetConsumerIds, context: RequestContext) -> Response[Any]:
         """Return a group's consumer ids. Clients use them to divide up the queues."""
-        if self.broker.lost_pulls.is_left_out(context.connection, request.consumer_group):
+        if self.broker.lost_pulls.is_omitted(context.connection, request.consumer_group):
             return Response(
                 body=encode_body(ConsumerIds(consumer_id_list=(PLACEHOLDER_CONSUMER_ID,)))
             )
@@ -237,7 +241,7 @@ class HeartbeatHandler:
             data
             for data in consumers
             if names.group_name_error(data.group_name) is None
-            and may_exist(self.broker, data.group_name)
+            and exists_or_can_be_created(self.broker, data.group_name)
             and _unsupported_reason(data) is None
         )
         if len(accepted_consumers) == len(consumers):

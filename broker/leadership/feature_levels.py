@@ -84,7 +84,7 @@ class FeatureLevelUpgrader(SupervisedTask):
         address = self.broker.client_address_of(member)
         if address is None:
             return FIRST
-        host, port = split_address(address, of=member)
+        host, port = split_address(address, owner=member)
         try:
             with trio.fail_after(QUERY_INTERVAL_S):
                 async with self.broker.dialer.open_as_server(host, port) as connection:

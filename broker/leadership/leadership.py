@@ -174,7 +174,9 @@ class Leadership:
                     if not write.deferred.abandoned:
                         self.broker.redispatch(write.context.connection, write.context.frame)
 
-    async def ask(self, member: str, context: RequestContext, timeout_s: float) -> Frame | None:
+    async def relay_to_member(
+        self, member: str, context: RequestContext, timeout_s: float
+    ) -> Frame | None:
         """Forward a request to a specific member, which need not be the leader.
 
         Return the response, or None if the member is unreachable or does not respond in time. Even
@@ -221,7 +223,9 @@ class Leadership:
         if address is None or successor == self.node:
             return
         with trio.move_on_after(PREPARE_TIMEOUT_S), suppress(ClientError):
-            connection_manager = self.dialer.open_as_server(*split_address(address, of=successor))
+            connection_manager = self.dialer.open_as_server(
+                *split_address(address, owner=successor)
+            )
             async with connection_manager as connection:
                 await connection.call(PrepareToLead())
 
@@ -416,7 +420,7 @@ class Leadership:
         address = self.broker.client_address_of(member)
         if address is None:
             raise Unreachable(member, "its client address is not known yet")
-        host, port = split_address(address, of=member)
+        host, port = split_address(address, owner=member)
         async with self.dialer.open_for_clients(host, port) as connection:
             task_status.started(connection)
             await connection.wait_closed()

@@ -79,7 +79,7 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
     broker: BrokerContext
     due: DueList[KeyT] = field(factory=DueList, init=False)
     _in_flight: set[KeyT] = field(factory=set, init=False)
-    _woken: trio.Event = field(factory=trio.Event, init=False)
+    _wakeup: trio.Event = field(factory=trio.Event, init=False)
 
     def all_keys(self) -> Iterable[KeyT]:
         """Return the keys that may have work, according to the replicated state."""
@@ -98,9 +98,9 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
         self.role_changed()
         while True:
             self.start_due()
-            self._woken = trio.Event()
+            self._wakeup = trio.Event()
             with trio.move_on_after(self.sleep_s()):
-                await self._woken.wait()
+                await self._wakeup.wait()
 
     def role_changed(self) -> None:
         """Clear the schedule, and rebuild it if this member is the leader."""
@@ -116,13 +116,13 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
         due_ms = self.due_ms(key)
         if due_ms is not None:
             self.due.add(key, max(due_ms, not_before_ms))
-            self._woken.set()
+            self._wakeup.set()
 
     def finish(self, key: KeyT, *, not_before_ms: int = 0) -> None:
         """Record that a key's work has completed, and schedule the key again."""
         self._in_flight.discard(key)
         self.schedule(key, not_before_ms)
-        self._woken.set()
+        self._wakeup.set()
 
     def start_due(self) -> None:
         """Start all work that is due, up to the limit on work in flight."""

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import trio
 from attrs import define, field
 
-from dledger_py.broker.clients.client_table import has_left
+from dledger_py.broker.clients.client_table import has_unsubscribed
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.state import names
@@ -198,5 +198,5 @@ def consumed_topics(broker: BrokerContext, group: str) -> list[str]:
     return [
         topic
         for topic in dict.fromkeys((*topics, names.retry_topic_name(group)))
-        if topic in state.topics and not has_left(online_group, topic)
+        if topic in state.topics and not has_unsubscribed(online_group, topic)
     ]

@@ -19,7 +19,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.pop.queues import COUNTED_QUEUES_MAX, PopQueues
 from dledger_py.broker.pop.responses import PopResponse
-from dledger_py.broker.pop.selection import Full, SelectedMessages
+from dledger_py.broker.pop.selection import InFlightLimitReached, SelectedMessages
 from dledger_py.broker.store.message_reader import BYTES_MAX
 from dledger_py.remoting.commands.pop import (
     Notification,
@@ -124,7 +124,10 @@ class PeekHandler:
                 continue
             try:
                 part = self.pop_queues.selection.select(query, messages_left, bytes_left)
-            except (Full, BlockingIOError):  # Filtering a shared retry topic may read the disk.
+            except (
+                InFlightLimitReached,
+                BlockingIOError,
+            ):  # Filtering a shared retry topic may read the disk.
                 continue
             if isinstance(part, SelectedMessages) and part.chosen:
                 parts.append(part)

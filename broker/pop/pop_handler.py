@@ -26,14 +26,14 @@ from dledger_py.broker.consume.long_polls import HeldPull
 from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound
-from dledger_py.broker.message_access import filter_for_pop, require_popped
+from dledger_py.broker.message_access import check_popped_access, filter_for_pop
 from dledger_py.broker.pop.batch import ErrorCallback, Outcomes, PopCallback
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
 from dledger_py.broker.pop.selection import (
     RECHECK_MS,
-    Full,
+    InFlightLimitReached,
     QueueBlocked,
     QueueQuery,
     SelectedMessages,
@@ -270,7 +270,7 @@ class PopHandler:
         for query in search.queues:
             try:
                 part = self.pop_queues.selection.select(query, messages_left, bytes_left)
-            except Full:
+            except InFlightLimitReached:
                 search.full = True
                 continue
             except BlockingIOError:
@@ -444,7 +444,7 @@ class PopHandler:
             request = pop.request
             if broker.guard.checks:
                 for result, body in zip(results, bodies, strict=True):
-                    require_popped(broker, pop.context, result.part.key[1], body)
+                    check_popped_access(broker, pop.context, result.part.key[1], body)
             remaining_count = self.pop_queues.count_left(request, pop.message_filter)
             response = build_response(
                 request, broker.config.broker_name, stamped_ms, results, bodies, remaining_count

@@ -25,7 +25,7 @@ from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_pop_offset
 from dledger_py.broker.state.pops import Claim, PopKey, PopQueue, offsets_to_runs
-from dledger_py.broker.store.message_reader import FetchedRecords, matching
+from dledger_py.broker.store.message_reader import FetchedRecords, matching_indexes
 from dledger_py.remoting.commands.pop import FROM_FIRST, Origin
 from dledger_py.remoting.wire.message import decode_records
 
@@ -93,7 +93,7 @@ class QueueBlocked:
     until_ms: int
 
 
-class Full(Exception):
+class InFlightLimitReached(Exception):
     """Raised when no more messages can be popped because too many are in flight."""
 
 
@@ -124,15 +124,15 @@ class PopSelection:
         The total size is at most `bytes_max`, unless the first message alone is larger. The
         selection may be empty, in which case it only advances the consumer group's offset.
 
-        **Raises** `Full` if too many messages are in flight, or `BlockingIOError` if records must
-        be read from disk first.
+        **Raises** `InFlightLimitReached` if too many messages are in flight, or `BlockingIOError`
+        if records must be read from disk first.
         """
         broker = self.broker
         queue = broker.state.pops.get(query.key)
         if broker.state.pops.count >= pops.CHECKPOINTS_MAX or (
             queue is not None and queue.in_flight >= pops.IN_FLIGHT_MAX
         ):
-            raise Full
+            raise InFlightLimitReached
         limit = min(limit, pops.IN_FLIGHT_MAX - (queue.in_flight if queue is not None else 0))
         if queue is not None and query.ordered and queue.checkpoints:
             # Messages from unordered pops are in flight. Ordered consumption starts once they have
@@ -335,7 +335,7 @@ class PopSelection:
             )
             indexes = [record.queue_offset - offset for record in decode_records(fetched.body)]
             return indexes, fetched.next_offset, fetched
-        indexes = list(matching(units, message_filter))
+        indexes = list(matching_indexes(units, message_filter))
         selected_indexes = _truncate_to_limits(units, indexes, limit, bytes_max)
         if len(selected_indexes) < len(indexes):
             return selected_indexes, offset + selected_indexes[-1] + 1, None

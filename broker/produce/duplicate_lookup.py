@@ -41,7 +41,7 @@ from dledger_py.broker.produce.put_batch import as_messages
 from dledger_py.broker.state import names
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
-from dledger_py.broker.store.message_lookup import confirmed
+from dledger_py.broker.store.message_lookup import confirm_record
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_record, record_size
 
@@ -241,7 +241,7 @@ class DuplicateLookup:
         position, records = candidate
         originals: list[Record] = []
         for index, data in enumerate(records):
-            stored_record = confirmed(self.broker.queues, position, data)
+            stored_record = confirm_record(self.broker.queues, position, data)
             if stored_record is None:
                 return None
             record = decode_record(stored_record)

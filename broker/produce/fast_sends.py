@@ -34,7 +34,7 @@ from dledger_py.broker.produce.fast_responses import FastResponses
 from dledger_py.broker.produce.message_encoding import encode_broker_properties
 from dledger_py.broker.produce.message_types import accepts_any_type
 from dledger_py.broker.produce.put_batch import PutBatch
-from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED
+from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED_PROPERTIES
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state import names
@@ -59,7 +59,7 @@ _SLOW_PATH_MARKERS: Final = (
     props.MSG_REGION,
     props.POP_CK,
     props.START_DELIVER_TIME,
-    *(key for key in UNSUPPORTED if not key.startswith("TIMER_")),
+    *(key for key in UNSUPPORTED_PROPERTIES if not key.startswith("TIMER_")),
 )
 """A message is left to `SendHandler` if any of these strings appears in its properties."""
 

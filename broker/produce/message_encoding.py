@@ -13,7 +13,11 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.delay.delayed_records import DESTINATION, Content, delayed_record_content
+from dledger_py.broker.delay.delayed_records import (
+    DESTINATION_PROPERTIES,
+    Content,
+    delayed_record_content,
+)
 from dledger_py.broker.delay.requested_delays import (
     Delay,
     RecallHandle,
@@ -146,7 +150,7 @@ class MessageEncoder:
                 delay, spare_bytes = None, DELAY_BYTES_MAX
             text = _without_keys(text, half_records.BROKER_PROPERTIES)
         if delay is not None:
-            text = _without_keys(text, DESTINATION | delay.added.keys())
+            text = _without_keys(text, DESTINATION_PROPERTIES | delay.added.keys())
         unique_id = properties.get(props.UNIQ_KEY)
         if props.MSG_REGION in properties or props.POP_CK in properties:
             text = _without_keys(text, STRIPPED_PROPERTIES)

@@ -14,7 +14,7 @@ from dledger_py.broker.errors import IllegalMessage
 _PRIORITY: Final = "_SYS_MSG_PRIORITY_"
 _PROXY_MARKER: Final = "__BORNHOST"
 
-UNSUPPORTED: Final = {
+UNSUPPORTED_PROPERTIES: Final = {
     "INNER_MULTI_DISPATCH": "light message queues; send the message to each topic instead",
     "__LITE_TOPIC": "lite topics; use a topic, a tag or a message group instead",
     _PRIORITY: "delivery by priority; use one topic for each priority instead",
@@ -31,7 +31,7 @@ def check_supported(properties: Mapping[str, str]) -> None:
 
     **Raises** `IllegalMessage` if a property would be ignored.
     """
-    for key, feature in UNSUPPORTED.items():
+    for key, feature in UNSUPPORTED_PROPERTIES.items():
         if key in properties and not (key == _PRIORITY and _PROXY_MARKER in properties):
             raise IllegalMessage(
                 f"property {key} is {properties[key][:40]!r}, but this broker does not support"

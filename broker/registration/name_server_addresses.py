@@ -37,7 +37,7 @@ class NameServerAddress:
         return ":" in self.ip
 
     def __str__(self) -> str:
-        host, port = split_address(self.entry, of="namesrv")
+        host, port = split_address(self.entry, owner="namesrv")
         return self.entry if host == self.ip else f"{host}/{join_address(self.ip, port)}"
 
 
@@ -53,7 +53,7 @@ class NameServerName:
     _refresh_requested: trio.Event = field(factory=trio.Event)
 
     def __attrs_post_init__(self) -> None:
-        self.host, self.port = split_address(self.entry, of="namesrv")
+        self.host, self.port = split_address(self.entry, owner="namesrv")
 
     async def resolve(self) -> None:
         """Update `addresses`. Repeated failures are logged only once."""

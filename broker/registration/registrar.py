@@ -101,7 +101,7 @@ class Registrar:
     # The name servers whose failure has been logged.
     _unreachable_servers: set[NameServerAddress] = field(factory=set)
     # The last rejection reason that was logged for each name server.
-    _refused: dict[NameServerAddress, str] = field(factory=dict)
+    _rejection_reasons: dict[NameServerAddress, str] = field(factory=dict)
     _any_registered: trio.Event = field(factory=trio.Event)
     _connections: dict[NameServerAddress, Connection] = field(factory=dict)
     _waiters: list[_Waiter] = field(factory=list)  # Ordered by deadline.
@@ -145,7 +145,7 @@ class Registrar:
         if self.config.namesrv:
             await self._any_registered.wait()
 
-    async def ask(self, request: Request[Any]) -> bytes:
+    async def query_name_servers(self, request: Request[Any]) -> bytes:
         """Send a request to the first reachable name server, and return the response body.
 
         **Raises** ClientError if no name server is reachable or the request is rejected.
@@ -192,7 +192,7 @@ class Registrar:
         accepted_changes = (
             self._accepted_changes.get(name_server, -1)
             for name_server in self._connections
-            if name_server not in self._slow_servers and name_server not in self._refused
+            if name_server not in self._slow_servers and name_server not in self._rejection_reasons
         )
         return min(accepted_changes, default=self._changes)
 
@@ -269,12 +269,12 @@ class Registrar:
         self._active_servers.discard(name_server)
         self._unreachable_servers.discard(name_server)
         self._slow_servers.discard(name_server)
-        self._refused.pop(name_server, None)
+        self._rejection_reasons.pop(name_server, None)
 
     async def _keep_registered(
         self, name_server: NameServerAddress, connection: Connection
     ) -> None:
-        if name_server in self._refused:
+        if name_server in self._rejection_reasons:
             # The name server may have restarted. Let the members that it previously accepted
             # register first.
             await trio.sleep(RETRY_INTERVAL_S)
@@ -353,12 +353,12 @@ class Registrar:
         except ResponseError as error:
             self._accepted_changes.pop(name_server, None)
             reason = error.remark or str(error)
-            if self._refused.get(name_server) != reason:
+            if self._rejection_reasons.get(name_server) != reason:
                 log.warning("registrar.refused", name_server=str(name_server), reason=reason)
-            self._refused[name_server] = reason
+            self._rejection_reasons[name_server] = reason
             self._run_waiters()
             return None
-        self._refused.pop(name_server, None)
+        self._rejection_reasons.pop(name_server, None)
         return reply.header
 
     def _registration(self, updates: TopicUpdates | None = None) -> tuple[RegisterBroker, bytes]:

@@ -26,7 +26,7 @@ def rocketmq_settings(config: BrokerConfig, *, leads: bool) -> dict[str, str]:
         "brokerName": config.broker_name,
         "brokerId": 0 if leads else config.broker_id,
         "brokerRole": "SYNC_MASTER" if leads else "SLAVE",
-        "brokerIP1": split_address(config.advertised, of=config.node)[0],
+        "brokerIP1": split_address(config.advertised, owner=config.node)[0],
         "namesrvAddr": ";".join(config.namesrv),
         "listenPort": config.listen.rpartition(":")[2],
         "storePathRootDir": config.data_dir,

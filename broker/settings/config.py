@@ -351,9 +351,9 @@ class BrokerConfig:
             self.ledger_config()
             check_stable_address(self.stable_address, self.members.values())
         for name_server in self.namesrv:
-            if not parse_address(name_server, of="namesrv")[1]:
+            if not parse_address(name_server, owner="namesrv")[1]:
                 raise ValueError(f"namesrv: {name_server!r} has no port; add one, such as 9876")
-        if self.namesrv and not split_address(self.advertised, of=self.node)[1]:
+        if self.namesrv and not split_address(self.advertised, owner=self.node)[1]:
             raise ValueError(
                 f"listen = {self.listen!r}: the broker needs a fixed port, such as 10911, to "
                 "register with name servers"
@@ -453,7 +453,7 @@ class BrokerConfig:
 
     def listen_addresses(self) -> tuple[tuple[str, int], ...]:
         """Return the addresses to listen on for clients: `listen`, and the VIP port if enabled."""
-        host, port = split_address(self.listen, of="listen")
+        host, port = split_address(self.listen, owner="listen")
         vip = vip_port(port) if self.vip else None
         return ((host, port),) if vip is None else ((host, port), (host, vip))
 

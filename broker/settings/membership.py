@@ -110,7 +110,7 @@ def resolve(
         peer_listen = _peer_listen(node, own_groups, listen)
     addresses = Addresses(listen=listen, peers=peers or default_peers, peer_listen=peer_listen)
     if peer_listen:
-        parse_address(peer_listen, of="ledger.listen")
+        parse_address(peer_listen, owner="ledger.listen")
     _check_own_ports(node, addresses, vip=vip)
     _check_distinct(_claims(node, groups, addresses, derived=bool(default_peers), vip=vip))
     return addresses
@@ -126,14 +126,14 @@ def vip_port(port: int) -> int | None:
     return port - VIP_PORT_DISTANCE if port > VIP_PORT_DISTANCE else None
 
 
-def parse_address(address: str, *, of: str) -> tuple[str, int]:
+def parse_address(address: str, *, owner: str) -> tuple[str, int]:
     """Split `host:port`. **Raises** ValueError if the host or the port is invalid."""
-    host, port = split_address(address, of=of)
+    host, port = split_address(address, owner=owner)
     if host in ANY_ADDRESS or _is_ip(host):
         return host, port
     if not _HOST.fullmatch(host) or _NUMBERS.fullmatch(host):
         raise ValueError(
-            f"invalid address {address!r} for {of!r}: {host!r} is neither a host name nor an IP "
+            f"invalid address {address!r} for {owner!r}: {host!r} is neither a host name nor an IP "
             "address; expected host:port, such as 10.0.0.1:10911"
         )
     return host, port
@@ -141,7 +141,7 @@ def parse_address(address: str, *, of: str) -> tuple[str, int]:
 
 def normalise_address(address: str) -> tuple[str, int]:
     """Normalise an address so that different spellings compare equal, without resolving names."""
-    host, port = split_address(address, of=address)
+    host, port = split_address(address, owner=address)
     return normalise_host(host), port
 
 
@@ -160,7 +160,7 @@ def normalise_host(host: str) -> str:
 
 def _client_listen_address(node: str, group: GroupAddresses) -> str:
     listen = group.listen or group.members.get(node) or LISTEN
-    host, _ = parse_address(listen, of="listen")
+    host, _ = parse_address(listen, owner="listen")
     if node not in group.members and host in ANY_ADDRESS:
         raise ValueError(
             f"listen = {listen!r} is not an address that clients can connect to; add one for "
@@ -271,7 +271,7 @@ def _check_peers(
 
 def _parse_entry(setting: str, name: str, address: str) -> tuple[str, int]:
     try:
-        return parse_address(address, of=name)
+        return parse_address(address, owner=name)
     except ValueError as error:
         raise ValueError(f"{error} in {setting}") from error
 
@@ -288,7 +288,7 @@ def _check_own_ports(node: str, addresses: Addresses, *, vip: bool) -> None:
     """Check that no two listeners of this process use the same port."""
     listeners: list[tuple[str, str, int]] = []
     for name, address in addresses.listen.items():
-        host, port = parse_address(address, of="listen")
+        host, port = parse_address(address, owner="listen")
         owner = f"group {name!r}" if name else "listen"
         vip_port_number = vip_port(port) if vip else None
         listeners.append((owner, host, port))
@@ -296,7 +296,7 @@ def _check_own_ports(node: str, addresses: Addresses, *, vip: bool) -> None:
             listeners.append((owner, host, vip_port_number))
     if addresses.peers:
         address = addresses.peer_listen or addresses.peers[node]
-        listeners.append(("ledger.peers", *parse_address(address, of="ledger.listen")))
+        listeners.append(("ledger.peers", *parse_address(address, owner="ledger.listen")))
     for number, (owner, host, port) in enumerate(listeners):
         for other, other_host, other_port in listeners[:number]:
             if port == other_port != 0 and _overlap(host, other_host):

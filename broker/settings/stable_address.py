@@ -12,7 +12,7 @@ def check_stable_address(address: str, member_addresses: Iterable[str]) -> None:
     """
     if not address:
         return
-    host, port = parse_address(address, of="stable_address")
+    host, port = parse_address(address, owner="stable_address")
     if host in ANY_ADDRESS or not port:
         raise ValueError(
             f"stable_address = {address!r}: clients cannot connect to that address; set the host"
@@ -32,7 +32,7 @@ def check_distinct(addresses_by_group: Mapping[str, str]) -> None:
     for group, address in addresses_by_group.items():
         if not address:
             continue
-        parse_address(address, of=f"stable_address of {group}")
+        parse_address(address, owner=f"stable_address of {group}")
         if (owner := owners.setdefault(normalise_address(address), group)) != group:
             raise ValueError(
                 f"groups {owner!r} and {group!r} both have the stable_address {address!r}; clients"

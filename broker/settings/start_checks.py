@@ -50,7 +50,7 @@ async def wait_for_names(config: BrokerConfig) -> None:
         for group in groups:
             await names.wait_resolved(_advertised(group))
             if group.stable_address:  # Message ids contain the IP address of the stable address.
-                host, port = split_address(group.stable_address, of="stable_address")
+                host, port = split_address(group.stable_address, owner="stable_address")
                 await names.wait_resolved(
                     ListenAddress(setting="stable_address", host=host, port=port)
                 )
@@ -60,7 +60,7 @@ async def wait_for_names(config: BrokerConfig) -> None:
         others = [
             *_peer_addresses(config),
             *_grpc_addresses(config),
-            *config.metrics.given_addresses(),
+            *config.metrics.configured_addresses(),
         ]
         first_by_host = {address.host: address for address in reversed([*clients, *others])}
         for listen_address in first_by_host.values():
@@ -133,7 +133,7 @@ _NAT_ADVICE = (
 
 def _advertised(config: BrokerConfig) -> ListenAddress:
     setting = f"members.{config.node}" if config.node in config.members else "listen"
-    host, port = split_address(config.advertised, of=setting)
+    host, port = split_address(config.advertised, owner=setting)
     return ListenAddress(setting=setting, host=host, port=port)
 
 
@@ -149,7 +149,7 @@ def _peer_addresses(config: BrokerConfig) -> Iterator[ListenAddress]:
     setting = "ledger.listen" if ledger.listen else f"ledger.peers.{config.node}"
     address = ledger.listen or ledger.peers.get(config.node)
     if address is not None:
-        host, port = split_address(address, of=setting)
+        host, port = split_address(address, owner=setting)
         yield ListenAddress(setting=setting, host=host, port=port)
 
 
@@ -159,7 +159,7 @@ def _grpc_addresses(config: BrokerConfig) -> Iterator[ListenAddress]:
     The broker starts even if the default gRPC port is unavailable.
     """
     if config.grpc.enabled and config.grpc.listen:
-        host, port = split_address(config.grpc.listen, of="grpc.listen")
+        host, port = split_address(config.grpc.listen, owner="grpc.listen")
         yield ListenAddress(setting="grpc.listen", host=host, port=port)
 
 
@@ -191,7 +191,7 @@ def _other_node_here(config: BrokerConfig) -> str | None:
     if is_local_host(own_host):
         return None
     for node, address in config.members.items():
-        host, _ = split_address(address, of=node)
+        host, _ = split_address(address, owner=node)
         if normalise_host(host) != normalise_host(own_host) and is_local_host(host):
             return node
     return None
@@ -213,7 +213,7 @@ def _warn_if_ipv6_unreachable(config: BrokerConfig) -> None:
 
 def _warn_if_loopback_advertised(config: BrokerConfig) -> None:
     """Warn if this member advertises a loopback address to other machines."""
-    host, _ = split_address(config.advertised, of=config.node)
+    host, _ = split_address(config.advertised, owner=config.node)
     if not is_loopback(host):
         return
     others = [address for node, address in config.members.items() if node != config.node]
@@ -246,7 +246,7 @@ def _report_certificate(config: BrokerConfig) -> None:
     """Warn if the certificate does not cover the stable address, which clients may verify."""
     if not config.stable_address or config.tls.mode == "disabled":
         return
-    host, _ = split_address(config.stable_address, of="stable_address")
+    host, _ = split_address(config.stable_address, owner="stable_address")
     with suppress(OSError):  # The error is reported when the certificate is loaded.
         if is_host_mismatch(config.tls.certificate, host):
             log.warning(
@@ -260,7 +260,7 @@ def _report_certificate(config: BrokerConfig) -> None:
 
 
 def _is_this_machine(address: str) -> bool:
-    host, _ = split_address(address, of=address)
+    host, _ = split_address(address, owner=address)
     return is_local_host(host)
 
 

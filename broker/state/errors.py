@@ -5,11 +5,11 @@ other members' state. These errors are raised before any state is changed.
 """
 
 
-class Unappliable(Exception):
+class CannotApply(Exception):
     """Fatal: the entry is committed, but this build cannot apply it."""
 
 
-class UnknownCommand(Unappliable):
+class UnknownCommand(CannotApply):
     """Fatal: the command was written by a newer build. Upgrade this member."""
 
     def __init__(self, tag: int, version: int) -> None:
@@ -18,7 +18,7 @@ class UnknownCommand(Unappliable):
         self.version = version
 
 
-class UnknownLevel(Unappliable):
+class UnknownLevel(CannotApply):
     """Fatal: the feature level requires a newer build. Upgrade this member."""
 
     def __init__(self, level: int) -> None:
@@ -26,7 +26,7 @@ class UnknownLevel(Unappliable):
         self.level = level
 
 
-class MalformedCommand(Unappliable):
+class MalformedCommand(CannotApply):
     """Fatal: the payload is invalid. Either the log is corrupt or the proposer has a bug."""
 
 

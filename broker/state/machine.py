@@ -3,7 +3,7 @@
 Invariants: Members that apply the same log have the same state, even after a restart. A command is
 validated first and then applied atomically. Rejections that depend only on the replicated state are
 deterministic, so they are returned as replies. If this member cannot interpret an entry, it raises
-`errors.Unappliable` before changing any state, and stops.
+`errors.CannotApply` before changing any state, and stops.
 
 See also: `commands` defines the commands, `codec` encodes them, and `tables` holds the state.
 """
@@ -40,7 +40,7 @@ class ReplicatedState(Tables):
     def apply(self, committed: CommittedEntry) -> Applied:
         """Apply one committed entry.
 
-        **Raises** `Unappliable` if this build cannot apply the entry. The state is then unchanged,
+        **Raises** `CannotApply` if this build cannot apply the entry. The state is then unchanged,
         and the member must stop.
         """
         payload, position, queues = committed.payload, committed.position, self.queues

@@ -45,7 +45,7 @@ SYSTEM_TOPICS: Final = frozenset(
     }
 )
 
-CLOSED_TO_PRODUCERS: Final = frozenset(
+BROKER_ONLY_TOPICS: Final = frozenset(
     {
         SCHEDULE_TOPIC,
         HALF_TOPIC,
@@ -111,7 +111,7 @@ def is_system_topic(name: str, *, cluster: str, broker: str) -> bool:
 
 def producers_may_send(topic: str) -> bool:
     """Check whether producers may send to the topic. Some topics are written only by the broker."""
-    return topic not in CLOSED_TO_PRODUCERS
+    return topic not in BROKER_ONLY_TOPICS
 
 
 def is_system_group(name: str) -> bool:

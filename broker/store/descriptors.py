@@ -4,7 +4,7 @@ from contextvars import ContextVar
 from typing import Final
 
 from dledger_py.broker.store.queue_files import OPEN_FILES_MAX
-from dledger_py.ledger.peer_listener import UNIDENTIFIED_MAX
+from dledger_py.ledger.peer_listener import UNIDENTIFIED_CONNECTIONS_MAX
 from dledger_py.runtime import descriptors
 from dledger_py.storage.segment import READ_FILES_MAX
 
@@ -24,7 +24,7 @@ def reserve_for_members(members: int) -> None:
     share = descriptors.file_limit() // QUEUE_FILES_SHARE // members
     _QUEUE_FILES_MAX.set(max(1, min(OPEN_FILES_MAX, share)))
     per_member = queue_files_max() + READ_FILES_MAX + MEMBER_DESCRIPTORS
-    descriptors.reserve(UNIDENTIFIED_MAX + members * per_member)
+    descriptors.reserve(UNIDENTIFIED_CONNECTIONS_MAX + members * per_member)
 
 
 def queue_files_max() -> int:

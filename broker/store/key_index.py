@@ -173,7 +173,7 @@ class KeyIndex(SupervisedTask):
             bytes_per_s = (applied_position - previous_position) / max(now_s - previous_s, 1e-3)
             previous_position, previous_s = applied_position, now_s
             await self._drop_trimmed_files()
-            share = share_of_time(bytes_per_s=bytes_per_s, behind_bytes=self._backlog_bytes())
+            share = indexing_time_share(bytes_per_s=bytes_per_s, behind_bytes=self._backlog_bytes())
             used_s = 0.0
             while self._backlog_bytes() >= RANGE_BYTES and used_s < share * ROUND_INTERVAL_S:
                 await self._advance()
@@ -226,7 +226,7 @@ class KeyIndex(SupervisedTask):
         self._drop_count += 1
 
 
-def share_of_time(*, bytes_per_s: float, behind_bytes: int) -> float:
+def indexing_time_share(*, bytes_per_s: float, behind_bytes: int) -> float:
     """Compute the fraction of time to spend indexing from the log's growth rate and the backlog."""
     if bytes_per_s < LIGHT_LOAD_BYTES_PER_S:
         return IDLE_TIME_SHARE

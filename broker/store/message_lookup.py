@@ -37,7 +37,7 @@ async def record_at(
         candidate = candidate_at(log, position, nowait=True)
     except BlockingIOError:
         candidate = await run_in_thread(candidate_at, log, position, abandon_on_cancel=True)
-    return confirmed(queues, position, candidate) if candidate is not None else None
+    return confirm_record(queues, position, candidate) if candidate is not None else None
 
 
 def candidate_at(log: ReadableLog, position: int, *, nowait: bool = False) -> bytearray | None:
@@ -57,7 +57,7 @@ def candidate_at(log: ReadableLog, position: int, *, nowait: bool = False) -> by
         return None
 
 
-def confirmed(queues: ConsumeQueues, position: int, candidate: bytearray) -> bytes | None:
+def confirm_record(queues: ConsumeQueues, position: int, candidate: bytearray) -> bytes | None:
     """Return the record with its offsets filled in, or None if it is not in its consume queue.
 
     **Raises** `Reopen` if the message is corrupt.

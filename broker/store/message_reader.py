@@ -152,7 +152,7 @@ class MessageReader:
         return store_timestamp_ms(self.log.read_bytes(position, _TIME_HEAD_BYTES, nowait=nowait))
 
 
-def matching(units: bytes, codes: AbstractSet[int] | None) -> Sequence[int]:
+def matching_indexes(units: bytes, codes: AbstractSet[int] | None) -> Sequence[int]:
     """Return the indexes of the units whose tag code is in `codes`, or all if `codes` is None.
 
     A tag code is the sign-extended 32-bit hash of the tag, or 0 if the message has no tag.

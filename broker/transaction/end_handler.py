@@ -15,7 +15,7 @@ from attrs import define
 
 from dledger_py.access.permissions import PUB, on_topic
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.delay.delayed_records import DESTINATION
+from dledger_py.broker.delay.delayed_records import DESTINATION_PROPERTIES
 from dledger_py.broker.delay.requested_delays import parse_delay_for_topic
 from dledger_py.broker.errors import InvalidParameter, NoLeader, NotPermitted, TopicNotFound
 from dledger_py.broker.produce.half_records import (
@@ -211,9 +211,11 @@ class EndTransactionHandler:
         if delay is not None:
             queue, code = (delay.waiting.topic, delay.waiting.queue_id), delay.waiting.due_ms
             destination = {props.REAL_TOPIC: name, props.REAL_QUEUE_ID: str(queue_id)}
-            other_properties = {k: v for k, v in properties.items() if k not in DESTINATION}
+            other_properties = {
+                k: v for k, v in properties.items() if k not in DESTINATION_PROPERTIES
+            }
             encoded_properties = fit_properties(
-                {**other_properties, **destination, **delay.added}, required=DESTINATION
+                {**other_properties, **destination, **delay.added}, required=DESTINATION_PROPERTIES
             )
             assert (
                 encoded_properties is not None

@@ -22,7 +22,7 @@ from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
-from dledger_py.broker.store.message_lookup import candidate_at, confirmed
+from dledger_py.broker.store.message_lookup import candidate_at, confirm_record
 from dledger_py.remoting.commands.transactions import ResumeCheck
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire import properties as props
@@ -92,7 +92,9 @@ class ResumeHandler:
     def _as_half(
         self, context: RequestContext, position: int, candidate: bytearray | None
     ) -> Message:
-        encoded_record = confirmed(self.broker.queues, position, candidate) if candidate else None
+        encoded_record = (
+            confirm_record(self.broker.queues, position, candidate) if candidate else None
+        )
         if encoded_record is None:
             raise Refused(f"no message at log position {position}")
         record = decode_record(encoded_record)

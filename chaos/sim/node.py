@@ -46,7 +46,7 @@ class Node:
         self.core = Raft(
             config=config,
             log=disk.log_view(),
-            hard=HardState(term=disk.term, vote=disk.vote, commit=disk.committed),
+            hard_state=HardState(term=disk.term, vote=disk.vote, commit=disk.committed),
             random=Random(f"{self._seed}/{self.name}/{self.incarnation}").randrange,
             electable=self.electable,
         )

@@ -78,7 +78,7 @@ class SingleAttemptClient:
         try:
             group = (await self.routes.get(topic)).groups.get(broker)
             if group is None:
-                await self.routes.refresh(topic, self.routes.known(topic))
+                await self.routes.refresh(topic, self.routes.get_cached(topic))
                 return AttemptResult(Outcome.REFUSED)
         except ClientError:
             return AttemptResult(Outcome.REFUSED)
@@ -155,7 +155,7 @@ class SingleAttemptClient:
     async def _switch_member(self, topic: str, group: BrokerGroup, address: str) -> None:
         self.members.failed(group, address)
         with suppress(ClientError):  # The old route is good enough for another attempt.
-            await self.routes.refresh(topic, self.routes.known(topic))
+            await self.routes.refresh(topic, self.routes.get_cached(topic))
 
 
 @asynccontextmanager

@@ -8,7 +8,7 @@ from attrs import define
 from chaos.checkers.history import Outcome, SentBack
 from chaos.checkers.retries import GROUP, RETRY_TOPIC, TOPIC
 from chaos.workloads.attempts import SingleAttemptClient, now_ms
-from chaos.workloads.topic_reader import found
+from chaos.workloads.topic_reader import found_event
 from dledger_py.client import Client, ClientError, Message
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.message import parse_offset_message_id
@@ -66,7 +66,7 @@ class RetryWorkload:
                 await trio.sleep(RETRY_DELAY_S)
                 continue
             for message in result.messages:
-                self.attempts.recorder.add(found(message))
+                self.attempts.recorder.add(found_event(message))
                 await self._handle(message)
             # A lagging member may return an earlier offset.
             offset = max(offset, result.next_offset)

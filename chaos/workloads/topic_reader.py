@@ -39,7 +39,7 @@ async def read_to_end(
         await trio.sleep(LAG_RETRY_DELAY_S)
 
 
-def found(message: Message, *, at_end: bool = False) -> Found:
+def found_event(message: Message, *, at_end: bool = False) -> Found:
     """Return a `Found` event for the message."""
     queue = message.queue
     return Found(
@@ -77,7 +77,7 @@ class TopicReader:
                 async for message in read_to_end(
                     self.client, topic, broker, queue_id, self._next.get(location)
                 ):
-                    self.recorder.add(found(message))
+                    self.recorder.add(found_event(message))
                     self._next[location] = message.queue_offset + 1
             except ClientError:
                 pass  # There is no leader at the moment. The next call will catch up.
@@ -86,7 +86,7 @@ class TopicReader:
         """Read all messages again at the end of the run. Raise ClientError if a read fails."""
         for topic, broker, queue_id in await self._all_queues():
             async for message in read_to_end(self.client, topic, broker, queue_id):
-                self.recorder.add(found(message, at_end=True))
+                self.recorder.add(found_event(message, at_end=True))
 
     async def _all_queues(self) -> Iterable[Location]:
         found_queues = []

@@ -35,7 +35,7 @@ class Account:
     policies: Policies
     _granted_permissions: set[tuple[Permission, str]] = field(factory=set, init=False)
 
-    def may(self, permission: Permission, source: str) -> bool:
+    def has_permission(self, permission: Permission, source: str) -> bool:
         if (permission, source) in self._granted_permissions:
             return True
         user = self.user

@@ -61,8 +61,8 @@ class RequestIdentity:
     account: Account
     source: str
 
-    def may(self, permission: Permission) -> bool:
-        return self.account.may(permission, self.source)
+    def has_permission(self, permission: Permission) -> bool:
+        return self.account.has_permission(permission, self.source)
 
 
 class Guard:
@@ -157,7 +157,7 @@ class Guard:
         """
         return self._secret_for(connection, access_key, on_topic(topic, PUB))
 
-    def connection_may(self, connection: Connection, permission: Permission) -> bool:
+    def connection_has_permission(self, connection: Connection, permission: Permission) -> bool:
         """Check whether any of the connection's authenticated users has the permission.
 
         This determines which data the server may push to the client.
@@ -172,13 +172,15 @@ class Guard:
     ) -> bytes | None:
         secret: bytes | None = connection.attributes.get(_SIGNERS, {}).get(access_key)
         for account in self._accounts(access_key) if secret else ():
-            if account.secret == secret and account.may(permission, connection.remote[0]):
+            if account.secret == secret and account.has_permission(
+                permission, connection.remote[0]
+            ):
                 return secret
         return None
 
     def may_publish(self, connection: Connection, topic: str) -> bool:
         """Check whether the connection may see the messages that producers sent to the topic."""
-        return self.connection_may(connection, on_topic(topic, PUB))
+        return self.connection_has_permission(connection, on_topic(topic, PUB))
 
     def producer_user(self, context: RequestContext) -> str:
         """Return the user that a producer's request is attributed to.
@@ -301,7 +303,7 @@ def _authorize(
         for required_permission in (
             (permission,) if permission else required_permissions(frame, account.cluster)
         ):
-            if not account.may(required_permission, source):
+            if not account.has_permission(required_permission, source):
                 break
         else:
             return account

@@ -190,7 +190,7 @@ def parse_word(label: str, text: str, words: Sequence[str]) -> str:
     raise ValueError(f"invalid {label} {text[:64]!r}: expected one of {', '.join(words)}")
 
 
-def acl_of(user: str, entries: Sequence[PolicyRule]) -> AclInfo:
+def to_acl_info(user: str, entries: Sequence[PolicyRule]) -> AclInfo:
     """Convert a user's policy entries to their wire form."""
     by_type: dict[str, list[PolicyEntryInfo]] = {}
     for entry in entries:

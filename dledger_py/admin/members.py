@@ -43,7 +43,7 @@ from dledger_py.admin.requester import (
     with_members,
 )
 from dledger_py.client.errors import (
-    NOT_ADMITTED,
+    AUTH_ERRORS,
     AccessDenied,
     ClientError,
 )
@@ -115,7 +115,7 @@ class MemberAdmin(AccessAdmin):
             members = await self._members(name_servers, None)
         else:
             for state in name_servers:
-                if isinstance(state.error, NOT_ADMITTED):
+                if isinstance(state.error, AUTH_ERRORS):
                     raise state.error
         members_to_check = members if try_stable_addresses else ()
         stable = await self.stable_address_states(name_servers, members_to_check)
@@ -381,7 +381,7 @@ class MemberAdmin(AccessAdmin):
             return decode_response(
                 EventList, (await self.ask(address, GetEvents())).body, address
             ).events
-        except NOT_ADMITTED:
+        except AUTH_ERRORS:
             raise
         except ClientError:  # The member is down, or runs a release that does not record events.
             return None

@@ -10,7 +10,7 @@ from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStre
 
 from dledger_py.client import Client, ClientError, Message, PullStatus, Queue, ResponseError
 from dledger_py.client.errors import (
-    NOT_ADMITTED,
+    AUTH_ERRORS,
 )
 from dledger_py.client.subscriptions import Selection
 from dledger_py.client.transport.tasks import open_tasks
@@ -105,7 +105,7 @@ class _Reader:
                         wait_s=LONG_POLL_TIMEOUT_S if self._end is None else 0.0,
                     )
                 except ClientError as error:
-                    if isinstance(error, NOT_ADMITTED) or (
+                    if isinstance(error, AUTH_ERRORS) or (
                         isinstance(error, ResponseError)
                         and error.code == ResponseCode.SUBSCRIPTION_PARSE_FAILED
                     ):

@@ -320,7 +320,7 @@ def start(directory: Path, name: str) -> None:
     from dledger_py.cluster.attached import AttachedCluster
 
     AttachedCluster.find(directory).check_running()
-    control.ask(directory.absolute(), {"start": name}, timeout_s=START_WAIT_S)
+    control.send_request(directory.absolute(), {"start": name}, timeout_s=START_WAIT_S)
     say(f"{name} is running again", style="green")
 
 

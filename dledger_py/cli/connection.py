@@ -108,7 +108,7 @@ def use(name_servers: str | None, forget: bool) -> None:
     import trio
 
     from dledger_py.admin import Admin
-    from dledger_py.client.errors import NOT_ADMITTED, ClientError
+    from dledger_py.client.errors import AUTH_ERRORS, ClientError
 
     try:
         admin = Admin(name_servers, timeout_s=PROBE_TIMEOUT_S)
@@ -119,7 +119,7 @@ def use(name_servers: str | None, forget: bool) -> None:
     say(f"commands will connect to {name_servers} (saved in {path})")
     try:
         trio.run(admin.cluster_info)
-    except NOT_ADMITTED as error:
+    except AUTH_ERRORS as error:
         click.echo(f"dledger: {error}", err=True)
     except ClientError as error:
         click.echo(f"dledger: no name server is responding at that address: {error}", err=True)

@@ -20,7 +20,7 @@ from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consumer import Consumer, open_consumer
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.client.errors import (
-    NOT_ADMITTED,
+    AUTH_ERRORS,
     NoReply,
     NoRoute,
     SendUncertain,
@@ -349,7 +349,7 @@ class Client:
         all_properties = {**(properties or {}), **request_properties}
         encoded = self._encode(topic, body, tag, keys, group, all_properties, queue)
         with anyio.move_on_after(remaining_s):
-            with suppress(NoRoute, *NOT_ADMITTED):  # the send raises a better error
+            with suppress(NoRoute, *AUTH_ERRORS):  # the send raises a better error
                 await self._requests.register_for_replies(topic)
         async with self._requests.expect_reply(request_properties[CORRELATION_ID]) as reply:
             await self._producer.send(encoded, deadline - anyio.current_time())

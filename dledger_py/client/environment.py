@@ -40,4 +40,4 @@ class ClientEnvironment:
     """Returns the given number of random bits, which must differ between processes."""
 
 
-THIS_MACHINE = ClientEnvironment()
+DEFAULT_ENVIRONMENT = ClientEnvironment()

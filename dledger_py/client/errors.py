@@ -102,7 +102,7 @@ class AccessDenied(ResponseError):
 
 
 def is_denial(code: int, remark: str | None) -> bool:
-    """Check whether a response reports an access control or TLS failure (`NOT_ADMITTED`).
+    """Check whether a response reports an access control or TLS failure (`AUTH_ERRORS`).
 
     Brokers use the same response code when an operator has disabled a topic or consumer group. That
     case is not treated as a denial, so consumers keep retrying.
@@ -129,7 +129,7 @@ class TlsFailed(Unreachable):
     retryable = False
 
 
-NOT_ADMITTED = (AccessDenied, TlsFailed)
+AUTH_ERRORS = (AccessDenied, TlsFailed)
 """The errors that persist until an operator changes keys, policies or certificates."""
 
 
@@ -332,7 +332,7 @@ def ambiguous_queue(topic: str, queue_id: int, found: list[Queue]) -> NoQueue:
 
 
 def consumer_not_admitted(group: str, error: ClientError) -> ConsumerFailed:
-    """Convert a `NOT_ADMITTED` *error* to a fatal consumer error."""
+    """Convert a `AUTH_ERRORS` *error* to a fatal consumer error."""
     failure = ConsumerFailed(f"group {group!r} cannot consume: {error}")
     failure.__cause__ = error
     return failure

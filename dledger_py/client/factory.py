@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from dledger_py.client.client import PRODUCER_GROUP, Client
 from dledger_py.client.credentials import FilePath, find_credentials
-from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
+from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.client.messages import checked_text, not_a_string, timeout_or_default
 from dledger_py.client.subscriptions import checked_group
 from dledger_py.client.telemetry.metrics import Metrics, open_metrics
@@ -73,7 +73,7 @@ async def connect(
     _check_options(producer_group, check, client_id, timeout_s, startup_wait_s)
     if environment is not None and surroundings is not None:
         raise TypeError("surroundings= is an older name for environment=; pass only environment=")
-    environment = environment or surroundings or THIS_MACHINE
+    environment = environment or surroundings or DEFAULT_ENVIRONMENT
     credentials = find_credentials(access_key, secret_key, credentials_file)
     context = find_context(tls)
     clients: list[Client] = []

@@ -41,7 +41,7 @@ from dledger_py.client.consume.pop_handles import PoppedMessage, StoredQueue, pa
 from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch
 from dledger_py.client.errors import (
-    NOT_ADMITTED,
+    AUTH_ERRORS,
     ClientClosed,
     ClientError,
     ConsumerFailed,
@@ -400,7 +400,7 @@ class PopConsumer:
         except ClientClosed:
             self._fail(ConsumerFailed("the client was closed before its consumer"))
             return []
-        except NOT_ADMITTED as error:
+        except AUTH_ERRORS as error:
             self._fail(consumer_not_admitted(self.group, error))
             return []
         except ClientError as error:
@@ -443,7 +443,7 @@ class PopConsumer:
                 failures = 0
             except ClientClosed:
                 return
-            except NOT_ADMITTED as error:
+            except AUTH_ERRORS as error:
                 self._fail(consumer_not_admitted(self.group, error))
                 return
             except ClientError as error:

@@ -75,7 +75,7 @@ CHECKS_MAX = 64
 
 RESPONSE_TIMEOUT_S = 3.0
 
-REFUSALS_MAX = 3
+REJECTIONS_MAX = 3
 """How many SYSTEM_ERROR responses to tolerate before giving up. The code is ambiguous: either the
 broker has just lost leadership (temporary), or the half message is not pending (permanent).
 """
@@ -286,7 +286,7 @@ class TransactionProducer:
             nonlocal rejections
             rejections += code == ResponseCode.SYSTEM_ERROR
             return (
-                RetryDecision.GIVE_UP if rejections >= REFUSALS_MAX else retry.classify_read(code)
+                RetryDecision.GIVE_UP if rejections >= REJECTIONS_MAX else retry.classify_read(code)
             )
 
         request = evolve(half.end, commit_or_rollback=state.value)

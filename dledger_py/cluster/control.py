@@ -57,7 +57,7 @@ async def serve(
                 os.unlink(address)
 
 
-def ask(directory: Path, request: dict[str, str], *, timeout_s: float) -> None:
+def send_request(directory: Path, request: dict[str, str], *, timeout_s: float) -> None:
     """Send a request to the cluster's parent process, and block until it has been handled.
 
     **Raises** NotRunning if that process is not running, or ClusterError if it reports an error.

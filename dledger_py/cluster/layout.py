@@ -287,10 +287,10 @@ def reserve_free(
     keeps old ids valid.
     """
     previous = previous_ports.get(NAMESRV)
-    if previous is not None and reservations.take_if_free(previous.ports):
+    if previous is not None and reservations.reserve_if_free(previous.ports):
         (namesrv_port,) = previous.ports
     else:
-        namesrv_port = reservations.take_any()
+        namesrv_port = reservations.reserve_any()
     members = [
         reserve_free_member(reservations, node, previous_ports.get(node), groups=groups)
         for node in nodes
@@ -305,7 +305,7 @@ def reserve_free_member(
     if (
         previous is not None
         and len(previous.ports) == groups
-        and reservations.take_if_free(
+        and reservations.reserve_if_free(
             [
                 *previous.ports,
                 *(port - VIP_PORT_OFFSET for port in previous.ports),
@@ -315,8 +315,8 @@ def reserve_free_member(
     ):
         ports, peer_port = previous.ports, previous.peer_port
     else:
-        ports = tuple(reservations.take_any_with_vip() for _ in range(groups))
-        peer_port = reservations.take_any()
+        ports = tuple(reservations.reserve_any_with_vip() for _ in range(groups))
+        peer_port = reservations.reserve_any()
     return MemberPorts(node=node, host=reservations.host, ports=ports, peer_port=peer_port)
 
 
@@ -338,7 +338,7 @@ def reserve_grpc(
 
     Many programs use port 8081, so any free port is accepted as a fallback.
     """
-    return evolve(member, grpc_port=reservations.take_preferred_or_any(preferred_port))
+    return evolve(member, grpc_port=reservations.reserve_preferred_or_any(preferred_port))
 
 
 def reserve_metrics(
@@ -355,7 +355,7 @@ def reserve_metrics(
     }
     uses_defaults = members[0].port == BROKER_BASE_PORT
     ports = {
-        name: reservations.take_preferred_or_any(port if uses_defaults else 0)
+        name: reservations.reserve_preferred_or_any(port if uses_defaults else 0)
         for name, port in preferred_ports.items()
     }
     return {name: f"{reservations.host}:{port}" for name, port in ports.items()}

@@ -64,24 +64,24 @@ class PortReservations:
             raise _port_error(self.host, port, what, error) from error
         return port
 
-    def take_any(self) -> int:
+    def reserve_any(self) -> int:
         """Reserve a kernel-assigned port."""
         sock = self._bind(0, exclusive=True)
         port = int(sock.getsockname()[1])
         self._sockets[port] = sock
         return port
 
-    def take_preferred_or_any(self, port: int) -> int:
+    def reserve_preferred_or_any(self, port: int) -> int:
         """Reserve *port*. If *port* is 0 or in use, reserve a kernel-assigned port instead."""
         try:
             return self.take(port, what="")
         except PortTaken:
-            return self.take_any()
+            return self.reserve_any()
 
-    def take_any_with_vip(self) -> int:
+    def reserve_any_with_vip(self) -> int:
         """Reserve a free port together with its VIP channel port, and return the main port."""
         for _ in range(ATTEMPTS_MAX):
-            port = self.take_any()
+            port = self.reserve_any()
             try:
                 self._sockets[port - VIP_PORT_OFFSET] = self._bind(
                     port - VIP_PORT_OFFSET, exclusive=True
@@ -95,7 +95,7 @@ class PortReservations:
             hint="nearly all ports may be in use; specify fixed ports instead.",
         )
 
-    def take_if_free(self, ports: Iterable[int]) -> bool:
+    def reserve_if_free(self, ports: Iterable[int]) -> bool:
         """Reserve either all of these ports or none, and return whether they were reserved."""
         reserved_ports: list[int] = []
         for port in ports:
@@ -118,7 +118,11 @@ class PortReservations:
         is_usable = (
             VIP_PORT_OFFSET < preferred_port <= PORT_MAX and self._sockets.keys().isdisjoint(pair)
         )
-        port = preferred_port if is_usable and self.take_if_free(pair) else self.take_any_with_vip()
+        port = (
+            preferred_port
+            if is_usable and self.reserve_if_free(pair)
+            else self.reserve_any_with_vip()
+        )
         for number in (port, port - VIP_PORT_OFFSET):
             self._sockets[number].listen(BACKLOG)
             self.listeners.append(self._sockets[number])

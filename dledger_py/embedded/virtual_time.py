@@ -78,7 +78,7 @@ class SteppedScheduler(Scheduler[KeyT]):
     def clock_moved(self) -> None:
         """Start the work that has become due, and recompute how long to sleep."""
         self.start_due()
-        self._woken.set()
+        self._wakeup.set()
 
     def has_work(self, now_ms: int) -> bool:
         """Return whether any work is in progress or due by `now_ms`."""

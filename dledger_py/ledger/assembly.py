@@ -110,14 +110,14 @@ def assemble(
     """
     log = recovered.log
     start = restored.start if restored is not None else None
-    hard = initial_hard_state(recovered, start)
-    core = start_core(config, recovered, hard, host)
+    hard_state = initial_hard_state(recovered, start)
+    core = start_core(config, recovered, hard_state, host)
     tail = LogTail(int(config.tail_max_bytes * TAIL_SIZE_FACTOR), log)
     members = _members(config, recovered, listener, core)
     driver = Driver(
         config=config,
         core=core,
-        hard=hard,
+        hard_state=hard_state,
         log=log,
         tail=tail,
         pending_proposals=pending_proposals,
@@ -125,7 +125,7 @@ def assemble(
         incarnation=host.random.getrandbits(62),
         on_role=on_role,
     )
-    applier = _applier(machine, perform, log, tail, driver, hard.commit, start, host)
+    applier = _applier(machine, perform, log, tail, driver, hard_state.commit, start, host)
     writer = _log_writer(config, recovered, driver, applier, host, inline=peer_acceptor is None)
     snapshots = restored.snapshots if restored is not None else None
     fetch_server = FetchServer(log, snapshots, applier, driver, config, host)

@@ -237,7 +237,7 @@ class LedgerConfig:
         if self.join and len(self.peers) < 2:
             raise ValueError("join requires peers to list at least one other member")
         for name, address in self.peers.items():
-            split_address(address, of=name)
+            split_address(address, owner=name)
         if self.tls is not None:
             self.tls.load(self.node)  # Report invalid TLS files at startup.
 
@@ -255,14 +255,14 @@ class LedgerConfig:
         return tuple(name for name in self.peers if name != self.node)
 
 
-def split_address(address: str, *, of: str) -> tuple[str, int]:
+def split_address(address: str, *, owner: str) -> tuple[str, int]:
     """Split `host:port` or `[ipv6]:port` into a host and a port.
 
-    `of` is the name of the member, which is used in the error message.
+    `owner` names the member or setting that has the address. It is used in the error message.
 
     **Raises** ValueError if the address has neither form.
     """
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
-        raise ValueError(f"invalid address {address!r} for {of!r}: expected host:port")
+        raise ValueError(f"invalid address {address!r} for {owner!r}: expected host:port")
     return host.removeprefix("[").removesuffix("]"), int(port)

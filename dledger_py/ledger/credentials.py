@@ -21,7 +21,7 @@ from attrs import define, field
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.runtime.certificates import Expiry, WatchedFiles
 from dledger_py.runtime.host import Host, Socket
-from dledger_py.runtime.tls import Contexts, TlsError, TlsFiles, TlsSocket, listed
+from dledger_py.runtime.tls import Contexts, TlsError, TlsFiles, TlsSocket, format_names
 
 
 @define(eq=False)
@@ -60,7 +60,7 @@ class PeerCredentials:
             await tls.do_tls_handshake(host)
             if peer not in tls.names:
                 raise TlsError(
-                    f"the peer's certificate is for {listed(tls.names)}, not for {peer!r}"
+                    f"the peer's certificate is for {format_names(tls.names)}, not for {peer!r}"
                 )
         except BaseException:
             sock.close()

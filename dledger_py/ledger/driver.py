@@ -91,7 +91,7 @@ class Driver:
         *,
         config: LedgerConfig,
         core: Raft,
-        hard: raft.HardState,
+        hard_state: raft.HardState,
         log: Log,
         tail: LogTail,
         pending_proposals: PendingProposals,
@@ -103,7 +103,7 @@ class Driver:
         self._config = config
         self._core = core
         self._node = config.node
-        self._saved_term_and_vote = (hard.term, hard.vote)
+        self._saved_term_and_vote = (hard_state.term, hard_state.vote)
         self._log = log
         self._tail = tail
         self._pending_proposals = pending_proposals
@@ -127,7 +127,7 @@ class Driver:
         self._links_to_flush: dict[PeerLink, None] = {}
         self._last_message: raft.Message | None = None
         self._last_message_parts: Sequence[bytes | memoryview] = ()
-        self.view = RoleView(role="follower", term=hard.term, leader=None, ready=False)
+        self.view = RoleView(role="follower", term=hard_state.term, leader=None, ready=False)
         # The term and commit index of the first append that was received since startup.
         self._first_append: tuple[int, int] | None = None
         self._joining = True

@@ -241,5 +241,5 @@ class FetchSources:
             incarnation=host.random.getrandbits(62),
             directory_id=self.directory_id,
         )
-        addresses = [split_address(address, of=peer) for address in self.addresses[peer]]
+        addresses = [split_address(address, owner=peer) for address in self.addresses[peer]]
         return open_fetch(hello, addresses, host, self.credentials)

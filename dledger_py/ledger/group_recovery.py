@@ -168,7 +168,7 @@ def rescue_member(
     try:
         log, hard_state_file = recovered.log, recovered.hard_state_file
         configurations = [decode(payload) for _index, payload in recovered.configurations]
-        directory_id = DirectoryId(1 + random_bits(DIRECTORY_ID_BITS), older=False)
+        directory_id = DirectoryId(1 + random_bits(DIRECTORY_ID_BITS), predates_id=False)
         payload = encode(
             _single_member_configuration(
                 NodeId(identity.member),

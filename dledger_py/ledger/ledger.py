@@ -306,7 +306,7 @@ class Ledger:
         not allowed, and ValueError if the address is invalid. If the outcome is unknown, the method
         raises `Indefinite`. Check `members` to see whether the member was added.
         """
-        split_address(address, of=name)
+        split_address(address, owner=name)
         details = Details(address=address, stays_learner=stays_learner)
         node = raft.NodeId(self.config.node)
         if self.members.is_unrecorded_sole_member:
@@ -456,7 +456,9 @@ class Ledger:
         **Raises** FetchFailed if the member cannot be reached.
         """
         hello = evolve(self.parts.driver.hello(peer), channel=channel)
-        addresses = [split_address(address, of=peer) for address in self.members.addresses_of(peer)]
+        addresses = [
+            split_address(address, owner=peer) for address in self.members.addresses_of(peer)
+        ]
         return await dial_channel(hello, addresses, self._host, self.parts.links.credentials)
 
     def is_connected_to(self, peer: str) -> bool:
@@ -691,7 +693,7 @@ class Ledger:
         config = self.config
         address = config.listen or config.peers[config.node]
         try:
-            return open_listener(*split_address(address, of=config.node), self._host)
+            return open_listener(*split_address(address, owner=config.node), self._host)
         except OSError as error:
             raise FailStop(
                 f"{config.node} cannot listen for its peers at {address}: {error}"

@@ -103,7 +103,7 @@ class Links(SupervisedTask):
             if self._addresses.get(peer) == addresses:
                 continue
             try:
-                endpoints = tuple(split_address(address, of=peer) for address in addresses)
+                endpoints = tuple(split_address(address, owner=peer) for address in addresses)
             except ValueError as error:
                 log.warning("peer.not_answered", peer=peer, reason=str(error))
                 continue

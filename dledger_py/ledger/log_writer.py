@@ -86,7 +86,7 @@ INLINE_BACKLOG_BYTES_MAX = 32 << 20
 A larger backlog means that the disk cannot keep up, and the kernel may soon block the writer.
 """
 
-UNSYNCED_BYTES = 4 << 20
+SYNC_THRESHOLD_BYTES = 4 << 20
 """With `flush = "async"`, the amount of unsynced data that triggers a background sync.
 
 When a segment becomes full, all writes must wait for it to be synced. Background syncs keep the
@@ -125,11 +125,11 @@ With the watermark, recovery can distinguish corruption from a torn write.
 class Write(Struct, frozen=True):
     """The disk operations for one `Persist` effect.
 
-    `hard` is (term, vote, commit hint) if the term or vote has changed, or else None.
+    `hard_state` is (term, vote, commit hint) if the term or vote has changed, or else None.
     """
 
     number: int
-    hard: tuple[int, str | None, int] | None
+    hard_state: tuple[int, str | None, int] | None
     truncation: Truncation | None
     batch: Batch | None
 
@@ -253,7 +253,7 @@ class LogWriter:
         first: Batch | None = None
         last: Batch | None = None
         for write in writes:
-            if write.hard is not None or write.truncation is not None:
+            if write.hard_state is not None or write.truncation is not None:
                 return False
             first, last = first or write.batch, write.batch or last
         if first is None or last is None:
@@ -289,7 +289,7 @@ class LogWriter:
             self._thread_informed = True
             self._thread.put(_INLINE_STARTED)
         unsynced_bytes = self._log.end_position - self._log.durable_position
-        if unsynced_bytes >= UNSYNCED_BYTES and not self._sync_requested:
+        if unsynced_bytes >= SYNC_THRESHOLD_BYTES and not self._sync_requested:
             self._sync_requested = True
             self._thread.put(_SYNC_DUE)
 
@@ -446,7 +446,7 @@ class LogWriter:
         started_at = self._monotonic()
         hard_state = None
         for write in writes:
-            hard_state = write.hard or hard_state
+            hard_state = write.hard_state or hard_state
         if hard_state is not None:
             # The latest term and vote may become durable before the entries of earlier writes. This
             # is safe, because none of these writes has been acknowledged yet and a newer term is
@@ -507,7 +507,7 @@ The thread then writes the watermark, saves the commit index and performs the de
 """
 
 _SYNC_DUE: Job = []
-"""A sentinel that notifies the thread that inline writes have reached `UNSYNCED_BYTES`."""
+"""A sentinel that notifies the thread that inline writes have reached `SYNC_THRESHOLD_BYTES`."""
 
 
 def _split_jobs(jobs: Job) -> tuple[list[Write], list[Trim]]:

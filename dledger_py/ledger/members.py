@@ -86,7 +86,7 @@ class Members:
     _index: int
     """The log index of the current configuration."""
     _details: dict[str, Details] = field(factory=dict, init=False)
-    _heard: dict[str, Details] = field(factory=dict, init=False)
+    _reported_details: dict[str, Details] = field(factory=dict, init=False)
     """The metadata that each member reported in its latest hello."""
     _newer_index: int = field(init=False, default=0)
     _newer_directory_ids: dict[str, int] = field(factory=dict, init=False)
@@ -97,8 +97,8 @@ class Members:
     _peers_have_directory_ids: bool = field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
-        self._heard[self.config.node] = self.own
-        self._admitted = self.directory.older
+        self._reported_details[self.config.node] = self.own
+        self._admitted = self.directory.predates_id
         self.use(self._configuration, self._index)
 
     # ---- membership according to the log
@@ -135,7 +135,7 @@ class Members:
         ]
         added = tuple(name for name in unrecorded if name not in previously_unrecorded)
         for name in added:
-            self._heard.pop(name, None)
+            self._reported_details.pop(name, None)
         return added
 
     @property
@@ -180,7 +180,7 @@ class Members:
         and both the settings and the log are out of date.
         """
         addresses = addresses_of(name, self.config.peers, self._logged_addresses, moved=self._moved)
-        reported_details = self._heard.get(name)
+        reported_details = self._reported_details.get(name)
         return (
             addresses
             if reported_details is None or reported_details.address in addresses
@@ -237,7 +237,9 @@ class Members:
         directory_ids = {details.directory_id for details in known_details.values()}
         if self._moved:
             known_details = {
-                name: details for name, details in self._heard.items() if name in known_details
+                name: details
+                for name, details in self._reported_details.items()
+                if name in known_details
             }
         locations = {
             _location_hash(details.directory_id, details.contact)
@@ -403,14 +405,14 @@ class Members:
         if hello.receiver_directory_id == self.own.directory_id:
             self._admitted = True
         if hello.address:
-            self._heard[hello.sender] = Details(
+            self._reported_details[hello.sender] = Details(
                 address=hello.address, directory_id=hello.directory_id, contact=hello.contact
             )
 
     @property
     def all_voters_connected(self) -> bool:
         """Whether a hello has been received from every voter."""
-        return all(name in self._heard for name in self.voters)
+        return all(name in self._reported_details for name in self.voters)
 
     def outdated_details(self) -> tuple[tuple[NodeId, Details], ...]:
         """Return the members whose metadata in the log is out of date, with their new metadata.
@@ -423,7 +425,7 @@ class Members:
         outdated = []
         for name in self._configuration.members:
             logged_details = self._details.get(name)
-            reported_details = self._heard.get(name)
+            reported_details = self._reported_details.get(name)
             if reported_details is None and self._moved and logged_details is not None:
                 address = self.config.peers.get(name, "")
                 reported_details = Details(
@@ -440,7 +442,7 @@ class Members:
 
 def own_details(config: LedgerConfig, directory_id: DirectoryId, listener: Socket) -> Details:
     """Return the metadata that this member reports about itself."""
-    host, port = split_address(config.peers[config.node], of=config.node)
+    host, port = split_address(config.peers[config.node], owner=config.node)
     if not port:  # The operating system chose the port.
         port = listener.getsockname()[1]
     host = f"[{host}]" if ":" in host else host

@@ -38,7 +38,7 @@ from dledger_py.runtime.addresses import resolve_local_address
 from dledger_py.runtime.descriptors import FIRST_REQUEST_TIMEOUT_S
 from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.runtime.port_checks import bind_and_listen
-from dledger_py.runtime.tls import NotTls, TlsError, listed
+from dledger_py.runtime.tls import NotTls, TlsError, format_names
 
 log = structlog.get_logger()
 
@@ -51,7 +51,7 @@ All connections share one buffer, because each read is processed before the next
 HELLO_TIMEOUT_S = 5.0
 """How long to wait for a hello before closing the connection. Members send it immediately."""
 
-UNIDENTIFIED_MAX = 64
+UNIDENTIFIED_CONNECTIONS_MAX = 64
 """The maximum number of accepted connections that have not yet sent a valid hello.
 
 Identified connections need no limit, because there is only one for each member of a group.
@@ -177,7 +177,9 @@ class PeerListener:
                 self._log_refusal("", f"cannot accept connections: {error}")
                 await trio.sleep(0.1)
                 continue
-            if len(self._unidentified) >= UNIDENTIFIED_MAX and not self._make_room(str(address)):
+            if len(self._unidentified) >= UNIDENTIFIED_CONNECTIONS_MAX and not self._make_room(
+                str(address)
+            ):
                 self._log_refusal(str(address), "too many connections")
                 sock.close()
                 continue
@@ -271,7 +273,9 @@ class PeerListener:
         sock, hello, names = identified.sock, identified.hello, identified.names
         reader, frames = identified.reader, identified.frames
         if names is not None and hello.sender not in names:
-            raise PeerFrameError(f"{hello.sender!r} presented a certificate for {listed(names)}")
+            raise PeerFrameError(
+                f"{hello.sender!r} presented a certificate for {format_names(names)}"
+            )
         receiver = self._admit(hello)
         if isinstance(receiver, str):
             raise PeerFrameError(receiver)
@@ -356,6 +360,6 @@ def open_listener(address: str, port: int, host: Host | None = None) -> Socket:
     """
     resolved = resolve_local_address(address)
     sock = (host or RealHost()).socket(resolved.family)
-    bind_and_listen(sock, resolved.family, resolved.with_port(port), UNIDENTIFIED_MAX)
+    bind_and_listen(sock, resolved.family, resolved.with_port(port), UNIDENTIFIED_CONNECTIONS_MAX)
     sock.setblocking(False)
     return sock

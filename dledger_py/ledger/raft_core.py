@@ -15,7 +15,7 @@ from dledger_py.storage import RecoveryResult
 
 
 def start_core(
-    config: LedgerConfig, recovered: RecoveryResult, hard: raft.HardState, host: Host
+    config: LedgerConfig, recovered: RecoveryResult, hard_state: raft.HardState, host: Host
 ) -> Raft:
     """Create the Raft core from the recovered data directory.
 
@@ -32,7 +32,12 @@ def start_core(
                 (index, decode(payload)) for index, payload in recovered.configurations
             ],
         )
-        return Raft(config=raft_config(config), log=view, hard=hard, random=host.random.randrange)
+        return Raft(
+            config=raft_config(config),
+            log=view,
+            hard_state=hard_state,
+            random=host.random.randrange,
+        )
     except ValueError as error:
         message = f"the log and the hard state of {config.node} are inconsistent: {error}"
         raise FailStop(message) from error

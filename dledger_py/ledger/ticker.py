@@ -40,28 +40,28 @@ class RaftTicker(SupervisedTask):
         self._tick = tick
         self._stall_s = stall_s
         self._stalled = stalled
-        self._due = 0.0
+        self._next_tick_at = 0.0
         self.ticks = 0
         self.stalls = 0
         self.delays_s = Histogram()
 
     def check(self) -> None:
         """Call `stalled` if the next tick is more than one interval late."""
-        if trio.current_time() - self._due > self._tick_s:
+        if trio.current_time() - self._next_tick_at > self._tick_s:
             self._stalled()
 
     async def work(self) -> None:
-        self._due = trio.current_time()
+        self._next_tick_at = trio.current_time()
         while True:
-            self._due += self._tick_s
-            await trio.sleep_until(self._due)
-            late_s = trio.current_time() - self._due
+            self._next_tick_at += self._tick_s
+            await trio.sleep_until(self._next_tick_at)
+            late_s = trio.current_time() - self._next_tick_at
             self.delays_s.add(late_s)
             if late_s > self._stall_s:
                 self.stalls += 1
                 log.warning("loop.stalled", late_ms=round(late_s * 1000))
             if late_s > self._tick_s:
-                self._due += late_s
+                self._next_tick_at += late_s
                 self._stalled()
             self.ticks += 1
             self._tick()

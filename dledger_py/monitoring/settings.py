@@ -31,7 +31,7 @@ class MetricsSettings:
         if self.listen and not (host and port.isdecimal() and int(port) <= 65535):
             raise ValueError(f"listen = {self.listen!r}: expected host:port")
 
-    def given_addresses(self) -> list[ListenAddress]:
+    def configured_addresses(self) -> list[ListenAddress]:
         """Return the `listen` address in a list, or [] if it is unset or metrics are disabled."""
         if not (self.enabled and self.listen):
             return []
@@ -56,7 +56,7 @@ class MetricsSettings:
         default = ListenAddress(
             setting="metrics.listen", host="127.0.0.1" if protected else host.strip("[]"), port=port
         )
-        (address,) = self.given_addresses() or [default]
+        (address,) = self.configured_addresses() or [default]
         try:
             if address.port and address.port in own_ports:
                 raise CannotListen(address, "the server already uses this port for another setting")

@@ -100,7 +100,7 @@ class Brokers:
                 )
                 for address in previous_leaders - leaders:
                     for connections in (self._short_requests, self._long_polls, self._pops):
-                        if connection := connections.opened(address):
+                        if connection := connections.get_if_open(address):
                             nursery.start_soon(_abort_if_unresponsive, connection)
                 await trio.sleep(REFRESH_INTERVAL_S)
 
@@ -228,7 +228,7 @@ class Brokers:
         connections = self._pops if is_pop else self._long_polls if wait_s else self._short_requests
         timeout_s = POP_TIMEOUT_S if is_pop else ATTEMPT_TIMEOUT_S
         try:
-            connection = connections.opened(address) or await connections.get(address)
+            connection = connections.get_if_open(address) or await connections.get(address)
             opaque = connection.next_opaque()
             data = encode_request(code, opaque, fields, body)
             if len(data) > FRAME_SIZE_MAX:  # The broker would close this shared connection.

@@ -72,7 +72,7 @@ class Caller:
             self._require(self._users, on_group(name, SUB))
         return name
 
-    def may(self, permission: Permission, broker: str) -> bool:
+    def has_permission(self, permission: Permission, broker: str) -> bool:
         """Check whether the given broker group would grant the caller this permission."""
         users = self._users
         return (
@@ -97,7 +97,7 @@ class Caller:
         secret = self._credentials.secret_key.encode()
         accounts = users.find(self.user, broker)
         return any(
-            account.secret == secret and account.may(permission, self.remote[0])
+            account.secret == secret and account.has_permission(permission, self.remote[0])
             for account in accounts
         )
 

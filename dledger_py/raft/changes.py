@@ -144,11 +144,11 @@ def update_followers(raft: "Raft", leader: Leader) -> None:
     for peer in raft.peers:
         if peer not in leader.followers:
             leader.followers[peer] = FollowerProgress(peer, start, window, window)
-            leader.match[peer] = leader.answered[peer] = 0
+            leader.match[peer] = leader.acknowledged_round[peer] = 0
             leader.last_contact_tick[peer] = raft.now
     for removed in [peer for peer in leader.followers if peer not in raft.peers]:
         del leader.followers[removed], leader.match[removed]
-        del leader.answered[removed], leader.last_contact_tick[removed]
+        del leader.acknowledged_round[removed], leader.last_contact_tick[removed]
 
 
 def continue_change(raft: "Raft", leader: Leader) -> None:
@@ -162,7 +162,7 @@ def continue_change(raft: "Raft", leader: Leader) -> None:
     if configuration.is_joint:
         if raft.change is not None:
             raft.change.index = raft.log.last_index + 1
-        append(raft, leader, configuration.left())
+        append(raft, leader, configuration.final_configuration())
         return
     leader.configuration_is_final = True
     if raft.change is not None:

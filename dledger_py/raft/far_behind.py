@@ -82,12 +82,12 @@ def may_replace(log: LogView, first_index: Index, previous_term: Term, last_inde
     return last_index >= first_index - 1 and not log.agrees(first_index - 1, previous_term)
 
 
-def hard_state_with(hard: HardState, commit: Index, last_term: Term) -> HardState:
+def hard_state_with(hard_state: HardState, commit: Index, last_term: Term) -> HardState:
     """Return the hard state to use after the member's log has been replaced with a copy.
 
-    `hard` is the previous state. The copy is committed up to `commit`, and its last entry
+    `hard_state` is the previous state. The copy is committed up to `commit`, and its last entry
     has the term `last_term`.
     """
-    if last_term > hard.term:
+    if last_term > hard_state.term:
         return HardState(term=last_term, vote=None, commit=commit)
-    return HardState(term=hard.term, vote=hard.vote, commit=commit)
+    return HardState(term=hard_state.term, vote=hard_state.vote, commit=commit)

@@ -50,7 +50,7 @@ class Lease:
     """Tracks when each acknowledged round was sent."""
 
     ticks: int
-    since: dict[NodeId, int] = field(factory=_never)
+    round_sent_tick: dict[NodeId, int] = field(factory=_never)
     """For each member, the tick at which its latest acknowledged round was sent."""
 
     rounds: deque[tuple[Round, int]] = field(factory=deque)
@@ -69,13 +69,13 @@ class Lease:
         """Record that `member` has responded to `round`. An old round does not renew the lease."""
         for first, tick in reversed(self.rounds):
             if round >= first:
-                self.since[member] = max(self.since[member], tick)
+                self.round_sent_tick[member] = max(self.round_sent_tick[member], tick)
                 return
 
     def clock_stalled(self) -> None:
         """Forget all rounds, because their send times are unreliable after a stall."""
         self.rounds.clear()
-        self.since.clear()
+        self.round_sent_tick.clear()
 
 
 def new_lease(config: RaftConfig) -> Lease | None:
@@ -92,8 +92,8 @@ def holds(raft: "Raft", leader: "Leader") -> bool:
     lease = leader.lease
     if lease is None or lease.revoked or raft.commit < leader.start_index:
         return False
-    lease.since[raft.node] = raft.now
-    return raft.now - raft.configuration.agreed(lease.since) < lease.ticks
+    lease.round_sent_tick[raft.node] = raft.now
+    return raft.now - raft.configuration.agreed(lease.round_sent_tick) < lease.ticks
 
 
 @define(eq=False)
@@ -101,7 +101,7 @@ class LeaderStickiness:
     """Tracks the period during which this member may vote only for its current leader."""
 
     ticks: int
-    until: int
+    last_tick: int
     """The last tick of the period."""
 
     to: NodeId | None = None
@@ -109,11 +109,11 @@ class LeaderStickiness:
     def renew(self, leader: NodeId, now: int) -> None:
         """Restart the period after a message from `leader`."""
         self.to = leader
-        self.until = now + self.ticks
+        self.last_tick = now + self.ticks
 
     def forbids(self, candidate: NodeId, now: int) -> bool:
         """Check whether this member must withhold its vote from `candidate`."""
-        return now <= self.until and candidate != self.to
+        return now <= self.last_tick and candidate != self.to
 
 
 def initial_stickiness(config: RaftConfig) -> LeaderStickiness | None:
@@ -123,4 +123,4 @@ def initial_stickiness(config: RaftConfig) -> LeaderStickiness | None:
     for any candidate.
     """
     timeout = config.election_timeout_ticks
-    return LeaderStickiness(ticks=timeout, until=timeout) if config.lease_ticks else None
+    return LeaderStickiness(ticks=timeout, last_tick=timeout) if config.lease_ticks else None

@@ -184,7 +184,7 @@ class Configuration:
                 )
                 return evolve(self, details=(*_details_without(self.details, nodes), *details))
 
-    def left(self) -> "Configuration":
+    def final_configuration(self) -> "Configuration":
         """Return the final configuration that follows this joint configuration."""
         removed = tuple(node for node in self.voters_old if node not in self.voters + self.learners)
         return evolve(self, voters_old=(), details=_details_without(self.details, removed))

@@ -119,7 +119,7 @@ class Raft:
         *,
         config: RaftConfig,
         log: LogView,
-        hard: HardState,
+        hard_state: HardState,
         random: Callable[[int], int],
         electable: bool = True,
     ) -> None:
@@ -128,22 +128,22 @@ class Raft:
         `random(n)` must return a number in `range(n)`, as `random.Random(seed).randrange` does. The
         first call to `step` reports the entries up to `hard.commit` as committed.
         """
-        if hard.commit > log.last_index:
+        if hard_state.commit > log.last_index:
             raise ValueError(
-                f"the commit index is {hard.commit}, "
+                f"the commit index is {hard_state.commit}, "
                 f"but the log ends at index {log.last_index}"
             )
-        if hard.term < log.last_term:
+        if hard_state.term < log.last_term:
             raise ValueError(
-                f"the current term is {hard.term}, but the log ends in term {log.last_term}"
+                f"the current term is {hard_state.term}, but the log ends in term {log.last_term}"
             )
         self.config = config
         self.node = config.node
         self.log = log
-        self.term: Term = hard.term
-        self.vote: NodeId | None = hard.vote
+        self.term: Term = hard_state.term
+        self.vote: NodeId | None = hard_state.vote
         # Trimmed entries are always committed, even if the saved commit index is lower.
-        self.commit: Index = max(hard.commit, log.first_index - 1)
+        self.commit: Index = max(hard_state.commit, log.first_index - 1)
         log.set_initial_configuration(Configuration(voters=config.members))
         self._use_configuration()
         self.role: Role = Follower()
@@ -159,7 +159,9 @@ class Raft:
         self._held_messages = HeldMessages()
         self._announced: Index = log.first_index - 1
         self._role_changed = False
-        self._last_role_change = RoleChanged(role=RoleName.FOLLOWER, term=hard.term, leader=None)
+        self._last_role_change = RoleChanged(
+            role=RoleName.FOLLOWER, term=hard_state.term, leader=None
+        )
         self._effects: list[Effect] = []
         # The argument type is Any because each handler accepts a different type of event.
         self._handlers: dict[type[Event], Callable[[Any], None]] = {
@@ -260,7 +262,7 @@ class Raft:
         elif type(role) is Candidate:
             self._count_own_vote(role)
         self._announce()
-        for to, message in self._held_messages.due(self._writes.durable_write):
+        for to, message in self._held_messages.pop_ready(self._writes.durable_write):
             self._effects.append(Send(to=to, message=message))
         if self.log.tail_bytes > self.config.tail_bytes_max:
             self.log.shrink_tail(self._writes.durable_index, self.config.tail_bytes_max)
@@ -501,11 +503,11 @@ class Raft:
             followers={peer: FollowerProgress(peer, start, window, window) for peer in self.peers},
             match=dict.fromkeys(self.configuration.members, 0),
             last_contact_tick=dict.fromkeys(self.configuration.members, self.now),
-            answered=dict.fromkeys(self.configuration.members, 0),
+            acknowledged_round=dict.fromkeys(self.configuration.members, 0),
             lease=lease.new_lease(self.config),
         )
         leader.match[self.node] = self._writes.durable_index
-        leader.answered[self.node] = ROUND_MAX
+        leader.acknowledged_round[self.node] = ROUND_MAX
         self._become(leader, self.node)
         if self.transfer is not None:
             transfer.on_leader_elected(self, self.transfer, self.node)

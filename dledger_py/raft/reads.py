@@ -43,7 +43,7 @@ def complete_confirmed(raft: "Raft", leader: Leader) -> None:
     """Complete the barriers that a majority has confirmed, and start another round if needed."""
     if raft.commit < leader.start_index:
         return
-    confirmed_round = raft.configuration.agreed(leader.answered)
+    confirmed_round = raft.configuration.agreed(leader.acknowledged_round)
     waiting = leader.reads
     while waiting and waiting[0][1] < confirmed_round:
         ticket, _, index = waiting.popleft()

@@ -52,7 +52,7 @@ class Candidate:
 class Leader:
     """The leader of the current term.
 
-    `match`, `last_contact_tick` and `answered` have one key per member.
+    `match`, `last_contact_tick` and `acknowledged_round` have one key per member.
     They always include this node, even while it is being removed.
     """
 
@@ -75,7 +75,7 @@ class Leader:
     last_contact_tick: dict[NodeId, int]
     """For each member, the tick of its last response in this term."""
 
-    answered: dict[NodeId, Round]
+    acknowledged_round: dict[NodeId, Round]
     round: Round = 0
     proposals: deque[tuple[Index, Ticket, int]] = field(factory=deque)
     """The index, ticket and size of each uncommitted proposal that this leader has accepted."""

@@ -197,8 +197,8 @@ def record_contact(raft: "Raft", leader: Leader, sender: NodeId, round: Round) -
     leader.last_contact_tick[sender] = raft.now
     if leader.lease is not None:
         leader.lease.record_response(sender, round)
-    if round > leader.answered[sender]:
-        leader.answered[sender] = round
+    if round > leader.acknowledged_round[sender]:
+        leader.acknowledged_round[sender] = round
 
 
 # ---------------------------------------------------------------- ignored and impossible messages

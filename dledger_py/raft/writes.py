@@ -111,7 +111,7 @@ class HeldMessages:
         if len(waiting) < HELD_MESSAGES_MAX:
             waiting.append((write, to, message))
 
-    def due(self, write: WriteId) -> list[tuple[NodeId, Message]]:
+    def pop_ready(self, write: WriteId) -> list[tuple[NodeId, Message]]:
         """Remove and return the messages that were waiting for writes up to `write`."""
         waiting = self._waiting
         messages: list[tuple[NodeId, Message]] = []

@@ -46,10 +46,10 @@ class ServerLimits:
     # The file descriptor limit may be lower. See `dledger_py.runtime.descriptors`.
     connections_max: int = 10_000
     # A consumer keeps one pull outstanding per queue. Java clients allow up to 65535 calls.
-    unanswered_max: int = 16_384
+    outstanding_requests_max: int = 16_384
     # The total size of the requests in progress, mostly sends that are being written to the log.
     # This is enough for four maximum-size frames.
-    unanswered_bytes_max: int = 64 * 1024 * 1024
+    outstanding_bytes_max: int = 64 * 1024 * 1024
     # The total size of the responses that a slow client has not read yet. This is enough for 32
     # full pull responses.
     out_bytes_max: int = 8 * 1024 * 1024
@@ -99,8 +99,10 @@ class ConnectionQuota:
     out_bytes: int
 
     def update(self, limits: ServerLimits, share_bytes: int) -> None:
-        self.outstanding_requests = min(limits.unanswered_max, share_bytes // REQUEST_BYTES)
-        self.outstanding_bytes = min(limits.unanswered_bytes_max, share_bytes)
+        self.outstanding_requests = min(
+            limits.outstanding_requests_max, share_bytes // REQUEST_BYTES
+        )
+        self.outstanding_bytes = min(limits.outstanding_bytes_max, share_bytes)
         self.out_bytes = min(limits.out_bytes_max, share_bytes)
 
 

@@ -400,7 +400,7 @@ class Server(ConnectionTable):
         if framer.pending_bytes:
             frame_tail = received[: framer.first_frame_bytes(received)]
             received = received[len(frame_tail) :]
-            completed_frame = framer.take_completed(frame_tail)
+            completed_frame = framer.pop_completed_frame(frame_tail)
             if completed_frame is None or not self._serve_bulk(connection, completed_frame):
                 self._frame_and_dispatch(connection, completed_frame or frame_tail, is_over)
         while received and not connection.closed:

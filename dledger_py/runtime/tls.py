@@ -124,7 +124,7 @@ class TlsFiles:
         names = self.do_tls_handshake(dialling, listening)
         if name not in names:
             raise ValueError(
-                f"{self._label('certificate')} is for {listed(names)}; add {name!r} as a DNS "
+                f"{self._label('certificate')} is for {format_names(names)}; add {name!r} as a DNS "
                 "entry to its subjectAltName"
             )
         return Contexts(dialling, listening, first_expiry(self.certificate, self.ca))
@@ -410,7 +410,7 @@ def _names(tls: ssl.SSLObject) -> tuple[str, ...]:
     return tuple(name for kind, name in certificate.get("subjectAltName", ()) if kind == "DNS")
 
 
-def listed(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     """Format certificate names for an error message."""
     return ", ".join(map(repr, names)) or "no name"
 

@@ -43,10 +43,10 @@ assert _RECORD.size == 24
 
 @frozen
 class DirectoryId:
-    """A directory's id. `older` is true if the id was added to an existing directory."""
+    """A directory's id. `predates_id` is true if the id was added to an existing directory."""
 
     number: int
-    older: bool
+    predates_id: bool
 
 
 def create_directory_id(files: FileSystem, directory: str, directory_id: DirectoryId) -> None:
@@ -100,7 +100,7 @@ def _write(files: FileSystem, path: str, directory_id: DirectoryId) -> None:
 def encode_directory_id(directory_id: DirectoryId) -> bytes:
     """Encode one copy of the record."""
     packed = _RECORD.pack(
-        _MAGIC, _VERSION, directory_id.older * _FLAG_OLDER, directory_id.number, 0
+        _MAGIC, _VERSION, directory_id.predates_id * _FLAG_OLDER, directory_id.number, 0
     )
     return packed[:-4] + crc32c(packed[:-4]).to_bytes(4, "big")
 

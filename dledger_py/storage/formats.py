@@ -172,15 +172,15 @@ def encode_entry(
 class WalkError:
     """The reason why `walk` stopped before the end of its buffer.
 
-    If `needed` is positive, the buffer ends in the middle of an entry that is valid so far.
+    If `needed_bytes` is positive, the buffer ends in the middle of an entry that is valid so far.
     The value is then the number of bytes required, counted from the start of that entry.
-    `foreign` means that the entry is intact but has an unsupported version or kind.
+    `is_unsupported` means that the entry is intact but has an unsupported version or kind.
     """
 
     at: int
     reason: str
-    needed: int = 0
-    foreign: bool = False
+    needed_bytes: int = 0
+    is_unsupported: bool = False
 
 
 #: (index, term, kind, start, stop). The entry, including its header, is buffer[start:stop].
@@ -214,7 +214,9 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
     while at < size:
         if size - at < ENTRY_HEADER_BYTES:
             bad = WalkError(
-                at=at, reason="the data ends inside an entry header", needed=ENTRY_HEADER_BYTES
+                at=at,
+                reason="the data ends inside an entry header",
+                needed_bytes=ENTRY_HEADER_BYTES,
             )
             break
         (magic, kind, version, length, own_index, own_term, own_position, stored_prev_crc, crc) = (
@@ -239,14 +241,14 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
         body = at + ENTRY_HEADER_BYTES
         stop = body + length
         if stop > size:
-            bad = WalkError(at=at, reason="the data ends inside an entry", needed=stop - at)
+            bad = WalkError(at=at, reason="the data ends inside an entry", needed_bytes=stop - at)
             break
         if crc32c(view[body:stop], crc32c(view[at : body - 4])) != crc:
             bad = WalkError(at=at, reason=f"CRC mismatch in entry {own_index}")
             break
         if version != ENTRY_VERSION or kind > KIND_MAX:
             reason = f"entry {own_index} has unknown version {version} or kind {kind}"
-            bad = WalkError(at=at, reason=reason, foreign=True)
+            bad = WalkError(at=at, reason=reason, is_unsupported=True)
             break
         if own_term < term:
             bad = WalkError(at=at, reason=f"the term decreases from {term} to {own_term}")

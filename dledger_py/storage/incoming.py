@@ -100,7 +100,7 @@ class IncomingLog:
         end = End(log.last_index, log.last_term, log.end_position, log.last_crc)
         walk_result = walk(content, end)
         self._partial = b""
-        if walk_result.bad is not None and not walk_result.bad.needed:
+        if walk_result.bad is not None and not walk_result.bad.needed_bytes:
             raise BadBatch(walk_result.bad)
         self._partial = content[walk_result.at :]
         if not walk_result.at:

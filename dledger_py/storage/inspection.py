@@ -362,8 +362,8 @@ class _Inspector:
             buffer = memoryview(bytearray(SCAN_BYTES))
             scan_segment(file, segment.start, scan, buffer, self._progress)
             bad = scan.bad
-            if bad is not None and (bad.foreign or last is None):
-                advice = ADVICE_UPGRADE if bad.foreign else None
+            if bad is not None and (bad.is_unsupported or last is None):
+                advice = ADVICE_UPGRADE if bad.is_unsupported else None
                 raise Corrupt(segment.path, bad.at, bad.reason, advice)
             if last is not None:
                 check_end(segment, scan, *last)

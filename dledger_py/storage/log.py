@@ -550,7 +550,7 @@ class Log:
             if walk_result.end.position > position:
                 return walk_result.end.position
             assert walk_result.bad is not None  # The entry at `position` did not fit.
-            read_size = walk_result.at + walk_result.bad.needed
+            read_size = walk_result.at + walk_result.bad.needed_bytes
 
     def _readable_limit(self) -> int:
         written_position = self._appender.end.position
@@ -565,11 +565,11 @@ class Log:
         read_size = max_bytes if index == first_index else INDEX_INTERVAL_BYTES + max_bytes
         while start < limit:
             data, walk_result = self._walk(index, start, min(read_size, limit - start), limit)
-            needed = walk_result.bad.needed if walk_result.bad is not None else 0
-            if walk_result.end.index >= first_index or not needed:
+            needed_bytes = walk_result.bad.needed_bytes if walk_result.bad is not None else 0
+            if walk_result.end.index >= first_index or not needed_bytes:
                 entries = walk_result.entries[first_index - index :]
                 return Run(data=data, position=start, entries=_limit_to_size(entries, max_bytes))
-            read_size = max(walk_result.at + needed, read_size + INDEX_INTERVAL_BYTES)
+            read_size = max(walk_result.at + needed_bytes, read_size + INDEX_INTERVAL_BYTES)
         return Run(data=bytearray(), position=start, entries=())
 
     def _walk(self, index: int, start: int, size: int, limit: int) -> tuple[bytearray, Walk]:
@@ -582,7 +582,9 @@ class Log:
                 start + read_count, "unexpected end of file: the segment is truncated"
             )
         walk_result = _walk_from(buffer, index, start)
-        if walk_result.bad is not None and (not walk_result.bad.needed or size == limit - start):
+        if walk_result.bad is not None and (
+            not walk_result.bad.needed_bytes or size == limit - start
+        ):
             raise self._corrupt(start + walk_result.bad.at, walk_result.bad.reason)
         return data, walk_result
 

@@ -211,7 +211,7 @@ class _Recovery:
         self._load_start_configuration(scanned_segments[0], scan)
         torn_tail = self._repair(scanned_segments, scan)
         if directory_id is None:
-            directory_id = DirectoryId(self._new_directory_id(), older=True)
+            directory_id = DirectoryId(self._new_directory_id(), predates_id=True)
             create_directory_id(self._files, self._directory, directory_id)
         return self._build_result(
             scanned_segments, scan, torn_tail, record, directory_id, created=False
@@ -299,8 +299,8 @@ class _Recovery:
                 file.close()
             self._checked_bytes += scan.end.position - segment.start
             bad = scan.bad
-            if bad is not None and (bad.foreign or next_segment is not None):
-                advice = ADVICE_UPGRADE if bad.foreign else None
+            if bad is not None and (bad.is_unsupported or next_segment is not None):
+                advice = ADVICE_UPGRADE if bad.is_unsupported else None
                 raise Corrupt(segment.path, bad.at, bad.reason, advice)
             if next_segment is not None:
                 self._summaries.append(scan.summarise(segment.header.before))
@@ -452,7 +452,7 @@ class _Recovery:
         if self._unfinished_segment is not None:
             self._files.remove(self._path(self._unfinished_segment))
         self._files.fsync_directory(self._directory)
-        directory_id = DirectoryId(self._new_directory_id(), older=False)
+        directory_id = DirectoryId(self._new_directory_id(), predates_id=False)
         create_directory_id(self._files, self._directory, directory_id)
         create_hard_state(self._files, self._directory, self._identity)
         watermark = Watermark(0, 0, 0, 0)

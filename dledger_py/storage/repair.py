@@ -171,7 +171,7 @@ class SegmentRepair:
             raw = raw[: exact_end.position - self.next_position]  # The next file contains the rest.
         content = self._partial + raw
         walk_result = walk(content, self.end)
-        if walk_result.bad is not None and not walk_result.bad.needed:
+        if walk_result.bad is not None and not walk_result.bad.needed_bytes:
             self._partial = b""
             raise BadBatch(evolve(walk_result.bad, at=self.end.position + walk_result.bad.at))
         complete_entries = content[: walk_result.at]
@@ -414,7 +414,7 @@ class _DamageScan:
                 return None
         except ConflictingEntries as error:
             raise Corrupt(segment.path, 0, str(error)) from error
-        if bad is not None and bad.foreign:
+        if bad is not None and bad.is_unsupported:
             raise Corrupt(segment.path, bad.at, bad.reason, ADVICE_UPGRADE)
         return SegmentRepair(
             files=self._files,

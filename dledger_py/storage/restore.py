@@ -91,7 +91,7 @@ def restore(
             snapshot = backup_snapshots.read(manifest.snapshot)
             restored_snapshots = open_snapshots(files, f"{directory}/{SNAPSHOTS_NAME}", identity)
             restored_snapshots.write(snapshot.place, (snapshot.body,))
-        create_directory_id(files, directory, DirectoryId(directory_id, older=False))
+        create_directory_id(files, directory, DirectoryId(directory_id, predates_id=False))
         create_hard_state(files, directory, identity, HardState(end.term, None, end.index))
     return end
 

@@ -197,13 +197,13 @@ def walk_segment(
             return
         walk_result = walk(buffer[:read_count], end)
         bad = walk_result.bad
-        stopped = bad is not None and (not bad.needed or read_count < read_size)
+        stopped = bad is not None and (not bad.needed_bytes or read_count < read_size)
         error = evolve(bad, at=offset + bad.at) if bad is not None and stopped else None
         yield walk_result, buffer[:read_count], offset, error
         if stopped:
             return
         end = walk_result.end
-        read_size = max(SCAN_BYTES, bad.needed if bad is not None else 0)
+        read_size = max(SCAN_BYTES, bad.needed_bytes if bad is not None else 0)
 
 
 def check_continues(segment: ScannedSegment, end: End) -> None:

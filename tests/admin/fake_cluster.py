@@ -80,7 +80,7 @@ from dledger_py.remoting.wire.properties import encode as encode_properties
 from dledger_py.remoting.wire.properties import find as find_property
 
 _PORTS = PortReservations()
-DOWN_1, DOWN_2, DOWN_3 = (f"127.0.0.1:{_PORTS.take_any()}" for _ in range(3))
+DOWN_1, DOWN_2, DOWN_3 = (f"127.0.0.1:{_PORTS.reserve_any()}" for _ in range(3))
 """Addresses that these tests reserve, and on which nothing listens."""
 
 TOPICS = ("Orders", "RMQ_SYS_TRACE_TOPIC", "TBW102", "%RETRY%billing", "%RETRY%left-over")

@@ -65,7 +65,7 @@ class OutsideAdmin(Admin):
 async def open_group(folder):
     """Yield a broker group, its load balancer and an `Admin`."""
     with closing(PortReservations()) as ports:
-        balancer = Balancer(ports.take_any())
+        balancer = Balancer(ports.reserve_any())
         name_server = NameServer(NamesrvConfig(listen="127.0.0.1:0", data_dir=folder))
         async with trio.open_nursery() as nursery:
             ((_, port),) = await nursery.start(name_server.run)

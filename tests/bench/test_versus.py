@@ -7,7 +7,7 @@ from typing import Any
 from attrs import define
 
 from bench import versus
-from bench.versus import Comparison, Kind, compared, side_of
+from bench.versus import Comparison, Kind, run_comparisons, side_of
 
 KIND = Kind(title="of a kind", words=("--in-flight", 4), count=100)
 
@@ -32,7 +32,7 @@ def test_sides_are_loaded_in_turn_and_the_first_round_does_not_count() -> None:
         Scripted("before", [1.0, 100.0, 200.0, 50.0], log),
         Scripted("after", [1.0, 110.0, 100.0, 60.0], log),
     ]
-    (found,) = compared(sides, [KIND], 3, Path("load"))
+    (found,) = run_comparisons(sides, [KIND], 3, Path("load"))
 
     assert ["after", "before", "before", "after", "after", "before", "before", "after"] == log
     assert [100.0, 200.0, 50.0] == [figures[0] for figures in found.by_side["before"]]

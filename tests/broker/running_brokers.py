@@ -88,8 +88,8 @@ class BrokerGroup:
 
     def __attrs_post_init__(self) -> None:
         for name in self.names:
-            self._addresses[name] = f"127.0.0.1:{self.ports.take_any()}"
-            self._peers[name] = f"127.0.0.1:{self.ports.take_any()}"
+            self._addresses[name] = f"127.0.0.1:{self.ports.reserve_any()}"
+            self._peers[name] = f"127.0.0.1:{self.ports.reserve_any()}"
 
     def peer(self, name: str) -> str:
         """Return the address on which a member listens for its peers."""

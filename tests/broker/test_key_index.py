@@ -10,7 +10,7 @@ from attrs import define, evolve
 
 from dledger_py.broker.errors import LogUnreadable, TooManyQueries
 from dledger_py.broker.store import key_index, key_search
-from dledger_py.broker.store.key_index import KeyIndex, share_of_time
+from dledger_py.broker.store.key_index import KeyIndex, indexing_time_share
 from dledger_py.broker.store.key_search import KeySearch
 from dledger_py.storage import Corrupt
 from tests.broker.keyed_messages import ListLog, log_of, put, record, wanted
@@ -165,7 +165,7 @@ async def test_a_failed_log_read_is_retried(tmp_path, small_index, error, autoju
 def test_indexing_takes_a_small_share_of_a_busy_brokers_time() -> None:
     far = key_index.FAR_BEHIND_BYTES + 1
     rates = (0, 100_000, 700_000)
-    shares = [share_of_time(bytes_per_s=r, behind_bytes=n) for r in rates for n in (0, far)]
+    shares = [indexing_time_share(bytes_per_s=r, behind_bytes=n) for r in rates for n in (0, far)]
 
     assert [0.25, 0.25, 0.05, 0.05, 0.01, 0.04] == shares
 

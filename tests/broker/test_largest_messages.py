@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.broker.delay.delayed_records import PACKED
+from dledger_py.broker.delay.delayed_records import PACKED_SIZE_PROPERTY
 from dledger_py.broker.record_copies import fit_properties
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
 from dledger_py.client.messages import render_properties
@@ -168,7 +168,7 @@ def test_no_record_is_packed_while_a_member_may_be_unable_to_unpack_it(tmp_path)
 
 def test_a_producer_cannot_pass_its_body_off_as_properties(tmp_path) -> None:
     shop = LargeMessageHarness(tmp_path, "short")
-    shop.send("orders", props.encode({PACKED: "2", "DELAY": "1"}))
+    shop.send("orders", props.encode({PACKED_SIZE_PROPERTY: "2", "DELAY": "1"}))
     advance_clock(shop.harness, 1000)
 
     shop.only("orders")

@@ -325,7 +325,7 @@ async def test_a_member_that_cannot_reach_any_peer_does_not_wait_for_a_leader() 
 
 async def test_an_unreachable_leader_is_retried_until_the_timeout() -> None:
     ports = PortReservations()
-    unreachable = f"127.0.0.1:{ports.take_any()}"
+    unreachable = f"127.0.0.1:{ports.reserve_any()}"
     async with server() as next_leader:
         next_leader.handlers[FORWARD] = responding_with(0)
         async with gate(addresses=(unreachable, next_leader.address)) as member:

@@ -60,7 +60,7 @@ class Cluster:
         self.members = {group: self._addresses() for group in GROUPS}
 
     def _addresses(self) -> dict[str, str]:
-        return {node: f"127.0.0.1:{self.ports.take_any()}" for node in NODES}
+        return {node: f"127.0.0.1:{self.ports.reserve_any()}" for node in NODES}
 
     def make(self, node: str, preferred: dict[str, str] | None = None) -> Node:
         config = BrokerConfig(

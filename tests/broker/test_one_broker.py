@@ -417,7 +417,7 @@ async def test_a_port_in_use_is_reported(tmp_path) -> None:
 
 async def test_the_vip_port_also_serves_requests(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
-        port = group.ports.take_any_with_vip()
+        port = group.ports.reserve_any_with_vip()
         address = f"127.0.0.1:{port}"
         await group.start(listen=address, members={"n0": address}, vip=True)
         member = await group.wait_leader()

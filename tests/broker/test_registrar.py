@@ -58,7 +58,7 @@ async def route(port: int, topic: str, wanted) -> dict[str, str]:
 
 async def test_the_leader_registers_as_id_0_and_followers_use_their_own_ids(tmp_path) -> None:
     ports = PortReservations()
-    port = ports.take_any()
+    port = ports.reserve_any()
     async with (
         name_server(tmp_path, port),
         brokers(tmp_path, 3, namesrv=(f"127.0.0.1:{port}",)) as group,
@@ -85,7 +85,7 @@ async def test_the_leader_registers_as_id_0_and_followers_use_their_own_ids(tmp_
 
 async def test_a_restarted_name_server_receives_a_full_registration(tmp_path) -> None:
     ports = PortReservations()
-    port = ports.take_any()
+    port = ports.reserve_any()
     async with brokers(tmp_path, 1, namesrv=(f"127.0.0.1:{port}",)) as group:
         await group.start()  # No name server is running yet.
         member = await group.wait_leader()
@@ -202,7 +202,7 @@ async def test_a_follower_never_registers_as_the_leader(tmp_path) -> None:
 async def test_a_separately_founded_group_cannot_take_the_name_of_an_existing_one(tmp_path) -> None:
     """Both groups have one member and the same names. Only their data directories differ."""
     ports = PortReservations()
-    port = ports.take_any()
+    port = ports.reserve_any()
     for name in ("ours", "stray"):
         (tmp_path / name).mkdir()
     async with (
@@ -215,7 +215,7 @@ async def test_a_separately_founded_group_cannot_take_the_name_of_an_existing_on
         await first.broker.context.registrar.wait_registered()
         await stray.start()
         second = await stray.wait_leader()
-        refused = second.broker.context.registrar._refused
+        refused = second.broker.context.registrar._rejection_reasons
         await stray.wait_until(lambda: refused)
         taken = await route(port, "TBW102", lambda addresses: True)
         (reason,) = refused.values()
@@ -232,7 +232,7 @@ async def test_a_separately_founded_group_cannot_take_the_name_of_an_existing_on
 
 async def test_a_copy_of_a_broker_does_not_take_over_the_clients_of_the_original(tmp_path) -> None:
     ports = PortReservations()
-    port = ports.take_any()
+    port = ports.reserve_any()
     (tmp_path / "ours").mkdir()
     async with brokers(tmp_path / "ours", 1) as ours:
         await ours.start()
@@ -247,7 +247,7 @@ async def test_a_copy_of_a_broker_does_not_take_over_the_clients_of_the_original
         first = await ours.wait_leader()
         await first.broker.context.registrar.wait_registered()
         await copy.start()
-        refused = (await copy.wait_leader()).broker.context.registrar._refused
+        refused = (await copy.wait_leader()).broker.context.registrar._rejection_reasons
         await copy.wait_until(lambda: refused)
         taken = await route(port, "TBW102", lambda addresses: True)
     ports.close()

@@ -24,7 +24,7 @@ NOT_HERE = "198.51.100.1"  # This address is reserved for documentation.
 def taken() -> Iterator[int]:
     """Yield a port that this process listens on. That port plus two remains free."""
     with closing(PortReservations()) as ports:
-        port = ports.take_any_with_vip() - VIP_PORT_OFFSET
+        port = ports.reserve_any_with_vip() - VIP_PORT_OFFSET
         with socket.create_server(("127.0.0.1", port)):
             yield port
 
@@ -126,7 +126,7 @@ def test_a_group_of_two_logs_a_warning(tmp_path: Path, free: int) -> None:
     own = {"n0": f"127.0.0.1:{free}"}
     others = {"n1": "127.0.0.1:1101", "n2": "127.0.0.1:1201"}
     with closing(PortReservations()) as ports, structlog.testing.capture_logs() as logs:
-        ledger = LedgerSettings(listen=f"127.0.0.1:{ports.take_any()}")
+        ledger = LedgerSettings(listen=f"127.0.0.1:{ports.reserve_any()}")
         for members in (own, own | {"n1": others["n1"]}, own | others):
             check_start(BrokerConfig(members=members, vip=False, data_dir=tmp_path, ledger=ledger))
 

@@ -8,14 +8,14 @@ from attrs import define, field
 from dledger_py.actors import FailStop
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.store.consume_queues import ConsumeQueues
-from dledger_py.broker.store.message_lookup import RECORD_BYTES_MAX, candidate_at, confirmed
+from dledger_py.broker.store.message_lookup import RECORD_BYTES_MAX, candidate_at, confirm_record
 from dledger_py.broker.store.message_reader import (
     GAP_BYTES_MAX,
     READ_BYTES_MAX,
     SELECT_BYTES_MAX,
     SELECT_UNITS,
     MessageReader,
-    matching,
+    matching_indexes,
 )
 from dledger_py.ledger.errors import Reopen
 from dledger_py.remoting.wire.message import (
@@ -232,12 +232,12 @@ def test_tags_are_matched_by_hash_alone() -> None:
     tags = ["Aa", "BB", "Cc", "", "a-very-long-tag-name-to-go-negative"]
     units = b"".join(UNIT.pack(0, 100, tags_code(tag)) for tag in tags)
 
-    assert [0, 1] == matching(units, {tags_code("Aa")})
-    assert [4] == matching(units, {-1504546191})
-    assert [2, 4] == matching(units, {tags_code("Cc"), -1504546191})
-    assert [] == matching(units, set())
-    assert [0, 1, 2, 3, 4] == list(matching(units, None))
-    assert [] == list(matching(b"", None))
+    assert [0, 1] == matching_indexes(units, {tags_code("Aa")})
+    assert [4] == matching_indexes(units, {-1504546191})
+    assert [2, 4] == matching_indexes(units, {tags_code("Cc"), -1504546191})
+    assert [] == matching_indexes(units, set())
+    assert [0, 1, 2, 3, 4] == list(matching_indexes(units, None))
+    assert [] == list(matching_indexes(b"", None))
 
 
 def test_a_position_from_a_client_is_validated_against_the_index(tmp_path: Path) -> None:
@@ -250,7 +250,7 @@ def test_a_position_from_a_client_is_validated_against_the_index(tmp_path: Path)
 
     def find(position: int) -> bytes | None:
         candidate = candidate_at(log, position)
-        return None if candidate is None else confirmed(queues, position, candidate)
+        return None if candidate is None else confirm_record(queues, position, candidate)
 
     found = find(0)
     assert found is not None

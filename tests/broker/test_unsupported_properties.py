@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED
+from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED_PROPERTIES
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.frame import encode_request
@@ -37,7 +37,7 @@ def send(harness, properties, *, in_batch=False, topic="orders"):
 
 
 @pytest.mark.parametrize("in_batch", [False, True])
-@pytest.mark.parametrize("key", UNSUPPORTED)
+@pytest.mark.parametrize("key", UNSUPPORTED_PROPERTIES)
 def test_a_property_for_an_unsupported_feature_is_rejected(harness, key, in_batch) -> None:
     answer = send(harness, {key: "7"}, in_batch=in_batch)
 

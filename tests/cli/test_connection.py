@@ -15,7 +15,7 @@ from dledger_py.cluster.ports import PortReservations
 def silent():
     """Reserve an address that refuses connections."""
     ports = PortReservations()
-    yield f"127.0.0.1:{ports.take_any()}"
+    yield f"127.0.0.1:{ports.reserve_any()}"
     ports.close()
 
 

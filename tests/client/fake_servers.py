@@ -94,7 +94,7 @@ class FakeServer:
             await peer.send(encode_request(code, 1, fields, one_way=True))
 
     async def serve(self, *, task_status: TaskStatus[None]) -> None:
-        self.port = self.port or self._reserved.take_any()
+        self.port = self.port or self._reserved.reserve_any()
         listener = await anyio.create_tcp_listener(local_host="127.0.0.1", local_port=self.port)
         async with listener:
             task_status.started()

@@ -84,12 +84,12 @@ async def test_reading_resumes_when_a_queue_reappears() -> None:
             (await anext(messages)).ack()
             (await anext(messages)).ack()
             cluster.names.route("t", cluster.broker, queues=1)
-            await again("t", routes.known("t"))
+            await again("t", routes.get_cached("t"))
             while len(messages.queues) != 1:
                 messages.rebalance_soon()
                 await anyio.lowlevel.checkpoint()
             cluster.names.route("t", cluster.broker, queues=2)
-            await again("t", routes.known("t"))
+            await again("t", routes.get_cached("t"))
             messages.rebalance_soon()
 
             assert (await anext(messages)).queue_offset == 2

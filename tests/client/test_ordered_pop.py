@@ -214,8 +214,8 @@ def test_a_later_pop_replaces_buffered_messages() -> None:
     assert "x" == order.put(QUEUE, ["x", "y"])
 
     assert (None, []) == (order.done(QUEUE, "a"), order.release(QUEUE, "a"))
-    assert 1 == order.behind
+    assert 1 == order.waiting_count
     assert "y" == order.done(QUEUE, "x")
     assert [] == order.release(QUEUE, "y")
-    assert 0 == order.behind
+    assert 0 == order.waiting_count
     assert None is order.done(QUEUE, "y")

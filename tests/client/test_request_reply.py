@@ -160,7 +160,7 @@ async def test_one_heartbeat_is_sent_per_connection() -> None:
         assert len(broker.cluster.broker.requests_of(BEAT)) == beats
 
         await broker.cluster.broker.drop_all()
-        while mq._membership._pool.opened(broker.cluster.broker.address):
+        while mq._membership._pool.get_if_open(broker.cluster.broker.address):
             await anyio.lowlevel.checkpoint()
         broker.cluster.broker.requests.clear()
         with pytest.raises(NoReply):

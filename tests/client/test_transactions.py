@@ -204,7 +204,7 @@ async def test_a_commit_of_a_missing_half_message_fails_before_the_deadline() ->
             async with mq.transaction("t", b"pay"):
                 pass
 
-        assert broker.verdicts == [COMMIT] * transactions_module.REFUSALS_MAX
+        assert broker.verdicts == [COMMIT] * transactions_module.REJECTIONS_MAX
 
 
 @on_both_loops

@@ -4,7 +4,7 @@ import os
 
 from attrs import evolve
 
-from dledger_py.client.environment import THIS_MACHINE
+from dledger_py.client.environment import DEFAULT_ENVIRONMENT
 from dledger_py.client.produce.unique_ids import UniqueIds
 
 
@@ -43,8 +43,8 @@ def test_a_forked_child_uses_a_different_prefix() -> None:
 
 
 def test_the_time_counts_from_the_start_of_the_local_month() -> None:
-    now_s = THIS_MACHINE.now_s()
-    ids = UniqueIds("127.0.0.1", evolve(THIS_MACHINE, now_s=lambda: now_s))
+    now_s = DEFAULT_ENVIRONMENT.now_s()
+    ids = UniqueIds("127.0.0.1", evolve(DEFAULT_ENVIRONMENT, now_s=lambda: now_s))
     now_s = ids._month_started_ms / 1000 + 1.5
 
     assert int(ids.make()[20:28], 16) == 1500
@@ -52,7 +52,7 @@ def test_the_time_counts_from_the_start_of_the_local_month() -> None:
 
 def test_ids_do_not_repeat_when_the_clock_is_set_back() -> None:
     now_s = 1_700_000_000.0
-    ids = UniqueIds("127.0.0.1", evolve(THIS_MACHINE, now_s=lambda: now_s))
+    ids = UniqueIds("127.0.0.1", evolve(DEFAULT_ENVIRONMENT, now_s=lambda: now_s))
     first = ids.make()
     now_s += 1
     for _ in range(0xFFFF):  # Advance until the counter wraps around.

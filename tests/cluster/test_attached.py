@@ -18,7 +18,7 @@ MODULES = {"namesrv": "dledger_py.namesrv", "broker": "standin_server"}
 
 async def ask(directory: Path, request: dict[str, str]) -> None:
     """Send a request as another process would, from a thread that may block."""
-    await trio.to_thread.run_sync(lambda: control.ask(directory, request, timeout_s=60))
+    await trio.to_thread.run_sync(lambda: control.send_request(directory, request, timeout_s=60))
 
 
 async def test_the_current_state_of_each_server_is_shown(tmp_path: Path) -> None:

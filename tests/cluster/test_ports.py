@@ -22,7 +22,7 @@ def listener(port: int = 0) -> socket.socket:
 
 
 def test_a_server_can_listen_on_a_reserved_port_repeatedly(reservations: PortReservations) -> None:
-    port = reservations.take_any()
+    port = reservations.reserve_any()
 
     for _ in range(2):
         with listener(port) as server, socket.create_connection(("127.0.0.1", port)):
@@ -30,14 +30,14 @@ def test_a_server_can_listen_on_a_reserved_port_repeatedly(reservations: PortRes
 
 
 def test_two_servers_cannot_listen_on_one_reserved_port(reservations: PortReservations) -> None:
-    port = reservations.take_any()
+    port = reservations.reserve_any()
 
     with listener(port), pytest.raises(OSError, match="in use"):
         listener(port)
 
 
 def test_the_kernel_does_not_assign_a_reserved_port(reservations: PortReservations) -> None:
-    port = reservations.take_any()
+    port = reservations.reserve_any()
 
     with socket.socket() as other_socket, pytest.raises(OSError, match="in use"):
         other_socket.bind(("127.0.0.1", port))
@@ -50,7 +50,7 @@ def test_an_out_of_range_port_is_rejected(reservations: PortReservations, port: 
 
 
 def test_a_port_can_be_reserved_for_only_one_server(reservations: PortReservations) -> None:
-    port = reservations.take_any()
+    port = reservations.reserve_any()
 
     with pytest.raises(
         PortTaken, match=f"port {port} for n0 is already assigned to another server"
@@ -61,7 +61,7 @@ def test_a_port_can_be_reserved_for_only_one_server(reservations: PortReservatio
 def test_the_vip_port_is_reserved_together_with_its_broker_port(
     reservations: PortReservations,
 ) -> None:
-    port = reservations.take_any_with_vip()
+    port = reservations.reserve_any_with_vip()
 
     with socket.socket() as other_socket, pytest.raises(OSError, match="in use"):
         other_socket.bind(("127.0.0.1", port - 2))
@@ -71,7 +71,7 @@ def test_the_vip_port_is_reserved_together_with_its_broker_port(
 
 def test_reserved_port_pairs_do_not_overlap(reservations: PortReservations) -> None:
     """The test reserves enough pairs that some candidate ports are adjacent."""
-    upper = [reservations.take_any_with_vip() for _ in range(300)]
+    upper = [reservations.reserve_any_with_vip() for _ in range(300)]
 
     assert len({*upper, *(port - 2 for port in upper)}) == 600
 
@@ -89,15 +89,15 @@ def test_a_port_in_use_is_explained(reservations: PortReservations) -> None:
 
 
 def test_a_free_port_has_no_holder(reservations: PortReservations) -> None:
-    assert port_owner(reservations.take_any()) is None
+    assert port_owner(reservations.reserve_any()) is None
 
 
 def test_reserving_several_ports_is_all_or_nothing(reservations: PortReservations) -> None:
-    free = reservations.take_any()
+    free = reservations.reserve_any()
     reservations.release(free)
     with listener() as other:
         taken = other.getsockname()[1]
 
-        assert not reservations.take_if_free([free, taken])
+        assert not reservations.reserve_if_free([free, taken])
 
-    assert reservations.take_if_free([free])
+    assert reservations.reserve_if_free([free])

@@ -19,7 +19,7 @@ Make = Callable[..., ServerProcess]
 def make(tmp_path: Path) -> Make:
     def make(behave: str = "") -> ServerProcess:
         reservations = PortReservations()
-        port = reservations.take_any()
+        port = reservations.reserve_any()
         reservations.close()
         (tmp_path / "s.toml").write_text(f'listen = "127.0.0.1:{port}"\n')
         options = ["--set", f"behave={behave}"] if behave else []

@@ -40,7 +40,7 @@ async def open_round_robin_cluster(folder: Path) -> AsyncIterator[LocalCluster]:
     if haproxy is None:
         pytest.fail("haproxy is needed: apt-get install haproxy")
     with closing(PortReservations()) as ports:
-        address = f"127.0.0.1:{ports.take_any()}"
+        address = f"127.0.0.1:{ports.reserve_any()}"
         cluster = LocalCluster(folder, metrics=True, settings={"stable_address": address})
         async with cluster.running(), trio.open_nursery() as nursery:
             config = folder / "haproxy.cfg"

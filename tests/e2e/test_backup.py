@@ -125,8 +125,8 @@ async def joined(cluster: LocalCluster, node: str) -> AsyncIterator[None]:
     place = MemberPorts(
         node=node,
         host="127.0.0.1",
-        ports=(reservations.take_any_with_vip(),),
-        peer_port=reservations.take_any(),
+        ports=(reservations.reserve_any_with_vip(),),
+        peer_port=reservations.reserve_any(),
     )
     directory = cluster.layout.directory
     layout = evolve(cluster.layout, members=(*cluster.layout.members, place))

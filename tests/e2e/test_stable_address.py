@@ -29,7 +29,9 @@ async def test_a_client_that_never_refreshes_its_route_survives_a_killed_leader(
     with trio.fail_after(DEADLINE_S):
         async with LocalCluster(tmp_path, stable_address=True).running() as cluster:
             await cluster.wait_leader()
-            host, port = split_address(cluster.layout.stable_addresses["broker-a"], of="the test")
+            host, port = split_address(
+                cluster.layout.stable_addresses["broker-a"], owner="the test"
+            )
             async with open_connection(host, port) as connection:
                 before = await send(connection, "Orders", properties=first)
                 route = await cluster.admin().topic_route("Orders")
@@ -53,7 +55,7 @@ async def test_a_client_that_never_refreshes_its_route_survives_a_killed_leader(
 
 async def test_a_stopping_member_responds_to_probes_until_it_has_drained(tmp_path: Path) -> None:
     async def status_of(path: str) -> int:
-        address = split_address(cluster.layout.metrics["n0"], of="the test")
+        address = split_address(cluster.layout.metrics["n0"], owner="the test")
         async with await trio.open_tcp_stream(*address) as stream:
             await stream.send_all(f"GET {path} HTTP/1.1\r\nHost: n0\r\n\r\n".encode())
             return int((await stream.receive_some()).split()[1])
@@ -70,7 +72,7 @@ async def test_a_stopping_member_responds_to_probes_until_it_has_drained(tmp_pat
             while await status_of("/leader") != 503:
                 pass
             statuses = [await status_of(path) for path in ("/readyz", "/livez")]
-            grpc_address = split_address(cluster.layout.member("n0").grpc_address, of="the test")
+            grpc_address = split_address(cluster.layout.member("n0").grpc_address, owner="the test")
             await (await trio.open_tcp_stream(*grpc_address)).aclose()
             await cluster.kill("n0")
 

@@ -68,7 +68,7 @@ class ProxyRun:
     async def open_proxy(self) -> AsyncIterator[str]:
         """Run the proxy and yield its client endpoint."""
         ports = PortReservations()
-        grpc, remoting = ports.take_any(), ports.take_any()
+        grpc, remoting = ports.reserve_any(), ports.reserve_any()
         settings = {
             "rocketMQClusterName": "DefaultCluster",
             "namesrvAddr": self.cluster.namesrv_address,

@@ -88,7 +88,7 @@ class Group:
 
     def __attrs_post_init__(self) -> None:
         for name in self.names:
-            sock = open_listener("127.0.0.1", self._ports.take_any())
+            sock = open_listener("127.0.0.1", self._ports.reserve_any())
             self._sockets[name] = sock
             self.peers[name] = f"127.0.0.1:{sock.getsockname()[1]}"
 

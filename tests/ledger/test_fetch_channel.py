@@ -28,7 +28,7 @@ def hello_to(member, **other):
 
 
 def directory_id_of(member, sender):
-    return member.ledger.members._heard[sender].directory_id
+    return member.ledger.members._reported_details[sender].directory_id
 
 
 def sender_of(member):

@@ -100,7 +100,7 @@ def test_a_rescue_keeps_the_log_and_makes_its_member_the_only_one():
     assert (9, 6, ("n1",)) == (founded.end.index, founded.end.term, founded.voters)
     assert (9, 6) == (found.log.last_index, found.log.last_term)
     assert (6, None, 9) == (found.hard_state.term, found.hard_state.vote, found.hard_state.commit)
-    assert (4712, False) == (found.directory_id.number, found.directory_id.older)
+    assert (4712, False) == (found.directory_id.number, found.directory_id.predates_id)
     assert directory_id != 4712
     assert (("n1",), (), ()) == (
         configuration.voters,
@@ -148,7 +148,7 @@ def state_of(files, directory_id, expected=4712):
     try:
         configuration = decode(found.configurations[-1][1])
         assert found.log.last_index >= 8
-        assert not found.directory_id.older
+        assert not found.directory_id.predates_id
         if configuration.voters == ALL:
             assert directory_id == found.directory_id.number
             return "as it was"
@@ -299,7 +299,7 @@ def test_old_group_rejects_a_restored_member(tmp_path):
         founded.identity.group,
         founded.end.term,
     )
-    assert (4712, False) == (found.directory_id.number, found.directory_id.older)
+    assert (4712, False) == (found.directory_id.number, found.directory_id.predates_id)
     assert Configuration(voters=("n1", "n2")) == decode(found.configurations[-1][1])
     assert directory_id != found.directory_id.number
 

@@ -36,7 +36,9 @@ async def test_missed_ticks_expire_the_lease_before_a_read_relies_on_it(open_gro
         with trio.fail_after(TIMEOUT_S):
             while not await passes_without_a_round(leader):
                 """Retry, because a stalled loop has no lease."""
-            leader.ledger.parts.ticker._due -= 1.0  # Pretend that a tick was due a second ago.
+            leader.ledger.parts.ticker._next_tick_at -= (
+                1.0  # Pretend that a tick was due a second ago.
+            )
 
             assert not await passes_without_a_round(leader)
 

@@ -256,7 +256,7 @@ def test_no_inline_writes_while_the_thread_uses_the_files(harness) -> None:
 
 
 def test_terms_votes_and_truncations_are_written_by_the_thread(harness) -> None:
-    assert not harness.submit(hard=(2, "n1", 0))
+    assert not harness.submit(hard_state=(2, "n1", 0))
     harness.work_off()
     truncation = harness.log.truncate(harness.log.last_index)
     assert not harness.submit(truncation=truncation)
@@ -273,7 +273,7 @@ def test_large_writes_go_to_the_thread(harness) -> None:
 
 
 def test_the_loop_writes_while_the_thread_syncs(monkeypatch) -> None:
-    monkeypatch.setattr(log_writer, "UNSYNCED_BYTES", 300_000)
+    monkeypatch.setattr(log_writer, "SYNC_THRESHOLD_BYTES", 300_000)
     harness = WriterHarness(sync=False)
     harness.learn()
     assert harness.submit(300_000)
@@ -286,7 +286,7 @@ def test_the_loop_writes_while_the_thread_syncs(monkeypatch) -> None:
 
 
 async def test_failed_delayed_sync_stops_inline_writes(monkeypatch) -> None:
-    monkeypatch.setattr(log_writer, "UNSYNCED_BYTES", 1)
+    monkeypatch.setattr(log_writer, "SYNC_THRESHOLD_BYTES", 1)
     harness = WriterHarness(sync=False)
     harness.learn()
     assert harness.submit()

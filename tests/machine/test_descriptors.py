@@ -37,7 +37,7 @@ FILE_LIMIT = 512
 async def test_broker_opens_files_and_serves_probes_at_its_connection_limit(tmp_path):
     process.raise_file_limit()
     with closing(PortReservations()) as ports, ExitStack() as stack:
-        port, metrics = ports.take_any_with_vip(), ports.take_any()
+        port, metrics = ports.reserve_any_with_vip(), ports.reserve_any()
         settings = [
             *(f"listen=127.0.0.1:{port}", f"metrics.listen=127.0.0.1:{metrics}", "namesrv=[]"),
             *(f"data_dir={tmp_path}", "ledger.segment_size_bytes=1048576", "flush=async"),

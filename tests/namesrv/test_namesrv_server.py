@@ -139,7 +139,7 @@ async def test_a_failed_startup_reports_the_reason_in_one_line(
 ) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as taken,
-        KvFile(tmp_path / "used").held(),
+        KvFile(tmp_path / "used").locked(),
     ):
         port = taken.getsockname()[1]
         file = tmp_path / "file"

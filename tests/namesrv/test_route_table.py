@@ -169,7 +169,7 @@ def copied(*places: str) -> RegistrationOrigin:
 
 
 OURS = founded("a0", "a1", "a2")
-THIS_MACHINE, THERE, BETWEEN = "8" + 15 * "0", "f" + 15 * "0", "9" + 15 * "0"
+DEFAULT_ENVIRONMENT, THERE, BETWEEN = "8" + 15 * "0", "f" + 15 * "0", "9" + 15 * "0"
 UNSURE = founded()
 
 
@@ -210,7 +210,7 @@ def test_a_broker_that_may_belong_to_the_group_can_use_the_broker_name(
 
 
 def test_a_copy_of_a_group_cannot_take_its_name(registry: Registry) -> None:
-    registry.register(N0, 0, term=1, origin=copied(THIS_MACHINE, BETWEEN))
+    registry.register(N0, 0, term=1, origin=copied(DEFAULT_ENVIRONMENT, BETWEEN))
 
     with pytest.raises(RegistrationRefused, match="so one is a copy"):
         registry.register(N1, 0, term=9, origin=copied(THERE))
@@ -222,7 +222,7 @@ def test_a_copy_of_a_group_cannot_take_its_name(registry: Registry) -> None:
 def test_members_of_an_older_version_are_identified_by_their_data_directories(
     registry: Registry,
 ) -> None:
-    registry.register(N0, 0, term=1, origin=copied(THIS_MACHINE))
+    registry.register(N0, 0, term=1, origin=copied(DEFAULT_ENVIRONMENT))
 
     registry.register(N1, 1, origin=OURS)
 

@@ -6,7 +6,7 @@ import pytest
 
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.effects import IndexMessages
-from dledger_py.broker.state.errors import Unappliable
+from dledger_py.broker.state.errors import CannotApply
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import HEAD, MESSAGE, QUEUE, encode_put_messages
@@ -34,7 +34,7 @@ def applied(payload: bytes):
     machine.queues.begin_at({key: 2**40 * n for n, key in enumerate([*USUAL, SHRUNK, HALF])})
     try:
         outcome = machine.apply(Committed(1, 1, 2**45, memoryview(payload)))
-    except Unappliable as error:
+    except CannotApply as error:
         outcome = repr(error)
     return outcome, machine.queues.state(), machine.transactions.state()
 

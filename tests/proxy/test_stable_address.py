@@ -12,7 +12,7 @@ from tests.proxy.harness import open_site, subscribing
 async def test_the_proxy_bypasses_the_balancer_and_clients_keep_their_endpoints(tmp_path):
     endpoints = pb.Endpoints(scheme=pb.DOMAIN_NAME, addresses=[{"host": "localhost", "port": 443}])
     with closing(PortReservations()) as ports:
-        dead_balancer = f"127.0.0.1:{ports.take_any()}"
+        dead_balancer = f"127.0.0.1:{ports.reserve_any()}"
         async with open_site(tmp_path, stable_address=dead_balancer) as site:
             await site.create_topic()
             client, broker = site.client(), await site.broker()

@@ -62,7 +62,7 @@ class Disk:
     The log starts after the committed entry `before`, whose term is `term_before`.
     """
 
-    hard: HardState = attrs.field(factory=HardState)
+    hard_state: HardState = attrs.field(factory=HardState)
     entries: tuple[Entry, ...] = ()
     before: int = 0
     term_before: int = 0
@@ -155,8 +155,8 @@ class Harness:
         """Restart a member with a log such as `1@1 2@1 3@4`, where each entry is `index@term`."""
         entries = entries_at(*spots)
         last = entries[-1].term if entries else 0
-        hard = HardState(term=max(int(term), last), vote=None, commit=int(commit))
-        self.disks[name] = attrs.evolve(self._empty_disk(), hard=hard, entries=entries)
+        hard_state = HardState(term=max(int(term), last), vote=None, commit=int(commit))
+        self.disks[name] = attrs.evolve(self._empty_disk(), hard_state=hard_state, entries=entries)
         self.restart(name)
 
     def restart(self, name: str) -> None:
@@ -172,7 +172,7 @@ class Harness:
                 **self._settings,
             ),
             log=self.disks[name].log_view(in_memory=in_memory),
-            hard=self.disks[name].hard,
+            hard_state=self.disks[name].hard_state,
             random=lambda n: 0,
         )
 
@@ -234,8 +234,8 @@ class Harness:
                 entries = disk.entries
                 if persist.first is not None:
                     entries = entries[: persist.first - 1 - disk.before] + persist.entries
-                hard = HardState(term=persist.term, vote=persist.vote)
-                self.disks[name] = attrs.evolve(disk, hard=hard, entries=entries)
+                hard_state = HardState(term=persist.term, vote=persist.vote)
+                self.disks[name] = attrs.evolve(disk, hard_state=hard_state, entries=entries)
             if due:
                 self.step(name, Persisted(write=due[-1].write))
 
@@ -268,8 +268,8 @@ class Harness:
             self.lines.append(f"{name} keeps its log")
             return
         last_term = entries[-1].term if entries else given.term_before
-        hard = hard_state_with(own.hard, commit, last_term)
-        self.disks[name] = attrs.evolve(given, hard=hard, entries=entries)
+        hard_state = hard_state_with(own.hard_state, commit, last_term)
+        self.disks[name] = attrs.evolve(given, hard_state=hard_state, entries=entries)
         self.restart(name)
 
     def deliver(self, *names: str) -> None:

@@ -44,9 +44,9 @@ def trimmed(first: int, last: int, term: int = 1, previous_term: int = 1) -> Log
     )
 
 
-def core_on(log: LogView, **hard: Any) -> Raft:
+def core_on(log: LogView, **hard_state: Any) -> Raft:
     config = RaftConfig(node=N1, members=(N1, N2, N3), election_timeout_ticks=10, heartbeat_ticks=2)
-    return Raft(config=config, log=log, hard=HardState(**hard), random=lambda n: 0)
+    return Raft(config=config, log=log, hard_state=HardState(**hard_state), random=lambda n: 0)
 
 
 def test_entries_before_the_log_start_are_committed_and_not_announced() -> None:
@@ -221,7 +221,7 @@ def test_copy_may_replace_a_log_that_ends_before_it_or_conflicts_with_it(
 
 
 def test_installing_a_copy_preserves_the_vote() -> None:
-    hard = HardState(term=4, vote=N2, commit=3)
+    hard_state = HardState(term=4, vote=N2, commit=3)
 
-    assert HardState(term=4, vote=N2, commit=9) == hard_state_with(hard, 9, 4)
-    assert HardState(term=6, vote=None, commit=9) == hard_state_with(hard, 9, 6)
+    assert HardState(term=4, vote=N2, commit=9) == hard_state_with(hard_state, 9, 4)
+    assert HardState(term=6, vote=None, commit=9) == hard_state_with(hard_state, 9, 6)

@@ -160,7 +160,7 @@ def follower(**settings: int) -> Raft:
         heartbeat_ticks=2,
         **({"lease_ticks": 8} | settings),
     )
-    return Raft(config=config, log=LogView(), hard=HardState(term=1), random=lambda n: 0)
+    return Raft(config=config, log=LogView(), hard_state=HardState(term=1), random=lambda n: 0)
 
 
 def sent_types(raft: Raft, event: Any) -> list[Any]:
@@ -264,9 +264,9 @@ def test_rounds_from_before_a_clock_stall_do_not_renew_the_lease(leased: Any) ->
     for _ in range(10):
         leased.tick("n1")
         leased.run_until_idle()
-    before = dict(leader.lease.since)
+    before = dict(leader.lease.round_sent_tick)
     answer = AppendAccepted(term=raft.term, match=0, round=oldest)
     raft.step(Received(sender=N2, message=answer))
 
-    assert before == leader.lease.since
+    assert before == leader.lease.round_sent_tick
     assert len(leader.lease.rounds) <= 8

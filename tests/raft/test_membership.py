@@ -131,13 +131,13 @@ def test_majorities_overlap_at_every_step_of_a_change(change: Change) -> None:
     """
     before = Configuration(voters=(N1, N2, N3), learners=(N4,))
     middle = before.changed(change)
-    steps = [before, middle, middle.left()]
+    steps = [before, middle, middle.final_configuration()]
     subsets = [set(group) for size in range(1, 6) for group in combinations(NAMES[:5], size)]
     for earlier, later in pairwise(steps):
         for group in subsets:
             rest = set(NAMES) - group
             assert not (earlier.is_majority(group) and later.is_majority(rest))
-    assert not middle.left().is_joint
+    assert not middle.final_configuration().is_joint
     assert middle.is_joint == (middle.voters != before.voters)
 
 
@@ -172,7 +172,7 @@ def test_details_of_a_member_are_removed_with_it() -> None:
 
     assert {N1: b"1", N2: b"2"} == dict(described.details)
     assert {N1: b"1", N2: b"b", N4: b"4"} == dict(joint.details)
-    assert {N2: b"b", N4: b"4"} == dict(joint.left().details)
+    assert {N2: b"b", N4: b"4"} == dict(joint.final_configuration().details)
     assert {N1: b"1", N2: b"b"} == dict(more.changed(Remove(node=N4)).details)
     with pytest.raises(ValueError, match="duplicate name in the member metadata"):
         Configuration(voters=(N1,), details=((N1, b""), (N1, b"")))
@@ -229,7 +229,7 @@ def test_restarted_member_uses_the_configuration_in_the_log() -> None:
     raft = Raft(
         config=RaftConfig(node=N1, members=(N1, N2, N3)),
         log=LogView(last_index=2, terms=[(1, 1)], configurations=[(2, second)]),
-        hard=HardState(term=1),
+        hard_state=HardState(term=1),
         random=lambda n: 0,
     )
 
@@ -300,7 +300,7 @@ def test_votes_of_non_members_and_learners_do_not_count() -> None:
             terms=[(1, 1)],
             configurations=[(1, Configuration(voters=(N1, N2, N3), learners=(N4,)))],
         ),
-        hard=HardState(term=1),
+        hard_state=HardState(term=1),
         random=lambda n: 0,
     )
     raft.campaign()

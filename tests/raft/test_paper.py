@@ -65,7 +65,7 @@ def core(*terms: int, term: int = 0, vote: NodeId | None = None, **settings: Any
             **settings,
         ),
         log=LogView(last_index=len(entries), terms=runs, tail=entries),
-        hard=HardState(term=max(term, *terms, 0), vote=vote),
+        hard_state=HardState(term=max(term, *terms, 0), vote=vote),
         random=lambda n: 0,
     )
 
@@ -275,7 +275,7 @@ def test_candidates_seldom_split_votes_because_timeouts_differ() -> None:
         return n - 1
 
     config = RaftConfig(node=N1, members=(N1, N2), election_timeout_ticks=10, heartbeat_ticks=2)
-    raft = Raft(config=config, log=LogView(), hard=HardState(), random=random)
+    raft = Raft(config=config, log=LogView(), hard_state=HardState(), random=random)
     asked.clear()
     receive(raft, N2, RequestVote(term=1, last_index=0, last_term=0))
     for _ in range(18):
@@ -294,7 +294,9 @@ def test_members_without_a_leader_ask_for_votes_in_order() -> None:
     for lost in (None, N1):
         for node in (N2, N3):
             config = RaftConfig(node=node, members=(N1, N2, N3))
-            raft = Raft(config=config, log=LogView(), hard=HardState(), random=lambda n: n - 1)
+            raft = Raft(
+                config=config, log=LogView(), hard_state=HardState(), random=lambda n: n - 1
+            )
             if lost is not None:
                 receive(raft, lost, append(1, (0, 0)))
                 raft.step(Persisted(write=1))
@@ -315,7 +317,7 @@ def test_followers_of_a_silent_leader_campaign_in_order_after_one_election_timeo
     first_asks = {}
     for node in (N2, N3):
         config = RaftConfig(node=node, members=(N1, N2, N3))
-        raft = Raft(config=config, log=LogView(), hard=HardState(), random=lambda n: n - 1)
+        raft = Raft(config=config, log=LogView(), hard_state=HardState(), random=lambda n: n - 1)
         receive(raft, N1, append(1, (0, 0)))
         for _ in range(7):
             raft.step(Tick())
@@ -352,7 +354,7 @@ def test_early_campaign_does_not_disrupt_a_live_leader() -> None:
 
 def test_single_member_becomes_leader_once_its_vote_is_durable() -> None:
     config = RaftConfig(node=N1, members=(N1,), election_timeout_ticks=10, heartbeat_ticks=2)
-    raft = Raft(config=config, log=LogView(), hard=HardState(), random=lambda n: 0)
+    raft = Raft(config=config, log=LogView(), hard_state=HardState(), random=lambda n: 0)
     raft.step(Tick())
     roles = [raft.role.name]
     raft.step(Persisted(write=1))
@@ -547,15 +549,15 @@ def test_core_does_not_start_from_inconsistent_state() -> None:
     config = RaftConfig(node=N1, members=(N1, N2, N3))
     log = LogView(last_index=2, terms=[(1, 3)])
     with pytest.raises(ValueError, match="the log ends at index 2"):
-        Raft(config=config, log=log, hard=HardState(term=3, commit=3), random=lambda n: 0)
+        Raft(config=config, log=log, hard_state=HardState(term=3, commit=3), random=lambda n: 0)
     with pytest.raises(ValueError, match="ends in term 3"):
-        Raft(config=config, log=log, hard=HardState(term=2), random=lambda n: 0)
+        Raft(config=config, log=log, hard_state=HardState(term=2), random=lambda n: 0)
 
 
 def test_entries_committed_before_a_restart_are_announced_first() -> None:
     config = RaftConfig(node=N1, members=(N1, N2, N3))
     log = LogView(last_index=2, terms=[(1, 3)])
-    raft = Raft(config=config, log=log, hard=HardState(term=3, commit=2), random=lambda n: 1)
+    raft = Raft(config=config, log=log, hard_state=HardState(term=3, commit=2), random=lambda n: 1)
 
     assert [Commit(up_to=2)] == raft.step(Tick())
 

@@ -47,8 +47,8 @@ def test_acknowledgements_that_become_durable_together_are_merged() -> None:
     held.add(2, LEADER, acknowledged(2, 3))
     held.add(3, LEADER, acknowledged(4, 4))
 
-    assert [(LEADER, acknowledged(3, 3))] == held.due(2)
-    assert [(LEADER, acknowledged(4, 4))] == held.due(3)
+    assert [(LEADER, acknowledged(3, 3))] == held.pop_ready(2)
+    assert [(LEADER, acknowledged(4, 4))] == held.pop_ready(3)
 
 
 def test_repeated_messages_are_queued_only_once() -> None:

@@ -418,7 +418,7 @@ async def test_a_slow_reader_is_paused_and_others_are_served() -> None:
 
 
 async def test_pending_requests_are_bounded() -> None:
-    async with serving(ServerLimits(unanswered_max=10)) as served:
+    async with serving(ServerLimits(outstanding_requests_max=10)) as served:
         client, other = await served.connect(), await served.connect()
         await client.send(*(encode_request(310, opaque, SEND_FIELDS) for opaque in range(100)))
         await until(lambda: served.server.statistics().paused == 1)
@@ -440,7 +440,7 @@ async def test_pending_requests_are_bounded() -> None:
 async def test_fast_path_requests_are_bounded_and_their_responses_are_batched() -> None:
     fast_handlers = FastHandlers()
     sends = [encode_request(310, opaque, SEND_FIELDS, b"body") for opaque in range(100)]
-    limits = ServerLimits(unanswered_max=10, unanswered_bytes_max=10 * len(sends[0]))
+    limits = ServerLimits(outstanding_requests_max=10, outstanding_bytes_max=10 * len(sends[0]))
     async with serving(limits, (("127.0.0.1", 0),), fast_handlers) as served:
         client, other = await served.connect(), await served.connect()
         await client.send(*sends)
@@ -470,7 +470,7 @@ async def test_fast_path_bug_gets_an_error_response() -> None:
 
 
 async def test_pending_one_way_requests_are_bounded_too() -> None:
-    async with serving(ServerLimits(unanswered_max=10)) as served:
+    async with serving(ServerLimits(outstanding_requests_max=10)) as served:
         client = await served.connect()
         send = [encode_request(310, 1, SEND_FIELDS, one_way=True) for _ in range(30)]
         await client.send(*send, ask(2))
@@ -488,7 +488,7 @@ async def test_pending_one_way_requests_are_bounded_too() -> None:
 
 
 async def test_request_bodies_in_flight_are_bounded() -> None:
-    async with serving(ServerLimits(unanswered_bytes_max=1 << 20)) as served:
+    async with serving(ServerLimits(outstanding_bytes_max=1 << 20)) as served:
         client = await served.connect()
         send = encode_request(310, 1, SEND_FIELDS, bytes(200_000))
         async with trio.open_nursery() as nursery:

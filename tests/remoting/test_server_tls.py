@@ -234,7 +234,10 @@ async def test_request_in_the_same_packet_as_handshake_and_close_is_served(serve
 
 
 async def test_a_paused_connection_loses_no_request(serve):
-    async with serve(ServerLimits(unanswered_max=2)) as served, trio.open_nursery() as nursery:
+    async with (
+        serve(ServerLimits(outstanding_requests_max=2)) as served,
+        trio.open_nursery() as nursery,
+    ):
         client = encrypted(await plain(served))
         sends = [encode_request(310, n, SEND_FIELDS, bytes(30_000)) for n in range(40)]
         nursery.start_soon(client.send, *sends)

@@ -3,7 +3,7 @@
 import pytest
 
 from chaos.sim.mutants import MUTANTS
-from chaos.sim.mutants.mutant import Mutant, hunt, planted
+from chaos.sim.mutants.mutant import Mutant, apply_patches, hunt
 from dledger_py.raft.rules import RULES, STALE
 
 CLASSIC = (
@@ -60,7 +60,7 @@ def test_the_mutants_include_the_classic_mistakes() -> None:
 def test_planted_bugs_are_removed_afterwards() -> None:
     before = (dict(RULES), dict(STALE))
     for mutant in MUTANTS:
-        with planted(mutant.patches):
+        with apply_patches(mutant.patches):
             pass
 
     assert before == (RULES, STALE)

@@ -25,7 +25,7 @@ from dledger_py.broker.state.commands.offsets import CommitOffsets
 from dledger_py.broker.state.commands.pops import RedeliverMessages, encode_redelivery
 from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic
 from dledger_py.broker.state.commands.transactions import END_HEAD, EndTransaction, Verdict
-from dledger_py.broker.state.errors import MalformedCommand, Unappliable, UnknownCommand
+from dledger_py.broker.state.errors import CannotApply, MalformedCommand, UnknownCommand
 from dledger_py.broker.state.put_messages import (
     HEAD,
     MESSAGE,
@@ -293,7 +293,7 @@ def test_the_first_record_is_found_in_every_command_that_carries_one() -> None:
     )
 )
 def test_random_bytes_raise_only_decoding_errors(payload: bytes) -> None:
-    with contextlib.suppress(Unappliable):
+    with contextlib.suppress(CannotApply):
         decode_command(payload)
 
 

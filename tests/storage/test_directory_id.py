@@ -28,7 +28,7 @@ def test_a_new_data_directory_has_an_id_and_keeps_it() -> None:
     opened(files, 7).close()
     again = opened(files, 8)
 
-    assert DirectoryId(8, older=False) == again.directory_id
+    assert DirectoryId(8, predates_id=False) == again.directory_id
 
 
 def test_an_emptied_data_directory_gets_another_id() -> None:
@@ -37,7 +37,7 @@ def test_an_emptied_data_directory_gets_another_id() -> None:
     for name in files.list("data"):
         files.remove(f"data/{name}")
 
-    assert DirectoryId(9, older=False) == opened(files, 8).directory_id
+    assert DirectoryId(9, predates_id=False) == opened(files, 8).directory_id
 
 
 def test_directory_that_predates_ids_gets_an_id_that_marks_it_as_old() -> None:
@@ -46,7 +46,7 @@ def test_directory_that_predates_ids_gets_an_id_that_marks_it_as_old() -> None:
     files.remove(f"data/{DIRECTORY_ID_NAME}")
     opened(files, 4).close()
 
-    assert DirectoryId(5, older=True) == opened(files, 6).directory_id
+    assert DirectoryId(5, predates_id=True) == opened(files, 6).directory_id
 
 
 @pytest.mark.parametrize("corrupt", [0, SECTOR_BYTES])
@@ -66,7 +66,7 @@ def test_two_corrupt_sectors_stop_the_member() -> None:
 
 
 def test_newer_version_is_rejected_and_not_replaced() -> None:
-    newer = bytearray(encode_directory_id(DirectoryId(5, older=False)))
+    newer = bytearray(encode_directory_id(DirectoryId(5, predates_id=False)))
     newer[9] = 2
     newer[-4:] = crc32c(bytes(newer[:-4])).to_bytes(4, "big")
 
@@ -90,6 +90,6 @@ def test_power_failure_never_makes_a_new_directory_look_like_it_predates_ids() -
         names = files.list("data")
         if HARD_STATE_NAME in names or segment_name(0) in names:
             assert DIRECTORY_ID_NAME in names
-        assert not opened(files, 70 + changes).directory_id.older
+        assert not opened(files, 70 + changes).directory_id.predates_id
         changes += 1
     assert changes > 5

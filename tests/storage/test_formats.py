@@ -99,7 +99,7 @@ def test_encoded_entries_can_be_walked_whole_or_split_anywhere(
         assert len(whole) == len(part.entries)
         assert (part.bad is None) == (size == part.at)
         if part.bad is not None:
-            assert size < part.bad.at + part.bad.needed <= len(encoded.data)
+            assert size < part.bad.at + part.bad.needed_bytes <= len(encoded.data)
         rest = walk(encoded.data, part.end, part.at)
         assert walked.end == rest.end
 

@@ -56,7 +56,7 @@ def test_golden_bytes_are_read(summarised: bool, checked_bytes: int) -> None:
 
     assert ENTRIES == all_entries(opened.log)
     assert HardState(7, None, 2) == opened.hard_state
-    assert DirectoryId(DIRECTORY_ID, older=False) == opened.directory_id
+    assert DirectoryId(DIRECTORY_ID, predates_id=False) == opened.directory_id
     assert ((4, b"a change of members"),) == opened.configurations
     assert ((1, 1), (3, 4), (4, 7)) == opened.log.terms
     assert opened.torn_tail is None

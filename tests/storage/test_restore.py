@@ -45,7 +45,7 @@ def test_restored_log_is_the_backup_plus_one_configuration(commit: int) -> None:
     assert (*entries, config_entry) == all_entries(found.log)
     assert (commit + 1, 5, found.log.end_position) == (end.index, end.term, end.position)
     assert HardState(5, None, commit + 1) == found.hard_state
-    assert (77, False) == (found.directory_id.number, found.directory_id.older)
+    assert (77, False) == (found.directory_id.number, found.directory_id.predates_id)
     assert ((commit + 1, PAYLOAD),) == found.configurations
     assert (None, False) == (found.torn_tail, found.created)
 

@@ -33,5 +33,5 @@ class Command(Protocol):
     def apply(self, tables: Tables, position: int) -> Applied:
         """Apply the command. `position` is the log position of its payload.
 
-        **Raises** `Unappliable`, before changing any state, if this build cannot apply the command.
+        **Raises** `CannotApply`, before changing any state, if this build cannot apply the command.
         """

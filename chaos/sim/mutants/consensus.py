@@ -99,12 +99,12 @@ def truncate_nothing(self: Writes, first: int) -> None:
 
 def read_unconfirmed(raft: Raft, leader: Leader, ticket: int) -> None:
     leader.reads.append((ticket, -1, max(raft.commit, leader.start_index)))
-    leader.answered = dict.fromkeys(raft.configuration.members, 0)
+    leader.acknowledged_round = dict.fromkeys(raft.configuration.members, 0)
     reads.complete_confirmed(raft, leader)
 
 
 def read_before_own_commit(raft: Raft, leader: Leader) -> None:
-    confirmed = raft.configuration.agreed(leader.answered)
+    confirmed = raft.configuration.agreed(leader.acknowledged_round)
     while leader.reads and leader.reads[0][1] < confirmed:
         ticket, _, _ = leader.reads.popleft()
         raft.emit(Complete(ticket=ticket, outcome=ReadReady(index=raft.commit)))

@@ -23,19 +23,21 @@ def forbid_nothing(self: LeaderStickiness, candidate: NodeId, now: int) -> bool:
 
 def start_without_stickiness(config: RaftConfig) -> LeaderStickiness | None:
     timeout = config.election_timeout_ticks
-    return LeaderStickiness(ticks=timeout, until=0) if config.lease_ticks else None
+    return LeaderStickiness(ticks=timeout, last_tick=0) if config.lease_ticks else None
 
 
 def lease_valid_before_own_commit(raft: Raft, leader: Leader) -> bool:
     current = leader.lease
     if current is None or current.revoked:
         return False
-    current.since[raft.node] = raft.now
-    return raft.now - raft.configuration.agreed(current.since) < current.ticks
+    current.round_sent_tick[raft.node] = raft.now
+    return raft.now - raft.configuration.agreed(current.round_sent_tick) < current.ticks
 
 
 def start_lease_at_response(self: Lease, member: NodeId, round: int) -> None:
-    self.since[member] = max(self.since[member], self.rounds[-1][1] if self.rounds else 0)
+    self.round_sent_tick[member] = max(
+        self.round_sent_tick[member], self.rounds[-1][1] if self.rounds else 0
+    )
 
 
 original_send_timeout_now = transfer.send_timeout_now

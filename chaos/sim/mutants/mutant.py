@@ -34,7 +34,7 @@ class Mutant:
 
 
 @contextmanager
-def planted(patches: tuple[Patch, ...]) -> Iterator[None]:
+def apply_patches(patches: tuple[Patch, ...]) -> Iterator[None]:
     """Plant a bug for the duration of the block."""
     undo: list[Patch] = []
     for owner, name, value in patches:
@@ -59,7 +59,7 @@ def hunt(mutant: Mutant, seeds: range | None = None) -> Result | None:
 
     `seeds` defaults to the mutant's own seeds.
     """
-    with planted(mutant.patches):
+    with apply_patches(mutant.patches):
         for seed in seeds or range(mutant.first_seed, mutant.first_seed + mutant.seeds):
             result = run(seed, mutant.profile, mutant.members, mutant.seconds)
             if result.violation:

@@ -11,7 +11,7 @@ from typing import Any
 from attrs import frozen
 from msgspec.structs import replace
 
-from chaos.sim.mutants.mutant import Patch, planted
+from chaos.sim.mutants.mutant import Patch, apply_patches
 from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.run import Result, run
 from dledger_py.broker.clock.group_clock import GroupClock
@@ -43,7 +43,7 @@ class Mutant:
 
 def hunt(mutant: Mutant) -> Result | None:
     """Return the first run that catches the mutant, or None if it survives."""
-    with planted(mutant.patches):
+    with apply_patches(mutant.patches):
         for seed in range(mutant.first_seed, mutant.first_seed + mutant.seeds):
             result = run(seed, mutant.members, mutant.seconds, mutant.faults)
             if result.violation:
@@ -83,7 +83,10 @@ def perform_with_hint(self: LogWriter, writes: list[Write]) -> float:
     last = self._log.last_index
     return original_perform(
         self,
-        [replace(pending, hard=pending.hard and (*pending.hard[:2], last)) for pending in writes],
+        [
+            replace(pending, hard_state=pending.hard_state and (*pending.hard_state[:2], last))
+            for pending in writes
+        ],
     )
 
 
@@ -102,9 +105,9 @@ def skip_file_sync(path: Path) -> bool:
 
 def use_and_forget_nothing(self: Members, configuration: Any, index: int) -> tuple[str, ...]:
     """Keep a removed member's metadata, and reuse it when the member is added again."""
-    heard = dict(self._heard)
+    heard = dict(self._reported_details)
     original_use(self, configuration, index)
-    self._heard |= heard
+    self._reported_details |= heard
     return ()
 
 

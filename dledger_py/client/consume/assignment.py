@@ -33,7 +33,7 @@ from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.consume.queue_reader import MessageSink, QueueReader
 from dledger_py.client.consume.rebalance import allocate_evenly, diff_assignment
 from dledger_py.client.errors import (
-    NOT_ADMITTED,
+    AUTH_ERRORS,
     ClientClosed,
     ClientError,
     ConsumerFailed,
@@ -150,7 +150,7 @@ class QueueAssignment:
 
     def has_retries(self) -> bool:
         """Check whether the consumer group has a retry topic with a readable queue."""
-        route = self._services.routes.known(RETRY_PREFIX + self.group)
+        route = self._services.routes.get_cached(RETRY_PREFIX + self.group)
         return route is not None and bool(route.read_queues)
 
     async def seek(self, queue: Queue, to: int | From) -> None:
@@ -219,7 +219,7 @@ class QueueAssignment:
                     await self._rebalance_needed.wait()
         except ClientClosed:
             self._consumer.fail(ConsumerFailed("the client was closed before its consumer"))
-        except NOT_ADMITTED as error:
+        except AUTH_ERRORS as error:
             self._consumer.fail(consumer_not_admitted(self.group, error))
 
     async def _fetch_routes(self) -> None:
@@ -232,7 +232,7 @@ class QueueAssignment:
                 continue  # The first heartbeat creates the retry topic.
             try:
                 await self._services.routes.get(topic)
-            except (ClientClosed, *NOT_ADMITTED):
+            except (ClientClosed, *AUTH_ERRORS):
                 raise
             except ClientError as error:
                 logger.warning(
@@ -247,7 +247,7 @@ class QueueAssignment:
         """
         client_id = self._services.membership.client_id
         for subscription in self._subscriptions.values():
-            route = self._services.routes.known(subscription.topic)
+            route = self._services.routes.get_cached(subscription.topic)
             if subscription.expression_type == TAG_EXPRESSION or route is None:
                 continue
             request_body = CheckClientRequestBody(
@@ -311,7 +311,7 @@ class QueueAssignment:
                 # other topics are created by the first send.
                 logger.debug("%s: %s", self.group, error)
                 is_balanced = False
-            except (ClientClosed, *NOT_ADMITTED):
+            except (ClientClosed, *AUTH_ERRORS):
                 raise
             except ClientError as error:
                 logger.info(
@@ -323,7 +323,7 @@ class QueueAssignment:
         return is_balanced
 
     async def _rebalance_topic(self, subscription: Subscription) -> bool:
-        cached_route = self._services.routes.known(subscription.topic)
+        cached_route = self._services.routes.get_cached(subscription.topic)
         route = await self._services.routes.get(subscription.topic)
         if route is not cached_route:
             # The route may have new brokers.
@@ -399,7 +399,7 @@ class QueueAssignment:
             except MalformedBody as error:
                 failure = NoRoute(route.topic, f"{address} sent a malformed consumer list: {error}")
             except ClientError as error:
-                if not isinstance(failure, NOT_ADMITTED):
+                if not isinstance(failure, AUTH_ERRORS):
                     failure = error
         await self._register(route)
         raise failure

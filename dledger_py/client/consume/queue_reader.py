@@ -35,7 +35,7 @@ from dledger_py.client.consume.offset_tracker import OffsetTracker
 from dledger_py.client.consume.offsets_by_pull import find_by_pulls
 from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.errors import (
-    NOT_ADMITTED,
+    AUTH_ERRORS,
     AccessDenied,
     ClientClosed,
     ClientError,
@@ -255,7 +255,7 @@ class QueueReader:
                     failures = 0
                 except ClientClosed:
                     return
-                except NOT_ADMITTED as error:
+                except AUTH_ERRORS as error:
                     self._consumer.fail(consumer_not_admitted(self._group, error))
                     return
                 except ConsumerFailed as error:

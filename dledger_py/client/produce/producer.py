@@ -28,7 +28,7 @@ from attrs import define
 
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import (
-    NOT_ADMITTED,
+    AUTH_ERRORS,
     ClientClosed,
     ClientError,
     Indefinite,
@@ -189,7 +189,7 @@ class Producer:
             budget_s = retry.attempt_timeout_s(remaining_s)
             if budget_s is None:
                 raise attempts.final_error(encoded, retryable=True)
-            route = self._routes.known(encoded.topic)
+            route = self._routes.get_cached(encoded.topic)
             if route is None:
                 route = await self._find_route(encoded, attempts, remaining_s)
             if route is not None:
@@ -227,7 +227,7 @@ class Producer:
                 return await self._routes.get(encoded.topic, publish=True)
         except ClientClosed:
             raise
-        except NOT_ADMITTED as error:
+        except AUTH_ERRORS as error:
             attempts.record_auth_error(encoded, error, 1)
         except NoRoute as error:
             attempts.record(str(error), uncertain=False, unknown_topic=True)
@@ -251,7 +251,7 @@ class Producer:
         group = route.groups[queue.broker]
         address = self._members.address(group)
         try:
-            connection = self._pool.opened(address) or await self._connect(address, budget_s)
+            connection = self._pool.get_if_open(address) or await self._connect(address, budget_s)
             opaque = connection.next_opaque()
             data = self._head(encoded, queue, opaque) + encoded.body
             frame = await connection.exchange(opaque, data, budget_s)

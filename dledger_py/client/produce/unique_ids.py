@@ -15,7 +15,7 @@ ids as duplicates.
 import os
 import time
 
-from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
+from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.remoting.wire.message import pack_host, unique_key
 
 _forks = 0
@@ -43,7 +43,7 @@ if hasattr(os, "register_at_fork"):  # Platforms without this function cannot fo
 class UniqueIds:
     """Generates up to 65,536 unique message ids per millisecond."""
 
-    def __init__(self, address: str, environment: ClientEnvironment = THIS_MACHINE) -> None:
+    def __init__(self, address: str, environment: ClientEnvironment = DEFAULT_ENVIRONMENT) -> None:
         """Create a generator for the host with the IP address *address*."""
         self._address = address
         self._pid = environment.pid

@@ -107,7 +107,7 @@ class Heartbeats:
             address
             for address in addresses
             if address not in self._registered
-            or self._registered[address] is not self._pool.opened(address)
+            or self._registered[address] is not self._pool.get_if_open(address)
         ]
         if unregistered:
             await self.heartbeat(unregistered)
@@ -145,7 +145,7 @@ class Heartbeats:
                 tasks.start_soon(self._unregister, address, group)
 
     async def _unregister(self, address: str, group: str) -> None:
-        connection = self._pool.opened(address)
+        connection = self._pool.get_if_open(address)
         if connection is None:
             return  # The broker unregistered this client when the connection closed.
         try:
@@ -264,7 +264,7 @@ class Heartbeats:
             return tuple(route_addresses | dict.fromkeys(self._cluster_brokers))
         if self._memberships:
             return tuple(route_addresses)
-        return tuple(address for address in route_addresses if self._pool.opened(address))
+        return tuple(address for address in route_addresses if self._pool.get_if_open(address))
 
     async def _all_brokers(self) -> tuple[str, ...]:
         try:

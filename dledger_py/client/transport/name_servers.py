@@ -17,7 +17,7 @@ from contextlib import suppress
 import anyio
 
 from dledger_py.client.errors import (
-    NOT_ADMITTED,
+    AUTH_ERRORS,
     AccessDenied,
     CallTimedOut,
     ClientError,
@@ -74,7 +74,7 @@ class _NotANameServer(ClientError):
     """The server at the address responded, but is not a name server."""
 
 
-_PERMANENT_ERRORS = (_NotANameServer, *NOT_ADMITTED)
+_PERMANENT_ERRORS = (_NotANameServer, *AUTH_ERRORS)
 
 
 async def find_name_server(
@@ -116,7 +116,7 @@ async def find_name_server(
                 )
             await anyio.sleep(retry.LONGEST_PAUSE_S)
     for failure in failures.values():
-        if isinstance(failure, NOT_ADMITTED):
+        if isinstance(failure, AUTH_ERRORS):
             raise failure
     raise _failure(addresses, failures, timeout_s, TLS_CLOSED_HINT if pool.tls else CLOSED_HINT)
 

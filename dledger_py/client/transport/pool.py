@@ -13,7 +13,7 @@ import anyio
 from anyio.abc import ByteStream
 
 from dledger_py.client.credentials import Credentials
-from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
+from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.client.errors import ClientClosed, ClientError, Unreachable
 from dledger_py.client.telemetry.probes import WATCHES, Watch
 from dledger_py.client.transport.connection import (
@@ -45,7 +45,7 @@ class Pool:
         self,
         tasks: Starter,
         on_request: OnRequest | None = None,
-        environment: ClientEnvironment = THIS_MACHINE,
+        environment: ClientEnvironment = DEFAULT_ENVIRONMENT,
         *,
         credentials: Credentials | None = None,
         tls: ssl.SSLContext | None = None,
@@ -61,7 +61,7 @@ class Pool:
         self._closing = False
         self._on_opened: list[Callable[[str], None]] = []
 
-    def opened(self, address: str) -> Connection | None:
+    def get_if_open(self, address: str) -> Connection | None:
         """Return the connection to *address* if it is open and not about to close, or None."""
         connection = self._connections.get(address)
         if connection is None or connection.closed or connection.is_closing:
@@ -70,7 +70,7 @@ class Pool:
 
     def addresses(self) -> tuple[str, ...]:
         """Return all addresses that have an open connection."""
-        return tuple(address for address in self._connections if self.opened(address))
+        return tuple(address for address in self._connections if self.get_if_open(address))
 
     def has_unsent(self) -> bool:
         """Check whether any connection has unsent data. This method is thread-safe."""
@@ -88,7 +88,7 @@ class Pool:
         **Raises** Unreachable if connecting fails, ClientClosed if the pool is closed, and
         InvalidAddress if *address* is malformed.
         """
-        connection = self.opened(address)
+        connection = self.get_if_open(address)
         if connection is not None:
             return connection
         if self._closing:

@@ -59,7 +59,7 @@ class QueueRequester:
             )
         address = self._members.address(group)
         try:
-            connection = self._pool.opened(address) or await self._pool.get(address)
+            connection = self._pool.get_if_open(address) or await self._pool.get(address)
             return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
         except ClientClosed:
             raise
@@ -74,7 +74,7 @@ class QueueRequester:
     async def _avoid_member(self, topic: str, group: BrokerGroup, address: str) -> None:
         self._members.failed(group, address)
         try:
-            await self._routes.refresh(topic, self._routes.known(topic))
+            await self._routes.refresh(topic, self._routes.get_cached(topic))
         except ClientClosed:
             raise
         except ClientError:

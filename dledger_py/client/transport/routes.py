@@ -18,7 +18,7 @@ from typing import TypeVar
 import anyio
 
 from dledger_py.client.errors import (
-    NOT_ADMITTED,
+    AUTH_ERRORS,
     AccessDenied,
     ClientClosed,
     ClientError,
@@ -95,7 +95,7 @@ class RouteCache:
         """The number of cached routes that contain each broker address."""
         self._lookups: dict[str, _Lookup] = {}
 
-    def known(self, topic: str) -> TopicRoute | None:
+    def get_cached(self, topic: str) -> TopicRoute | None:
         """Return the cached route of *topic*, or None."""
         return self._routes.get(topic)
 
@@ -132,7 +132,7 @@ class RouteCache:
             if lookup is None:
                 return await self._look_up(topic, publish)
             await lookup.done.wait()
-            if isinstance(lookup.failure, NOT_ADMITTED):
+            if isinstance(lookup.failure, AUTH_ERRORS):
                 raise lookup.failure
             if lookup.failure is not None:
                 raise NoRoute(topic, str(lookup.failure))

@@ -100,13 +100,13 @@ class SessionRegistrar:
         memberships: _Memberships = {}
         for session in self._sessions:
             caller, consumer = session.caller, session.consumer
-            if consumer and caller.may(on_group(consumer.group_name, SUB), broker):
+            if consumer and caller.has_permission(on_group(consumer.group_name, SUB), broker):
                 memberships[_Membership(caller.client_id, None, consumer.group_name)] = (
                     caller,
                     consumer,
                 )
             for topic in session.topics:
-                if caller.may(on_topic(topic, PUB), broker):
+                if caller.has_permission(on_topic(topic, PUB), broker):
                     memberships[_Membership(caller.client_id, topic, None)] = caller, None
         return memberships
 

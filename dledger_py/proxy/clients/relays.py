@@ -103,7 +103,7 @@ class ClientRelays:
         producers = [
             session
             for session in self.proxy.sessions
-            if topic in session.topics and session.caller.may(permission, broker)
+            if topic in session.topics and session.caller.has_permission(permission, broker)
         ]
         if not (broker and producers) or record.property(props.PRODUCER_GROUP) != topic:
             return
@@ -162,7 +162,7 @@ class ClientRelays:
         for session in self.proxy.sessions:
             caller, consumer = session.caller, session.consumer
             is_match = consumer and (consumer.group_name, caller.client_id) == (group, client_id)
-            if is_match and caller.may(on_group(group, SUB), broker):
+            if is_match and caller.has_permission(on_group(group, SUB), broker):
                 return session
         raise Refused(f"The Consumer <{group}> <{client_id}> not online")
 

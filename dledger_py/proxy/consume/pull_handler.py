@@ -121,7 +121,7 @@ class PullMessageHandler:
         requires Get. The broker request is therefore signed with the server's credentials.
         """
         broker, topic, queue_id = await self._resolve_queue(caller, request.message_queue)
-        if not caller.may(on_topic(topic, SUB), broker):
+        if not caller.has_permission(on_topic(topic, SUB), broker):
             raise ProxyError(
                 pb.UNAUTHORIZED, f"access denied: no Sub permission on {topic!r} at {broker}"
             )

@@ -93,7 +93,9 @@ def decode_heartbeat(body: bytes) -> HeartbeatData:
     consumers = tuple(
         evolve(
             consumer,
-            subscription_data_set=tuple(map(normalised, consumer.subscription_data_set)),
+            subscription_data_set=tuple(
+                map(normalise_subscription, consumer.subscription_data_set)
+            ),
         )
         for consumer in data.consumer_data_set
     )
@@ -105,7 +107,7 @@ def encode_heartbeat(data: HeartbeatData) -> bytes:
     return encode_body(data)
 
 
-def normalised(subscription: SubscriptionData) -> SubscriptionData:
+def normalise_subscription(subscription: SubscriptionData) -> SubscriptionData:
     """Return the subscription with an explicit expression type and recomputed tag codes."""
     return evolve(
         subscription,

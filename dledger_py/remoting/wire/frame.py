@@ -87,7 +87,7 @@ class Framer:
         length = (buffered[:4] + data[:4])[:4]
         return max(1, 4 + int.from_bytes(length) - len(buffered))
 
-    def take_completed(self, data: memoryview) -> memoryview | None:
+    def pop_completed_frame(self, data: memoryview) -> memoryview | None:
         """Return the buffered frame's bytes if `data` completes it exactly, and None otherwise."""
         if len(self._buffered) < 8 or len(self._buffered) + len(data) != self._needed_bytes:
             return None

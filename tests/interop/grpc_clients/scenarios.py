@@ -158,7 +158,7 @@ async def _proxy(cluster: LocalCluster) -> AsyncIterator[Sequence[str]]:
     """Run `dledger proxy` with the brokers' key and certificate."""
     with closing(PortReservations()) as ports:
         settings = shared_settings(cluster.settings) | {
-            "listen": f"127.0.0.1:{ports.take_any()}",
+            "listen": f"127.0.0.1:{ports.reserve_any()}",
             "namesrv": f'["{cluster.namesrv_address}"]',
             "data_dir": str(cluster.directory / "proxy"),
         }

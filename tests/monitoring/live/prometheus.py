@@ -80,7 +80,7 @@ async def open_prometheus(cluster: LocalCluster, folder: Path) -> AsyncIterator[
     (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
     (folder / "alerts.yml").write_text(shortened(RULES))
     with closing(PortReservations()) as ports:
-        prometheus = Prometheus(ports.take_any())
+        prometheus = Prometheus(ports.reserve_any())
         command = [
             "prometheus",
             f"--config.file={folder}/prometheus.yml",
