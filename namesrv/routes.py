@@ -436,8 +436,8 @@ class RouteTable:
         for address, other in others.items():
             if other.directory_ids and (registration.broker_id == MASTER_ID or address == holder):
                 raise RegistrationRefused(
-                    f"broker name {registration.broker_name!r} is in use by {address}, and this "
-                    "broker cannot yet determine whether it belongs to the same group"
+                    f"broker name {registration.broker_name!r} is in use by {address}, and the "
+                    "registering broker cannot yet determine whether they are in the same group"
                 )
 
     def _is_fenced(self, holder: str | None, registration: Registration) -> bool:

@@ -9,7 +9,7 @@ import structlog
 from attrs import define, field
 
 from dledger_py.broker.consume_checks import is_by_tag
-from dledger_py.client.consume.tag_filters import SHOWN_MAX, tag_filter_advice
+from dledger_py.client.consume.tag_filters import FILTER_CHARS_MAX, tag_filter_advice
 
 log = structlog.get_logger()
 
@@ -42,6 +42,6 @@ class FilterWarnings:
                 "group.tag_filter_suspected",
                 group=group,
                 topic=topic,
-                expression=expression[:SHOWN_MAX],
+                expression=expression[:FILTER_CHARS_MAX],
                 advice=f"The group skips all messages that this filter does not match. {advice}",
             )

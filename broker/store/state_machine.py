@@ -20,7 +20,7 @@ from dledger_py.broker.state.snapshot import SnapshotPoint, capture, restore_sna
 from dledger_py.broker.store.checkpoints import CannotResume, OffsetRange, QueueCheckpoint
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.rebuild import rebuild_queues
-from dledger_py.ledger.machine import Applied, Committed, StatePlace
+from dledger_py.ledger.machine import Applied, AppliedPoint, Committed
 
 log = structlog.get_logger()
 
@@ -43,7 +43,7 @@ class BrokerStateMachine:
     def __attrs_post_init__(self) -> None:
         self.apply = self._apply_first
 
-    def capture(self, point: StatePlace) -> "PendingSnapshot":
+    def capture(self, point: AppliedPoint) -> "PendingSnapshot":
         self._ensure_started()  # A member may be stopped before it has applied any entry.
         captured_at = SnapshotPoint(index=point.index, term=point.term, position=point.position)
         return PendingSnapshot(

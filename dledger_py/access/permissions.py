@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 from attrs import frozen
 
-from dledger_py.access.policies import Substitute
+from dledger_py.access.policies import FallbackAction
 from dledger_py.remoting.commands.assignments import AssignmentQuery, RequestMode
 from dledger_py.remoting.commands.groups import GroupConfig, GroupConfigs
 from dledger_py.remoting.commands.heartbeats import HeartbeatData
@@ -39,13 +39,13 @@ CREATE: Final = ("Create",)
 UPDATE: Final = ("Update",)
 DELETE: Final = ("Delete",)
 
-LOOK_UP: Final = ("Sub", Substitute("Get", instead_of="Sub"))
+LOOK_UP: Final = ("Sub", FallbackAction("Get", instead_of="Sub"))
 """The actions that allow a user to view a message without consuming it. Denying Sub hides a topic's
 messages from that user.
 """
 
-CREATE_GROUP: Final = ("Create", Substitute("Update", instead_of="Create"))
-UPDATE_GROUP: Final = ("Update", Substitute("Create", instead_of="Update"))
+CREATE_GROUP: Final = ("Create", FallbackAction("Update", instead_of="Create"))
+UPDATE_GROUP: Final = ("Update", FallbackAction("Create", instead_of="Update"))
 
 # The largest body that is decoded for authorisation. Super users are exempt from this limit.
 BODY_BYTES_MAX: Final = 2 << 20

@@ -29,7 +29,7 @@ EVERY_TOPIC: Final = "every topic"
 """A pseudo-resource that requires access to all topics, including those created later."""
 
 
-class Substitute(str):
+class FallbackAction(str):
     """An action that is accepted in place of another, unless the other is explicitly denied."""
 
     deciding_actions: tuple[str, str]
@@ -76,7 +76,7 @@ class Policies:
             )
         for action in actions:
             deciding_actions = (
-                action.deciding_actions if isinstance(action, Substitute) else (action,)
+                action.deciding_actions if isinstance(action, FallbackAction) else (action,)
             )
             if self.allows(resource, deciding_actions, source):
                 return True

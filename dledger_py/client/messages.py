@@ -314,8 +314,8 @@ class Received:
         """
         if self._source is None:
             raise RuntimeError(
-                "this message was pulled or is a reply; only messages from a consumer can be "
-                "acknowledged or replied to. After pull(), record progress with commit_offset()"
+                "cannot acknowledge or reply to a message that was returned by pull() or "
+                "request(). After pull(), record progress with commit_offset()"
             )
         return self._source
 

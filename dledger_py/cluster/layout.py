@@ -259,15 +259,19 @@ def reserve_fixed(
     base_port: int,
 ) -> tuple[int, tuple[MemberPorts, ...]]:
     """Reserve fixed ports for all servers. **Raises** PortTaken if a port is not available."""
-    reservations.take(namesrv_port, what="the name server")
+    reservations.reserve(namesrv_port, purpose="the name server")
     members = []
     for number, node in enumerate(nodes):
         first_port = base_port + number * PORT_STEP
         ports = tuple(first_port + group * GROUP_STEP for group in range(groups))
         for port in ports:
-            reservations.take(port, what=f"broker {node}")
-            reservations.take(port - VIP_PORT_OFFSET, what=f"the VIP channel of broker {node}")
-        peer_port = reservations.take(first_port + 1, what=f"peer connections to broker {node}")
+            reservations.reserve(port, purpose=f"broker {node}")
+            reservations.reserve(
+                port - VIP_PORT_OFFSET, purpose=f"the VIP channel of broker {node}"
+            )
+        peer_port = reservations.reserve(
+            first_port + 1, purpose=f"peer connections to broker {node}"
+        )
         members.append(
             MemberPorts(node=node, host=reservations.host, ports=ports, peer_port=peer_port)
         )

@@ -1,9 +1,10 @@
 """Reserves ports, so that they stay available while a server restarts.
 
-A port is reserved by a bound socket that never listens. If both sockets set SO_REUSEADDR, the
-server can still bind to the port and listen on it. The kernel does not hand out a reserved port as
-an ephemeral port, either for a bind to port 0 or for an outgoing connection. SO_REUSEPORT would
-have the same effect, but would also let two servers share a port without an error.
+A port is reserved by a bound socket that never listens. The server can still bind to the port and
+listen on it, provided that its socket and the reserving socket both set SO_REUSEADDR. The kernel
+does not hand out a reserved port as an ephemeral port, either for a bind to port 0 or for an
+outgoing connection. SO_REUSEPORT would have the same effect, but would also let two servers share a
+port without an error.
 
 If SO_REUSEADDR is set before binding, two reservations can share a port as long as nothing is
 listening on it. For a port that this module chooses, the socket is therefore bound before the
@@ -41,8 +42,8 @@ class PortReservations:
     """The listening sockets that the brokers inherit."""
     _sockets: dict[int, socket.socket] = field(factory=dict, init=False)
 
-    def take(self, port: int, *, what: str) -> int:
-        """Reserve *port*. Error messages use *what* to describe the port's purpose.
+    def reserve(self, port: int, *, purpose: str) -> int:
+        """Reserve *port*. *purpose* describes the port in error messages.
 
         **Raises** PortTaken if the port is out of range, is already reserved by this cluster, or is
         in use by another process. The message names the process if it is visible to the current
@@ -50,18 +51,18 @@ class PortReservations:
         """
         if not 1 <= port <= PORT_MAX:
             raise PortTaken(
-                f"port {port} for {what} is out of range; ports must be between 1 and {PORT_MAX}",
+                f"port {port} for {purpose} is out of range (expected 1 to {PORT_MAX})",
                 hint=OTHER_PORTS_HINT,
             )
         if port in self._sockets:
             raise PortTaken(
-                f"port {port} for {what} is already assigned to another server in this cluster",
+                f"port {port} for {purpose} is already assigned to another server in this cluster",
                 hint=OTHER_PORTS_HINT,
             )
         try:
             self._sockets[port] = self._bind(port)
         except OSError as error:
-            raise _port_error(self.host, port, what, error) from error
+            raise _port_error(self.host, port, purpose, error) from error
         return port
 
     def reserve_any(self) -> int:
@@ -74,7 +75,7 @@ class PortReservations:
     def reserve_preferred_or_any(self, port: int) -> int:
         """Reserve *port*. If *port* is 0 or in use, reserve a kernel-assigned port instead."""
         try:
-            return self.take(port, what="")
+            return self.reserve(port, purpose="")
         except PortTaken:
             return self.reserve_any()
 

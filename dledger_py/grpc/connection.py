@@ -181,7 +181,7 @@ class Http2Connection:
         self._charge((len(payload) + len(self.streams)) // 64)  # The cost depends on both numbers.
         values = frames.decode_settings(payload)
         if Setting.HEADER_TABLE_SIZE in values:
-            self._block_prefix = headers.NO_TABLE
+            self._block_prefix = headers.ZERO_TABLE_SIZE_UPDATE
         if Setting.INITIAL_WINDOW_SIZE in values:
             self._initial_send_window = values[Setting.INITIAL_WINDOW_SIZE]
             for stream in self.streams.values():

@@ -57,7 +57,7 @@ def _encode(fields: dict[str, str]) -> bytes:
     return Encoder().encode(literals, huffman=False)
 
 
-NO_TABLE: Final = b"\x20"
+ZERO_TABLE_SIZE_UPDATE: Final = b"\x20"
 """The prefix for the next header block after a client sets HEADER_TABLE_SIZE.
 
 See RFC 7541, section 4.2.

@@ -23,7 +23,7 @@ import trio
 from dledger_py.actors import SupervisedTask
 from dledger_py.ledger.log_tail import LogTail
 from dledger_py.ledger.logged_progress import LoggedProgress
-from dledger_py.ledger.machine import Applied, Committed, Machine, StatePlace
+from dledger_py.ledger.machine import Applied, AppliedPoint, Committed, Machine
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Log
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES, KIND_COMMAND
@@ -54,7 +54,7 @@ class Applier(SupervisedTask):
         on_applied: Callable[[int, int, int, Applied | None], None],
         on_slice: Callable[[], None],
         target: int,
-        start: StatePlace | None = None,
+        start: AppliedPoint | None = None,
         host: Host,
     ) -> None:
         """Create an applier that has not applied any entry yet.
@@ -76,7 +76,7 @@ class Applier(SupervisedTask):
         self._backlog = trio.Event()
         self.replayed = trio.Event()
         self._catching_up = True  # This stays true until the initial replay is complete.
-        start = start or StatePlace(index=log.first_index - 1, term=0, position=0)
+        start = start or AppliedPoint(index=log.first_index - 1, term=0, position=0)
         self.applied_index = start.index
         self.applied_term = start.term
         self.applied_position = start.position

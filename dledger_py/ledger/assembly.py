@@ -37,7 +37,7 @@ from dledger_py.ledger.links import Links
 from dledger_py.ledger.log_tail import LogTail
 from dledger_py.ledger.log_writer import LogWriter
 from dledger_py.ledger.logged_progress import CatchUpMonitor
-from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView, StatePlace
+from dledger_py.ledger.machine import Applied, AppliedPoint, Committed, Machine, RoleView
 from dledger_py.ledger.members import Members, own_details
 from dledger_py.ledger.membership_updater import MembershipUpdater
 from dledger_py.ledger.peer_acceptor import GroupAcceptor, PeerAcceptor
@@ -199,7 +199,7 @@ def _applier(
     tail: LogTail,
     driver: Driver,
     commit: int,
-    start: StatePlace | None,
+    start: AppliedPoint | None,
     host: Host,
 ) -> Applier:
     return Applier(

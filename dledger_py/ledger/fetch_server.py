@@ -36,7 +36,7 @@ from dledger_py.ledger.fetch_frames import (
     encode_fetch_response,
 )
 from dledger_py.ledger.frame_stream import FrameStream
-from dledger_py.ledger.machine import StatePlace
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.ledger.peer_frames import Hello, PeerFrameError
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt, Log, Snapshots
@@ -119,7 +119,7 @@ class FetchServer:
 
     async def _respond(self, request: Request) -> FetchResponse:
         applier = self._applier
-        applied = StatePlace(
+        applied = AppliedPoint(
             index=applier.applied_index,
             term=applier.applied_term,
             position=applier.applied_position,
@@ -134,7 +134,7 @@ class FetchServer:
             log.warning("fetch.read_failed", reason=str(error))
             return Unavailable(reason=f"cannot read the requested data: {error}")
 
-    def _read_response(self, request: Request, applied: StatePlace) -> FetchResponse:
+    def _read_response(self, request: Request, applied: AppliedPoint) -> FetchResponse:
         """Read the data for a request. This method blocks, so call it in a worker thread.
 
         **Raises** LookupError if the data does not exist, and Corrupt or OSError if it cannot be
@@ -156,7 +156,7 @@ class FetchServer:
             case ReadSnapshot(index=index, offset=offset, max_bytes=max_bytes):
                 return self._read_snapshot_chunk(index, offset, min(max_bytes, CHUNK_MAX_BYTES))
 
-    def _describe(self, applied: StatePlace) -> DescribeLogResponse:
+    def _describe(self, applied: AppliedPoint) -> DescribeLogResponse:
         snapshots = self._snapshots
         newest = snapshots.newest() if snapshots is not None else NO_SNAPSHOT
         start = self._log.start

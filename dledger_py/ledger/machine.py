@@ -76,7 +76,7 @@ class Machine(Protocol):
 
 
 @frozen(kw_only=True)
-class StatePlace:
+class AppliedPoint:
     """Identifies the last entry that has been applied to a state machine."""
 
     index: int
@@ -130,7 +130,7 @@ class Snapshot(Protocol):
 class SnapshottingMachine(Machine, Protocol):
     """A state machine that supports snapshots, so that startup need not replay the entire log."""
 
-    def capture(self, place: StatePlace) -> Snapshot:
+    def capture(self, place: AppliedPoint) -> Snapshot:
         """Capture the current state. `place` identifies the last entry that has been applied.
 
         This method runs on the event loop, and never while an entry is being applied.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dledger_py.actors import FailStop
 from dledger_py.ledger.config import LedgerConfig
-from dledger_py.ledger.machine import StatePlace
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.raft import types as raft
 from dledger_py.raft.config import SLACK_TICKS, RaftConfig
 from dledger_py.raft.log_view import LogView
@@ -44,7 +44,7 @@ def start_core(
 
 
 def initial_hard_state(
-    recovered: RecoveryResult, snapshot_end: StatePlace | None
+    recovered: RecoveryResult, snapshot_end: AppliedPoint | None
 ) -> raft.HardState:
     """Return the saved term, vote and commit index.
 

@@ -29,10 +29,10 @@ from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.log_commands import commands_between
 from dledger_py.ledger.machine import (
+    AppliedPoint,
     Machine,
     Snapshot,
     SnapshottingMachine,
-    StatePlace,
 )
 from dledger_py.runtime.host import Host
 from dledger_py.storage import (
@@ -53,7 +53,7 @@ log = structlog.get_logger()
 
 SNAPSHOTS_DIRECTORY = "snapshots"
 CHECK_INTERVAL_S = 0.2
-"""The interval at which the growth of the log and its durable index are polled."""
+"""How often to poll the log's size and durable index."""
 
 SLICE_S = 0.002
 """How long snapshot preparation may run on the event loop at a time."""
@@ -67,7 +67,7 @@ With this factor, a snapshot of thousands of queues uses 3% of the event loop's 
 PAUSE_S_MAX = 0.1
 """A cap on the pause, so that one stalled slice does not delay the snapshot or shutdown."""
 
-PACING_INTERVALS_MAX = 4
+LOG_GROWTH_FACTOR_MAX = 4
 """How much the log may grow during a snapshot before the preparation runs without pauses.
 
 The value is a multiple of `snapshot_every_bytes`. The pauses get shorter as the log grows, because
@@ -81,7 +81,7 @@ class MachineSnapshots:
 
     machine: SnapshottingMachine
     snapshots: Snapshots
-    start: StatePlace | None
+    start: AppliedPoint | None
 
 
 async def restore_machine(
@@ -105,8 +105,8 @@ async def restore_machine(
     start = None
     _check_for_gap(config, raft_log, stored_snapshot)
     if stored_snapshot is not None and await _restore(machine, stored_snapshot, raft_log, host):
-        place = stored_snapshot.place
-        start = StatePlace(index=place.index, term=place.term, position=place.position)
+        point = stored_snapshot.place
+        start = AppliedPoint(index=point.index, term=point.term, position=point.position)
         log.info("snapshot.restored", index=start.index, size_bytes=len(stored_snapshot.body))
     return MachineSnapshots(machine=machine, snapshots=snapshots, start=start)
 
@@ -118,7 +118,7 @@ def _check_for_gap(
 
     **Raises** FailStop if entries are missing.
     """
-    snapshot_index = stored_snapshot.place.index if stored_snapshot is not None else 0
+    snapshot_index = stored_snapshot.point.index if stored_snapshot is not None else 0
     if snapshot_index < raft_log.first_index - 1:
         raise FailStop(
             f"the log of {config.node} starts at entry {raft_log.first_index}, but its latest "
@@ -140,10 +140,10 @@ async def _restore(
     if raft_log.first_index == 1:
         return False
     log.warning(
-        "snapshot.rebuilding", index=stored_snapshot.place.index, first_index=raft_log.first_index
+        "snapshot.rebuilding", index=stored_snapshot.point.index, first_index=raft_log.first_index
     )
     commands = partial(
-        commands_between, raft_log, raft_log.first_index, stored_snapshot.place.index
+        commands_between, raft_log, raft_log.first_index, stored_snapshot.point.index
     )
     await host.run_in_thread(machine.rebuild, stored_snapshot.body, commands)
     return True
@@ -164,31 +164,31 @@ def load_latest_snapshot(
     if not snapshots.newest_index:
         return snapshots, None
     stored_snapshot = snapshots.read(snapshots.newest_index)
-    place = stored_snapshot.place
-    if place.index > raft_log.last_index:
+    point = stored_snapshot.place
+    if point.index > raft_log.last_index:
         raise Corrupt(
             data_dir,
             raft_log.end_position,
             f"the log ends at entry {raft_log.last_index}, but the latest snapshot includes "
-            f"entry {place.index}, so committed entries are missing",
+            f"entry {point.index}, so committed entries are missing",
         )
-    if place.index < raft_log.start.index:
+    if point.index < raft_log.start.index:
         return snapshots, stored_snapshot  # `restore_machine` reports the missing entries.
-    if place.index == raft_log.start.index:
+    if point.index == raft_log.start.index:
         log_term_and_crc = (raft_log.start.term, raft_log.start.crc)
     else:
         try:
-            (entry,) = raft_log.read(place.index, 1)
+            (entry,) = raft_log.read(point.index, 1)
         except Corrupt as error:
             raise Reopen(
                 f"the log entry at the end of the latest snapshot is corrupt: {error}"
             ) from error
         log_term_and_crc = (entry.term, entry_crc(entry.raw))
-    if log_term_and_crc != (place.term, place.crc):
+    if log_term_and_crc != (point.term, point.crc):
         raise Corrupt(
             data_dir,
-            place.position,
-            f"log entry {place.index} does not match the snapshot's last entry",
+            point.position,
+            f"log entry {point.index} does not match the snapshot's last entry",
         )
     return snapshots, stored_snapshot
 
@@ -267,30 +267,30 @@ class Snapshotter:
 
     async def _take_snapshot(self) -> None:
         applier = self._applier
-        place = StatePlace(
+        point = AppliedPoint(
             index=applier.applied_index,
             term=applier.applied_term,
             position=applier.applied_position,
         )
-        if place.index <= self._snapshots.newest_index:
+        if point.index <= self._snapshots.newest_index:
             return  # The replay has not yet advanced beyond the latest snapshot.
-        snapshot = self._machine.capture(place)
+        snapshot = self._machine.capture(point)
         try:
-            await self._prepare(place, snapshot)
+            await self._prepare(point, snapshot)
             # With asynchronous flush, the log may not be durable yet. The writer thread does not
             # notify the event loop of its background syncs, so poll.
-            while self._log.durable_index < place.index:  # noqa: ASYNC110
+            while self._log.durable_index < point.index:  # noqa: ASYNC110
                 await trio.sleep(CHECK_INTERVAL_S)
-            size = await self._run_in_thread(self._write, place, snapshot)
+            size = await self._run_in_thread(self._write, point, snapshot)
         except OSError as error:
-            raise FailStop(f"cannot write the snapshot at index {place.index}: {error}") from error
+            raise FailStop(f"cannot write the snapshot at index {point.index}: {error}") from error
         finally:
             snapshot.end()
-        self._last_position = place.position
+        self._last_position = point.position
         self.taken += 1
-        log.info("snapshot.taken", index=place.index, term=place.term, size_bytes=size)
+        log.info("snapshot.taken", index=point.index, term=point.term, size_bytes=size)
 
-    async def _prepare(self, place: StatePlace, snapshot: Snapshot) -> None:
+    async def _prepare(self, point: AppliedPoint, snapshot: Snapshot) -> None:
         # Yield, because capturing the state counts as a time slice.
         await trio.lowlevel.checkpoint()
         started_s = trio.current_time()
@@ -299,13 +299,13 @@ class Snapshotter:
                 await self._run_in_thread(step)
             if (slice_s := trio.current_time() - started_s) < SLICE_S:
                 continue
-            intervals = (self._applier.applied_position - place.position) / self._every_bytes
+            intervals = (self._applier.applied_position - point.position) / self._every_bytes
             await trio.sleep(0 if self._stopping else pause_s(slice_s, intervals=intervals))
             started_s = trio.current_time()
 
-    def _write(self, place: StatePlace, snapshot: Snapshot) -> int:
+    def _write(self, point: AppliedPoint, snapshot: Snapshot) -> int:
         entry: StoredEntry
-        (entry,) = self._log.read(place.index, 1)
+        (entry,) = self._log.read(point.index, 1)
         size = 0
 
         def counted_chunks() -> Iterator[bytes]:
@@ -317,9 +317,9 @@ class Snapshotter:
         snapshot.sync()
         self._snapshots.write(
             SnapshotPoint(
-                index=place.index,
-                term=place.term,
-                position=place.position,
+                index=point.index,
+                term=point.term,
+                position=point.position,
                 crc=entry_crc(entry.raw),
             ),
             counted_chunks(),
@@ -334,4 +334,6 @@ def pause_s(slice_s: float, *, intervals: float) -> float:
     `intervals` is the growth of the log since the snapshot was captured, in multiples of
     `snapshot_every_bytes`.
     """
-    return min(slice_s * PAUSE_FACTOR, PAUSE_S_MAX) * max(0.0, 1 - intervals / PACING_INTERVALS_MAX)
+    return min(slice_s * PAUSE_FACTOR, PAUSE_S_MAX) * max(
+        0.0, 1 - intervals / LOG_GROWTH_FACTOR_MAX
+    )

@@ -71,9 +71,9 @@ class LogView:
         """
         runs = list(terms)
         if last_index >= first_index and (not runs or runs[0][0] != first_index):
-            raise ValueError(f"term runs {runs[:1]} must start at first_index {first_index}")
+            raise ValueError(f"the first term range {runs[:1]} must start at index {first_index}")
         if any(b[0] <= a[0] or b[1] <= a[1] for a, b in pairwise(runs)):
-            raise ValueError(f"term runs must increase in both index and term, got {runs}")
+            raise ValueError(f"term ranges must increase in both index and term, got {runs}")
         if tail and (tail[-1].index != last_index or tail[0].index != last_index - len(tail) + 1):
             raise ValueError(f"tail {tail[0].index}..{tail[-1].index} must end at {last_index}")
         history = list(configurations)

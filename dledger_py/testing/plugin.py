@@ -19,7 +19,7 @@ _RUNNING: Final = pytest.StashKey[list["RocketMQ"]]()
 _IS_ASYNC: Final = pytest.StashKey[bool]()
 
 
-class _UnchangedImports:
+class _NoRewriteFinder:
     """An import finder that stops pytest from rewriting this package's assertions.
 
     pytest rewrites every module in a plugin's distribution, which would take seconds in each new
@@ -33,7 +33,7 @@ class _UnchangedImports:
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    finder = _UnchangedImports()
+    finder = _NoRewriteFinder()
     sys.meta_path.insert(0, finder)
     early_config.add_cleanup(partial(sys.meta_path.remove, finder))
 

@@ -241,7 +241,9 @@ class FakeLeadership:
     asked: list[str] = field(factory=list)
     on_handover: Any = None
 
-    async def ask(self, member: str, context: RequestContext, timeout_s: float) -> Frame | None:
+    async def relay_to_member(
+        self, member: str, context: RequestContext, timeout_s: float
+    ) -> Frame | None:
         self.asked.append(member)
         return self.others[member]
 

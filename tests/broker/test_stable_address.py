@@ -274,7 +274,7 @@ async def test_the_leader_reaches_the_clients_of_a_follower(tmp_path) -> None:
             await send(client, "orders", properties=props.encode(half), sys_flag=4)
             await group.wait_until(lambda: checks)
             info = await tool.call(GetConsumerRunningInfo(consumer_group="shop", client_id="c1"))
-            with pytest.raises(ResponseError, match="cannot send request code .* to a client"):
+            with pytest.raises(ResponseError, match=r"cannot send request code .* to a client"):
                 await tool.call(CallSharedClient(connection="", client_code=10, client_fields="{}"))
 
     assert "id-1" == checks[0].fields["transactionId"]

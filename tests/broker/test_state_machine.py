@@ -13,7 +13,7 @@ from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_files import QueueFiles
 from dledger_py.broker.store.state_machine import BrokerStateMachine
-from dledger_py.ledger.machine import Committed, StatePlace
+from dledger_py.ledger.machine import AppliedPoint, Committed
 from dledger_py.remoting.commands.offsets import (
     GetEarliestTime,
     GetMaxOffset,
@@ -156,7 +156,7 @@ def test_an_empty_state_can_be_saved_while_the_first_command_arrives(tmp_path) -
     """This happens when a member is stopped immediately after it starts."""
     folder = tmp_path / "consumequeue"
     state_machine = BrokerStateMachine(ReplicatedState(), ConsumeQueues(QueueFiles(folder)))
-    written = state_machine.capture(StatePlace(index=1, term=1, position=40))
+    written = state_machine.capture(AppliedPoint(index=1, term=1, position=40))
     more = written.prepare()
     command = encode_command(commands.DeleteTopic(stamped_ms=1, name="none"))
     applied = state_machine.apply(
@@ -177,7 +177,7 @@ def test_a_large_state_is_encoded_in_slices_as_it_was_captured(tmp_path) -> None
     state_machine = BrokerStateMachine(
         machine, ConsumeQueues(QueueFiles(tmp_path / "consumequeue"))
     )
-    written = state_machine.capture(StatePlace(index=1, term=1, position=40))
+    written = state_machine.capture(AppliedPoint(index=1, term=1, position=40))
     slices = 0
     while written.prepare():
         slices += 1

@@ -514,6 +514,6 @@ async def test_pulls_read_any_offset_without_a_group() -> None:
         at = datetime.fromtimestamp(1_700_000_000.004, UTC)
         assert await mq.search_offset("t", 0, at) == 4
         assert not cluster.broker.requests_of(QUERY_OFFSET)
-        with pytest.raises(RuntimeError, match="only messages from a consumer"):
+        with pytest.raises(RuntimeError, match="cannot acknowledge or reply"):
             (await mq.pull("t", 0, 0)).messages[0].ack()
     assert not cluster.broker.requests_of(SEND)

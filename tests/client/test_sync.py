@@ -205,7 +205,7 @@ def test_errors_match_the_async_client(servers: Servers) -> None:
         with pytest.raises(NoReply):
             mq.request("t", b"ping", timeout_s=1)
         message = mq.pull("t", 0, 0).messages[0]
-        with pytest.raises(RuntimeError, match="only messages from a consumer"):
+        with pytest.raises(RuntimeError, match="cannot acknowledge or reply"):
             message.ack()
         assert messages.receive(timeout_s=0.01) is None
 

@@ -46,7 +46,7 @@ def test_the_kernel_does_not_assign_a_reserved_port(reservations: PortReservatio
 @pytest.mark.parametrize("port", [-1, 0, 65_536])
 def test_an_out_of_range_port_is_rejected(reservations: PortReservations, port: int) -> None:
     with pytest.raises(PortTaken, match=f"port {port} for n0 is out of range"):
-        reservations.take(port, what="n0")
+        reservations.reserve(port, purpose="n0")
 
 
 def test_a_port_can_be_reserved_for_only_one_server(reservations: PortReservations) -> None:
@@ -55,7 +55,7 @@ def test_a_port_can_be_reserved_for_only_one_server(reservations: PortReservatio
     with pytest.raises(
         PortTaken, match=f"port {port} for n0 is already assigned to another server"
     ):
-        reservations.take(port, what="n0")
+        reservations.reserve(port, purpose="n0")
 
 
 def test_the_vip_port_is_reserved_together_with_its_broker_port(
@@ -81,7 +81,7 @@ def test_a_port_in_use_is_explained(reservations: PortReservations) -> None:
         port = other.getsockname()[1]
 
         with pytest.raises(PortTaken) as caught:
-            reservations.take(port, what="the name server")
+            reservations.reserve(port, purpose="the name server")
 
     assert f"port {port} for the name server is in use by pid {os.getpid()} (" in str(caught.value)
     assert "--namesrv-port" in caught.value.hint

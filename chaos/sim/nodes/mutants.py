@@ -20,7 +20,7 @@ from dledger_py.broker.store import checkpoints
 from dledger_py.ledger import snapshotter
 from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.log_writer import LogWriter, Write
-from dledger_py.ledger.machine import StatePlace
+from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.ledger.members import Members
 from dledger_py.storage import HardState, HardStateFile, Log
 
@@ -93,9 +93,9 @@ def perform_with_hint(self: LogWriter, writes: list[Write]) -> float:
 original_perform = LogWriter._perform
 
 
-def snapshot_index_off_by_one(**fields: int) -> StatePlace:
+def snapshot_index_off_by_one(**fields: int) -> AppliedPoint:
     """Label a snapshot with an index that is one too high."""
-    return StatePlace(**(fields | {"index": fields["index"] + 1}))
+    return AppliedPoint(**(fields | {"index": fields["index"] + 1}))
 
 
 def skip_file_sync(path: Path) -> bool:
@@ -178,7 +178,7 @@ MUTANTS = (
     ),
     Mutant(
         name="a snapshot has the wrong index",
-        patches=((snapshotter, "StatePlace", snapshot_index_off_by_one),),
+        patches=((snapshotter, "AppliedPoint", snapshot_index_off_by_one),),
     ),
     Mutant(
         name="a snapshot does not wait for the consume queues",

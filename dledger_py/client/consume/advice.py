@@ -8,7 +8,7 @@ import logging
 
 import anyio
 
-from dledger_py.client.consume.tag_filters import SHOWN_MAX, tag_filter_advice
+from dledger_py.client.consume.tag_filters import FILTER_CHARS_MAX, tag_filter_advice
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ def check_tag_filter(topic: str, expression: str) -> None:
         logger.warning(
             "the tag filter %r for topic %r may match nothing, and messages that do not match "
             "are skipped. %s",
-            expression[:SHOWN_MAX],
+            expression[:FILTER_CHARS_MAX],
             topic,
             advice,
         )

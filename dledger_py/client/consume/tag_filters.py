@@ -8,7 +8,7 @@ are legal, so the client logs a warning instead of rejecting the filter.
 import re
 from typing import Final
 
-SHOWN_MAX: Final = 200
+FILTER_CHARS_MAX: Final = 200
 """The maximum number of filter characters to examine and display.
 
 A filter can have up to 32,767 characters.
@@ -25,8 +25,8 @@ def tag_filter_advice(expression: str) -> str | None:
     """Return advice on fixing a suspicious tag filter, or None if it looks correct."""
     if expression == "*":
         return None
-    text = expression[:SHOWN_MAX]
-    if len(expression) > SHOWN_MAX:
+    text = expression[:FILTER_CHARS_MAX]
+    if len(expression) > FILTER_CHARS_MAX:
         text = text.rstrip("|")
     tags = [tag.strip() for tag in text.split("||") if tag.strip()]
     if _SQL.search(text):
@@ -44,7 +44,5 @@ def tag_filter_advice(expression: str) -> str | None:
     words = [word.strip(_QUOTES) for tag in tags for word in _SEPARATOR.split(tag)]
     fixed_tags = [word for word in words if word]
     if fixed_tags and fixed_tags != tags:
-        return (
-            f"Only '||' separates tags, and they are not quoted. Write {' || '.join(fixed_tags)!r}"
-        )
+        return f"Separate tags with '||', and do not quote them. Write {' || '.join(fixed_tags)!r}"
     return None

@@ -288,15 +288,15 @@ class BatchAck:
     broker, this class also accepts a long name for each field.
     """
 
-    group: str = wire("c", also="consumerGroup")
-    topic: str = wire("t", also="topic")
-    origin: str = wire("r", also="retry")
-    first_offset: int = wire("so", also="startOffset")
-    queue_id: int = wire("q", also="queueId")
-    revive_qid: int = wire("rq", also="reviveQueueId", default=0)
-    pop_ms: int = wire("pt", also="popTime")
-    invisible_ms: int = wire("it", also="invisibleTime", default=0)
-    bits: str = wire("b", also="bitSet", default="")
+    group: str = wire("c", alias="consumerGroup")
+    topic: str = wire("t", alias="topic")
+    origin: str = wire("r", alias="retry")
+    first_offset: int = wire("so", alias="startOffset")
+    queue_id: int = wire("q", alias="queueId")
+    revive_qid: int = wire("rq", alias="reviveQueueId", default=0)
+    pop_ms: int = wire("pt", alias="popTime")
+    invisible_ms: int = wire("it", alias="invisibleTime", default=0)
+    bits: str = wire("b", alias="bitSet", default="")
     """A Base64-encoded bitmap, least significant bit first. Bit *i* represents the offset
     `first_offset` + *i*.
     """

@@ -112,12 +112,12 @@ _VARIANTS: dict[int, RequestVariant] = {}
 _DEFAULT_CODECS: dict[type, tuple[Decode, Encode]] = {}
 
 
-def wire(name: str, *, also: str = "", default: Any = attrs.NOTHING) -> Any:
+def wire(name: str, *, alias: str = "", default: Any = attrs.NOTHING) -> Any:
     """Declare a field whose wire name cannot be derived from its attribute name.
 
-    In a JSON body, the field is also accepted under the name `also`.
+    In a JSON body, the field is also accepted under the name `alias`.
     """
-    return attrs.field(default=default, metadata={_WIRE_NAME: name, _OTHER_NAME: also})
+    return attrs.field(default=default, metadata={_WIRE_NAME: name, _OTHER_NAME: alias})
 
 
 def add_variant(
