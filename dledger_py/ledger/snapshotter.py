@@ -118,7 +118,7 @@ def _check_for_gap(
 
     **Raises** FailStop if entries are missing.
     """
-    snapshot_index = stored_snapshot.point.index if stored_snapshot is not None else 0
+    snapshot_index = stored_snapshot.place.index if stored_snapshot is not None else 0
     if snapshot_index < raft_log.first_index - 1:
         raise FailStop(
             f"the log of {config.node} starts at entry {raft_log.first_index}, but its latest "
@@ -140,10 +140,10 @@ async def _restore(
     if raft_log.first_index == 1:
         return False
     log.warning(
-        "snapshot.rebuilding", index=stored_snapshot.point.index, first_index=raft_log.first_index
+        "snapshot.rebuilding", index=stored_snapshot.place.index, first_index=raft_log.first_index
     )
     commands = partial(
-        commands_between, raft_log, raft_log.first_index, stored_snapshot.point.index
+        commands_between, raft_log, raft_log.first_index, stored_snapshot.place.index
     )
     await host.run_in_thread(machine.rebuild, stored_snapshot.body, commands)
     return True
