@@ -58,7 +58,14 @@ def _with_default_scenario(args: list[str]) -> list[str]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="chaos", description=__doc__)
     scenarios = parser.add_subparsers(required=True, metavar="SCENARIO")
+    _add_python_client_scenarios(scenarios)
+    _add_apache_client_scenarios(scenarios)
+    return parser
 
+
+def _add_python_client_scenarios(
+    scenarios: "argparse._SubParsersAction[argparse.ArgumentParser]",
+) -> None:
     kills_parser = scenarios.add_parser(
         "leader-kills", parents=[_common(10)], help="SIGKILL the leader"
     )
@@ -120,6 +127,10 @@ def _parser() -> argparse.ArgumentParser:
     )
     semantics_parser.set_defaults(prepare=_semantics)
 
+
+def _add_apache_client_scenarios(
+    scenarios: "argparse._SubParsersAction[argparse.ArgumentParser]",
+) -> None:
     clients = scenarios.add_parser(
         "apache-clients", parents=[_common(10)], help="measure the pauses of Apache's clients"
     )
@@ -154,7 +165,6 @@ def _parser() -> argparse.ArgumentParser:
         "--no-build", action="store_true", help="do not rebuild the client programs"
     )
     machines_parser.set_defaults(prepare=_machines)
-    return parser
 
 
 def _common(times: int) -> argparse.ArgumentParser:

@@ -230,7 +230,7 @@ class AckHandler:
         topic, queue_id = known_topic(broker.state, request.topic), request.queue_id
         if not 0 <= queue_id < topic.queues:
             raise IllegalMessage(
-                f"invalid queue id {queue_id}: topic {topic.name!r} has {topic.queues} queues"
+                f"queueId[{queue_id}] is illegal, topic:[{topic.name}] has {topic.queues} queues"
             )
         first = broker.queues.min_offset(topic.name, queue_id)
         end = broker.queues.next_offset(topic.name, queue_id)

@@ -88,10 +88,10 @@ class ReplyHandler:
                 push = self._push(request, context)
                 response = await self.calls.call(client, push, context.frame.body)
             except (ClientTimedOut, ClientUnreachable) as error:
-                raise Refused(f"cannot deliver the reply: {error.remark}") from error
+                raise Refused(f"push reply message fail: {error.remark}") from error
         if response.code != ResponseCode.SUCCESS:
             raise Refused(
-                f"cannot deliver the reply: client {client_id!r} responded with code "
+                f"push reply message to <{client_id}> fail: the client responded with code "
                 f"{response.code} ({response.remark or 'no remark'})"
             )
         return Response(

@@ -31,13 +31,12 @@ from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
-from attrs import evolve
 
 from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S, Acknowledger
-from dledger_py.client.consume.pop_handles import PoppedMessage, StoredQueue, parse_handles
+from dledger_py.client.consume.pop_handles import PoppedMessage, StoredQueue, parse_messages
 from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch
 from dledger_py.client.errors import (
@@ -45,19 +44,17 @@ from dledger_py.client.errors import (
     ClientClosed,
     ClientError,
     ConsumerFailed,
-    MalformedAnswer,
     ResponseError,
     consumer_not_admitted,
     subscription_refused,
 )
-from dledger_py.client.messages import Message, Received, as_message, timeout_or_default
-from dledger_py.client.pull import LONG_POLL_MARGIN_S, records
+from dledger_py.client.messages import Message, Received, timeout_or_default
+from dledger_py.client.pull import LONG_POLL_MARGIN_S
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
-from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.client.usage import reject_sync_iteration
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
@@ -66,12 +63,10 @@ from dledger_py.remoting.commands.pop import (
     FROM_FIRST,
     FROM_LAST,
     PopMessage,
-    PopReply,
 )
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import parse_offset_message_id
-from dledger_py.remoting.wire.schema import Malformed
 
 logger = logging.getLogger(__name__)
 
@@ -497,7 +492,7 @@ class PopConsumer:
             if self._stopping:
                 self._notify()
         if reply.code == ResponseCode.SUCCESS:
-            popped_messages = self._parse_messages(queue, reply)
+            popped_messages = parse_messages(queue, reply, self, ordered=self._ordered)
             if self._is_leaving:
                 await self._return_now(popped_messages)
             else:
@@ -506,28 +501,6 @@ class PopConsumer:
             if reply.code == ResponseCode.POLLING_TIMEOUT:
                 self._needs_client_time ^= {queue}
             await anyio.sleep(EMPTY_RESPONSE_PAUSE_S)
-
-    def _parse_messages(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:
-        now = anyio.current_time()
-        until = now + reply.header.invisible_time / 1000
-        try:
-            handles = parse_handles(queue, reply)
-        except Malformed as error:
-            raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
-        popped_messages = []
-        for record, (handle, count) in zip(records(queue, reply.body), handles, strict=True):
-            if self._ordered:
-                record = evolve(record, reconsume_times=count)
-            # A retried message may still carry the retry topic's name.
-            if record.topic != queue.topic:
-                record = evolve(record, topic=queue.topic)
-            message = as_message(record, Queue(queue.topic, queue.broker, record.queue_id), self)
-            popped_messages.append(
-                PoppedMessage(
-                    message=message, handle=handle, since=now, since_ms=handle.pop_ms, until=until
-                )
-            )
-        return popped_messages
 
     def _accept(self, subscription: Subscription, popped_messages: Sequence[PoppedMessage]) -> None:
         by_queue: dict[StoredQueue, list[PoppedMessage]] = {}

@@ -86,7 +86,7 @@ def test_consumer_group_is_blocked_at_a_denied_retry_until_the_topic_is_allowed(
 
     assert (["order"], "1") == (bodies(first), first.fields["nextBeginOffset"])
     assert 16 == refused.code
-    assert "offset 1 of %RETRY%hr requires the Sub permission on 'Topic:Payroll'" in refused.remark
+    assert "offset 1 in %RETRY%hr requires the Sub permission on 'Topic:Payroll'" in refused.remark
     assert not is_denial(refused.code, refused.remark)
     broker.ask(CreateAcl(subject="User:eve"), encode_body(acl("Allow Sub Topic:Payroll")))
     assert [SECRET, "order"] == bodies(pull(broker, by, RETRY, 1, "hr"))

@@ -95,9 +95,9 @@ async def test_consumer_groups_can_be_created_reset_and_deleted(tmp_path: Path) 
             stored async for stored in stored_between(at.client, "orders", 0, 2**63 - 1)
         ]
         tracks = {track.group: track.status for track in await messages.tracks(admin, message)}
-        with pytest.raises(UnknownName, match="online"):
+        with pytest.raises(UnknownName, match="group 'shop' has no connected consumers"):
             await groups.consumers(admin, "shop")
-        with pytest.raises(UnknownName, match="online"):
+        with pytest.raises(UnknownName, match="'nobody' is not connected to group 'shop'"):
             await groups.consumer_running_info(admin, "shop", "nobody")
         await groups.delete(admin, "shop", clean=True, cluster="DefaultCluster")
         with pytest.raises(UnknownName):

@@ -198,7 +198,7 @@ def test_the_format_of_a_file_is_recognised_by_its_content(load) -> None:
 def test_a_mixture_of_both_formats_is_rejected(load) -> None:
     with pytest.raises(
         SettingsError,
-        match="no setting listenPort; the equivalent of RocketMQ's listenPort is liste",
+        match="unknown setting listenPort; the equivalent of RocketMQ's listenPort is liste",
     ):
         load('broker_name = "b"\nlistenPort = 1')
 

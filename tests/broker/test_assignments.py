@@ -146,7 +146,7 @@ class NameServer:
         self.asked = 0
         self.now_ms = 0
 
-    async def ask(self, request) -> bytes:
+    async def query_name_servers(self, request) -> bytes:
         await trio.lowlevel.checkpoint()
         self.asked += 1
         answer = self.said.pop(0)

@@ -242,7 +242,7 @@ def test_an_error_says_what_is_wrong_and_where(text) -> None:
 
 def test_a_repeated_invalid_expression_gives_the_same_error() -> None:
     for _ in range(2):
-        with pytest.raises(FilterError, match="line 1, column 9: 'the same'"):
+        with pytest.raises(FilterError, match="line 1, column 9: unexpected token 'the same'"):
             compile_sql("a = 'x' 'the same'")
 
 

@@ -215,7 +215,9 @@ async def test_a_peer_port_in_use_is_reported_before_anything_is_opened(tmp_path
 async def test_a_directory_that_cannot_be_created_is_reported_in_one_line(tmp_path) -> None:
     (tmp_path / "file").touch()
 
-    with pytest.raises(FailStop, match=r"cannot create the data directory: .*/file/n0'"):
+    with pytest.raises(
+        FailStop, match=r"cannot create data directory .*/file/n0 \(data_dir\): .*/file is a file"
+    ):
         await serve(
             BrokerConfig(
                 data_dir=tmp_path / "file" / "n0", listen="127.0.0.1:0", vip=False, namesrv=()

@@ -83,7 +83,10 @@ def test_nothing_is_changed_if_a_topic_is_rejected(run_import, dledger, monkeypa
         ({"Refunds": {"perm": 1 << 40}}, "topic 'Refunds': perm: "),
         ({"Refunds": {"perm": 66}}, "invalid perm value 66 for topic 'Refunds'"),
         ({"Re funds": {}}, "'Re funds'"),
-        ({"Refunds": {"attributes": {"mesage.type": "FIFO"}}}, "'Refunds': attribute 'mesage"),
+        (
+            {"Refunds": {"attributes": {"mesage.type": "FIFO"}}},
+            "'Refunds': unknown attribute 'mesage",
+        ),
         (
             {"Refunds": {"attributes": {"queue.type": "BatchCQ"}}},
             "'Refunds': this broker does not support",

@@ -70,7 +70,7 @@ class Broker:
         )
         return SimpleNamespace(code=0, header=header, body=b"".join(map(record_of, keys)))
 
-    async def ask(self, _queue, request, _timeout_s, body=b""):
+    async def request(self, _queue, request, _timeout_s, body=b""):
         await trio.sleep(LATENCY_S)
         if isinstance(request, AckMessages):
             raise ResponseError(3, "not supported")

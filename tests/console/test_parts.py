@@ -135,10 +135,10 @@ async def test_the_console_waits_for_a_hung_server_only_once(nursery, autojump_c
     group = BrokerData(cluster="c", broker_name="a", broker_addrs={0: "n0", 1: "n1"})
     for _ in range(3):
         with pytest.raises(Unreachable):
-            await connections.ask("n0", None, b"", 1)
+            await connections.request("n0", None, b"", 1)
 
     assert 1 == trio.current_time()  # This is virtual time.
     assert {1: "n1"} == connections.responsive_members([group])[0].broker_addrs
     pool.resumed.set()
     await trio.sleep(1)
-    assert "answer" == await connections.ask("n0", None, b"", 1)
+    assert "answer" == await connections.request("n0", None, b"", 1)

@@ -90,7 +90,7 @@ JAVA_49 = Client(
     title="Java 4.9.8",
     proven=_JAVA_4,
     lacks=dict.fromkeys(("recall", "pop", "pop-calls"), _NO_API),
-    remarks={"sends": _ONE_WAY, "delay": "A delivery time has to be set as a message property."},
+    remarks={"sends": _ONE_WAY, "delay": "To specify a delivery time, set a message property."},
 )
 GO = Client(
     name="go",
@@ -100,10 +100,10 @@ GO = Client(
     lacks=dict.fromkeys(("lite-pull", "pop", "pop-calls", "recall", "reset", "queries"), _NO_API),
     remarks={
         "sends": _ONE_WAY,
-        "delay": "A delivery time has to be set as a message property.",
+        "delay": "To specify a delivery time, set a message property.",
         "trace": "The tracer fetches the route only once (`FetchPublishMessageQueues` in"
-        " `internal/route.go`). If the leader is killed, tracing therefore stops until that broker"
-        " restarts.",
+        " `internal/route.go`). If the leader is killed, tracing therefore resumes only when that"
+        " broker restarts.",
         REQUEST: "This feature is not tested during a failover. The client crashes on a nil pointer"
         " if a connection breaks during a send (`sendAsync` in `producer.go` does not return after"
         " the error).",
@@ -121,7 +121,7 @@ NODE = Client(
         "delay": "Only delay levels are supported.",
         "retry": "After the first retry, a message is retried again only if the handler throws an"
         " exception. The retry topic's handler in `mq_push_consumer.js` ignores `ACTION_RETRY`.",
-        "orderly": "Messages whose sharding key maps to queue 0 are sent to an arbitrary queue"
+        "orderly": "If a sharding key maps to queue 0, the message is sent to an arbitrary queue"
         " (`queueIds[queueIndex] || ''` in `topic_publish_info.js`).",
     },
 )

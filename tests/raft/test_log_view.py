@@ -76,7 +76,7 @@ def test_shrinking_the_tail_keeps_entries_that_are_not_durable() -> None:
 
 
 def test_recovered_log_must_be_consistent() -> None:
-    with pytest.raises(ValueError, match="must start at first_index"):
+    with pytest.raises(ValueError, match=r"first term range .* must start at index 1"):
         LogView(last_index=3, terms=[(2, 1)])
     with pytest.raises(ValueError, match="must increase"):
         LogView(last_index=3, terms=[(1, 2), (2, 1)])

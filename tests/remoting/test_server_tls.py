@@ -15,6 +15,7 @@ from dledger_py.remoting import log_limit
 from dledger_py.remoting.accepted_tls import AcceptedTls
 from dledger_py.remoting.commands.queries import ViewMessage
 from dledger_py.remoting.commands.topics import DeleteTopic
+from dledger_py.remoting.handshakes import _compute_steps
 from dledger_py.remoting.server import ServerLimits
 from dledger_py.remoting.wire.frame import BINARY, JSON, Framer, encode_request
 from dledger_py.runtime import certificates
@@ -43,7 +44,7 @@ class PausableHost(RealHost):
         return self.now_s
 
     async def run_in_thread(self, fn, *args, **how):
-        if fn.__name__ == "_compute":
+        if fn is _compute_steps:
             with suppress(OSError):
                 self.steps += [handshake.tls._socket.getpeername()[0] for handshake in args[0]]
             async with self.thread:

@@ -6,8 +6,8 @@ import anyio
 from attrs import define, evolve
 
 from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S
-from dledger_py.client.errors import ResponseError
-from dledger_py.client.messages import Message
+from dledger_py.client.errors import MalformedAnswer, ResponseError
+from dledger_py.client.messages import Message, MessageSource, as_message
 from dledger_py.client.pull import records
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.connection import Reply
@@ -88,6 +88,35 @@ class PoppedMessage:
             reply_header.pop_time, self.since_ms + int((requested_at - self.since) * 1000)
         )
         self.since, self.until = requested_at, anyio.current_time() + invisible_s
+
+
+def parse_messages(
+    queue: Queue, reply: Reply[PopReply], consumer: MessageSource, *, ordered: bool
+) -> list[PoppedMessage]:
+    """Return the messages in a pop response. Each reports its outcome to *consumer*.
+
+    **Raises** MalformedAnswer if the response is invalid.
+    """
+    now = anyio.current_time()
+    until = now + reply.header.invisible_time / 1000
+    try:
+        handles = parse_handles(queue, reply)
+    except Malformed as error:
+        raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
+    popped_messages = []
+    for record, (handle, count) in zip(records(queue, reply.body), handles, strict=True):
+        if ordered:
+            record = evolve(record, reconsume_times=count)
+        # A retried message may still carry the retry topic's name.
+        if record.topic != queue.topic:
+            record = evolve(record, topic=queue.topic)
+        message = as_message(record, Queue(queue.topic, queue.broker, record.queue_id), consumer)
+        popped_messages.append(
+            PoppedMessage(
+                message=message, handle=handle, since=now, since_ms=handle.pop_ms, until=until
+            )
+        )
+    return popped_messages
 
 
 def parse_handles(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, int]]:
