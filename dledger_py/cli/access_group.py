@@ -45,7 +45,7 @@ class AccessTarget:
     has_cluster_key: bool
 
     def run(self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
-        """Call a method of `admin` for this cluster, and return its result."""
+        """Call a method of `admin` for this cluster, and return the result."""
         import trio
 
         return trio.run(partial(method, *arguments, **options, cluster=self.cluster))

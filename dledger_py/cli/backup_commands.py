@@ -202,7 +202,7 @@ def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) 
 
     if accept_data_loss and len(directories) != 1:
         fail(
-            "--accept-data-loss requires exactly one DIR; specify the one with the most "
+            "--accept-data-loss requires exactly one DIR; specify the directory with the most "
             "up-to-date log",
             USAGE,
         )
@@ -259,8 +259,8 @@ def _warn(survivor: "LogExtent") -> None:
         f"lost. At least {survivor.committed} entries were committed; this log does not show how "
         f"many more there were.\n  All entries of {member} are kept, including those that were "
         f"never acknowledged.\n  Never restart {others} with the old data directories; delete "
-        f"those first. {member} ignores the old members, but a majority of them would continue as "
-        "the old broker group.",
+        f"those first. {member} ignores the old members, but a majority of them would keep "
+        "the old broker group running.",
         style="bold red",
     )
 

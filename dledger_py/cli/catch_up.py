@@ -26,9 +26,8 @@ async def wait_caught_up(
     *member* is a (broker group, node) pair, or None to wait for all members.
 
     A member has caught up once it has applied everything that was committed at the previous poll.
-    Under load, the newest entry is always in flight, so members might never reach the current
-    commit index. If *voting* is true, the members must also be voters. Return False if *timeout_s*
-    expires first.
+    The current commit index is not used, because members might never reach it under load. If
+    *voting* is true, the members must also be voters. Return False if *timeout_s* expires first.
     """
     previous_commits: dict[str, int] = {}
     lag_max = 0

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 START_WAIT_S = 60.0
 """How long `start` waits for a response from the cluster's parent process.
 
-This is longer than the parent's own timeout for starting a server.
+It exceeds the parent process's timeout for starting a server.
 """
 
 _data = click.option(

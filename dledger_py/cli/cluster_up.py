@@ -49,7 +49,7 @@ This usually takes a second or two. After the timeout, leader changes are report
 class _Report:
     """The report that is shown when a cluster has started.
 
-    The report is printed, or sent to the process that launched this command.
+    With `--detach`, the report is sent to the launching process instead of being printed.
     """
 
     cluster: LocalCluster

@@ -37,7 +37,7 @@ _SECURITY_OPTIONS: Final = {
 
 
 class SecurityOptions(TypedDict):
-    """Keyword arguments for `connect` and `Admin`. None falls back to environment variables."""
+    """Keyword arguments for `connect` and `Admin`. For None, the environment is consulted."""
 
     credentials_file: str | None
     tls: str | None

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     "begin",
     metavar="first|TIME",
     help="Start at the first message or at this store time. By default, only new messages are "
-    "printed. If the consumer group has committed offsets, it resumes from those.",
+    "printed. A consumer group with committed offsets resumes where it left off.",
 )
 @click.option(
     "--tag", help='Print only messages that match this tag expression, such as "paid || shipped".'

@@ -41,8 +41,8 @@ def export_definitions(name_servers: str, cluster: str | None, file: Path | None
     """Export topics and consumer groups to FILE.
 
     The export contains settings only, not messages or offsets. If FILE is omitted or is -, the
-    export is written to standard output. `dledger import` reads both this format and the output of
-    `mqadmin exportMetadata`.
+    export is written to standard output. `dledger import` accepts both the exported file and the
+    output of `mqadmin exportMetadata`.
     """
     from dledger_py.admin import definitions
 

@@ -176,7 +176,7 @@ def delete_group(
 ) -> None:
     """Delete a consumer group.
 
-    If the group has running consumers, their next heartbeat recreates the group.
+    If the group has running consumers, their next heartbeat will recreate it.
     """
     from dledger_py.admin import groups
 

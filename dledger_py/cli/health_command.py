@@ -50,7 +50,7 @@ POLL_INTERVAL_S = 0.5
     "--stable-address/--no-stable-address",
     "try_stable_addresses",
     default=True,
-    help="Whether to connect to the stable address of each broker group. Disable this on a "
+    help="Whether to check the stable address of each broker group. Disable this check on a "
     "machine that cannot reach those addresses.",
 )
 @click.option(

@@ -233,8 +233,8 @@ def replace_member(
     """Re-add a member after data loss (not in mqadmin).
 
     The member is removed from its broker group and added again. You can run this command while the
-    member is running. A member with an empty data directory has forgotten how it voted, so the
-    group ignores the member until you replace it.
+    member is running. A member with an empty data directory has lost its record of past votes, so
+    the group ignores it until you run this command.
 
     If the member still has its data, --force is required. A replaced member cannot vote until it
     has received the log again.

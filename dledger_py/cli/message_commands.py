@@ -144,8 +144,8 @@ def _query_by_id(
 def query_by_id(name_servers: str, as_json: bool, topic: str, message_id: str) -> None:
     """Show a message and the groups that consumed it.
 
-    The id is either the offset message id, which the broker assigns, or the unique id, which the
-    producer assigns. The exit code is 1 if the message is not found.
+    The id is either the offset message id (assigned by the broker) or the unique id (assigned by
+    the producer). The exit code is 1 if the message is not found.
     """
     _query_by_id(name_servers, as_json, topic, message_id, unique=False)
 

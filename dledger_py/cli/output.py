@@ -54,7 +54,7 @@ def columns(*names: str) -> tuple[Column, ...]:
 
 @frozen
 class Field:
-    """Describes one value of a record, including its JSON key and table column."""
+    """Describes one value in a record: its JSON key, its table column and how to compute it."""
 
     name: str
     column: str

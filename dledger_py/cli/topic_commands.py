@@ -221,7 +221,7 @@ def _addresses(addresses: Any) -> str:
 async def _unread_after_update(
     admin: "Admin", topic: str, settings: dict[str, Any]
 ) -> "tuple[UnreadQueues, ...]":
-    """Return the queues that consumers do not read, or () if no queue count was changed."""
+    """Return the queues that no consumer reads, or () if the update changed no queue count."""
     from dledger_py.admin.topics import unread_queues
     from dledger_py.client.errors import ClientError
 

@@ -34,9 +34,7 @@ SECRET_BYTES: Final = 20
 """The size of a generated secret, which matches the size of a SHA-1 digest."""
 
 STDIN_BYTES_MAX: Final = 4096
-"""The maximum size of a secret on standard input. This is enough for any valid secret in any
-encoding.
-"""
+"""The maximum size of a secret on standard input. Any valid secret fits, in any encoding."""
 
 _save = click.option(
     "--save", type=FILE, help="Also write the credentials to this new file, with mode 600."
