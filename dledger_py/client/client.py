@@ -176,7 +176,7 @@ class Client:
         delay: timedelta | datetime | None = None,
         timeout_s: float | None = None,
     ) -> Receipt:
-        """Send one message, and return a `Receipt` with its storage location.
+        """Send one message, and return a `Receipt` that says where it was stored.
 
         - *topic*: the topic name.
         - *body*: the payload, at most 4 MiB.
@@ -380,9 +380,9 @@ class Client:
 
         If the broker receives neither a commit nor a rollback, it asks a connected client in the
         producer group for the outcome. The broker first checks after 6 s, and then every 30 s.
-        The client that sent the message remembers the outcome. Other clients call the function
-        passed to `connect(check=...)`, which must determine whether the local transaction
-        succeeded. Give the message a key that `check` can use to look up the local transaction.
+        The client that sent the message remembers the outcome. Any other client calls its `check`
+        function (see `connect`), which must determine whether the local transaction succeeded. Give
+        the message a key that `check` can use to look up the local transaction.
 
         **Raises** the same errors as `send` on entry. In that case the block does not run, and any
         stored half message is rolled back. Raises CommitUncertain on exit if the commit was not

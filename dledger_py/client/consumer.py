@@ -10,9 +10,9 @@ Invariants:
 * Delivery is at least once. A queue's committed offset never passes an unacknowledged message, so a
   crash or a rebalance may cause duplicates but never loses messages.
 * A failed message is sent back to the broker, which counts the retry. The broker either redelivers
-  the message later, possibly to another consumer, or moves it to the dead-letter queue. The message
-  is complete once the broker has accepted it. If the broker does not accept the message, this
-  consumer redelivers it locally.
+  the message later, possibly to another consumer, or moves it to the dead-letter queue. The
+  consumer treats the message as complete once the broker has accepted it. Otherwise, the consumer
+  redelivers it locally.
 * In broadcast mode, a failed message is retried locally. Once the consumer's retry limit is
   exceeded, the message is logged and dropped.
 * In ordered mode, a failed message blocks its queue and is retried locally. Once the consumer's

@@ -280,10 +280,11 @@ class SendUncertain(Indefinite):
 class CommitUncertain(Indefinite):
     """A `transaction` block succeeded, but the commit was not confirmed in time.
 
-    The half message is stored, and the broker will later ask for the transaction's outcome. If this
-    client is still connected, it tells the broker to commit the transaction. Otherwise, the broker
-    asks another process in the producer group, which calls its `check` function. Do not undo the
-    local transaction, and do not resend the message. `topic` and `unique_id` identify the message.
+    The half message has been stored, and the broker will later ask for the transaction's outcome.
+    If this client is still connected, it tells the broker to commit the transaction. Otherwise, the
+    broker asks another process in the producer group, which calls its `check` function. Do not undo
+    the local transaction, and do not resend the message. `topic` and `unique_id` identify the
+    message.
     """
 
     retryable = False
@@ -332,8 +333,8 @@ def ambiguous_queue(topic: str, queue_id: int, found: list[Queue]) -> NoQueue:
 
 
 def consumer_not_admitted(group: str, error: ClientError) -> ConsumerFailed:
-    """Convert a `AUTH_ERRORS` *error* to a fatal consumer error."""
-    failure = ConsumerFailed(f"group {group!r} cannot consume: {error}")
+    """Convert *error*, one of `AUTH_ERRORS`, to a fatal consumer error."""
+    failure = ConsumerFailed(f"consumer group {group!r} cannot consume: {error}")
     failure.__cause__ = error
     return failure
 

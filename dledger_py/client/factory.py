@@ -56,8 +56,8 @@ async def connect(
     - *client_id*: the id that identifies this client to brokers. By default a unique id is
       generated.
     - *timeout_s*: the default timeout for each call, and the timeout for finding a name server.
-    - *startup_wait_s*: how long to keep trying if all addresses refuse connections. This allows
-      clients to be started shortly before the name server. The default is the smaller of 3 s and
+    - *startup_wait_s*: how long to keep trying if all addresses refuse connections, so that a
+      client can start shortly before the name server. The default is the smaller of 3 s and
       *timeout_s*.
     - *access_key*, *secret_key*: the credentials for signing requests.
     - *credentials_file*: a file that contains the access key and secret key.

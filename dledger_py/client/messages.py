@@ -63,7 +63,7 @@ _ARGUMENTS = {
 _RESENT_EXTRA_BYTES = 256
 """The number of extra property bytes allowed when a dead letter is resent with a new id.
 
-If the total would exceed the size limit, the broker adds fewer properties than usual.
+If the properties would exceed the size limit, the broker omits some that it normally adds.
 """
 
 _COMPRESSIONS = {0x000: "zlib", 0x100: "lz4", 0x200: "zstd", 0x300: "zlib"}
@@ -581,8 +581,8 @@ _MILLISECOND = timedelta(milliseconds=1)
 def _encode_property(name: str, value: str) -> str:
     if not name or not value:
         raise ValueError(
-            f"property {name!r}={value!r} has an empty name or value; omit it, because consumers "
-            "cannot receive such properties"
+            f"property {name!r}={value!r} has an empty name or value; omit the property, because "
+            "consumers cannot receive it"
         )
     if "\x01" in name or "\x02" in name or "\x01" in value or "\x02" in value:
         raise ValueError(

@@ -12,12 +12,12 @@ Invariants:
 * Each message is acknowledged once, using its handle (see `pop_acks`). If the acknowledgement is
   missing or lost, the message's invisible time expires and the broker redelivers it, possibly to
   another consumer.
-* A message does not expire before the application has seen it (see `pop_prefetch`). If an unseen
-  message has to be returned, the consumer asks the broker not to count a delivery attempt.
+* A message does not expire before the application has seen it (see `pop_prefetch`). When the
+  consumer returns an undelivered message, it asks the broker not to count a delivery attempt.
 * In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
-  rest of the queue meanwhile. If a message fails, it and all later popped messages are returned to
-  the broker. If a pop's response is lost, the consumer recovers the messages by repeating the pop
-  with the same attempt id.
+  rest of the queue meanwhile. A failed message is returned to the broker, together with the
+  messages after it. If a pop's response is lost, the consumer recovers the messages by repeating
+  the pop with the same attempt id.
 
 See docs/features/pop.md for the broker's guarantees.
 """
@@ -84,7 +84,7 @@ CLOSE_TIMEOUT_S = 5.0
 RESPONSE_WAIT_S = 0.1
 """How long a closing consumer waits for a pop response.
 
-After that, the consumer assumes that the pop has become a long poll.
+After this time, the consumer assumes that the broker is holding the pop as a long poll.
 """
 
 EMPTY_RESPONSE_PAUSE_S = 0.05
@@ -294,7 +294,7 @@ class PopConsumer:
         return None if self._ended else popped
 
     def _pause_s(self, reconsume_times: int) -> float:
-        """Return the redelivery delay. Ordered mode uses a shorter one, as the queue is blocked."""
+        """Return the redelivery delay. It is shorter in ordered mode, where it blocks the queue."""
         if self._ordered:
             return retry.REDELIVERY_BACK_OFF.pause_s(reconsume_times + 1, random.random())
         return retry.DELAY_LEVELS_S[min(2 + reconsume_times, len(retry.DELAY_LEVELS_S) - 1)]
@@ -526,9 +526,9 @@ class PopConsumer:
     async def close(self) -> None:
         """Return undelivered messages, wait for pending acknowledgements, and leave the group.
 
-        A broker may still be holding a long poll from this consumer, which would immediately pop
-        the returned messages again. The messages therefore stay invisible until all pops have
-        completed or `POLL_TIMEOUT_S` has passed.
+        If a broker still holds a long poll from this consumer, that poll would immediately pop the
+        returned messages again. The messages therefore stay invisible until all pops have completed
+        or `POLL_TIMEOUT_S` has passed.
         """
         self.stop()
         self._loops.cancel()

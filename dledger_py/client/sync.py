@@ -278,7 +278,7 @@ class Client:
 
     @_same_signature_as(AsyncClient.send)
     def send(self, *arguments: Any, **options: Any) -> Receipt:
-        """Send one message, and return a `Receipt` with its storage location."""
+        """Send one message, and return a `Receipt` that says where it was stored."""
         receipt: Receipt = self._call(AsyncClient.send, *arguments, **options)
         return receipt
 

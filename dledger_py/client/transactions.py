@@ -9,9 +9,9 @@ Invariants:
 * The client remembers each outcome and repeats it when the broker checks the transaction. As long
   as the client stays connected, it recovers from a lost commit or rollback even without a `check`
   function. Checks that arrive while the block is running get no response.
-* The `check` function determines the outcome of the producer group's other transactions, such as
-  those of an earlier process. If that function is missing or fails, the outcome stays unknown and
-  the broker checks again.
+* The `check` function determines the outcome of any other transaction in the producer group, such
+  as one started by an earlier process. If that function is missing or fails, the outcome stays
+  unknown and the broker checks again.
 * If the block fails or is cancelled, the transaction is rolled back, even if the enclosing scope is
   cancelled too.
 
@@ -65,9 +65,9 @@ ROLLBACK_TIMEOUT_S = 2.0
 """The timeout for a rollback. If it expires, the broker checks the transaction later."""
 
 ENDED_MAX = 10_000
-"""The number of transaction outcomes to remember (about 2 MB of memory).
+"""The number of transaction outcomes to remember, which take about 2 MB of memory.
 
-The `check` function determines the outcome of older transactions.
+For older transactions, the `check` function determines the outcome.
 """
 
 CHECKS_MAX = 64
@@ -76,8 +76,10 @@ CHECKS_MAX = 64
 RESPONSE_TIMEOUT_S = 3.0
 
 REJECTIONS_MAX = 3
-"""How many SYSTEM_ERROR responses to tolerate before giving up. The code is ambiguous: either the
-broker has just lost leadership (temporary), or the half message is not pending (permanent).
+"""How many SYSTEM_ERROR responses to tolerate before giving up.
+
+This response code is ambiguous. Either the broker has just lost leadership, which is temporary, or
+the half message is not pending, which is permanent.
 """
 
 
@@ -227,7 +229,8 @@ class TransactionProducer:
             # The half message may be lost, so skip the block, as the Java and Go clients do.
             await self._roll_back(half)
             reason = (
-                f"the broker stored it with less durability than required (status {receipt.status})"
+                "the broker stored the half message with less durability than required (status "
+                f"{receipt.status})"
             )
             raise SendUncertain(encoded.topic, encoded.unique_id, reason)
         return receipt, half

@@ -12,8 +12,8 @@ Invariants:
 * When a queue is revoked, the consumer stops reading it and waits for the messages that are being
   handled (up to `DRAIN_TIMEOUT_S`, or indefinitely in ordered mode). The consumer then commits the
   final offset, after which the next consumer may read the queue (see `handover`).
-* Before the final commit, the consumer sends back any unfinished messages that precede an
-  acknowledged one. The offset can then advance, so acknowledged messages are not redelivered.
+* Before the final commit, any unfinished messages that precede an acknowledged one are sent back to
+  the broker. The offset can then advance, so acknowledged messages are not redelivered.
 * Before leaving the group, a consumer releases all its queues in the same way.
 * In broadcast mode, every consumer reads every queue and keeps its positions in memory.
 
@@ -127,9 +127,9 @@ class QueueAssignment:
             for topic, subscription in subscriptions.items()
         }
         self._stopped_at: dict[Queue, int | None] = {}
-        """The last position in each queue that was removed from the route (broadcast mode only).
+        """The last position in each queue that has been removed from the route.
 
-        If the queue reappears, reading resumes at that position.
+        If the queue reappears, reading resumes at that position. Only broadcast mode uses this.
         """
         self._known_members: dict[str, set[str]] = {}
         """The consumers in the last assignment, keyed by topic."""

@@ -12,7 +12,7 @@ Invariants:
 * Locks are advisory. The broker may not support them, and the previous reader may have hung or may
   use another client library. In these cases, reading starts after at most `HANDOVER_TIMEOUT_S`, and
   some messages may be delivered twice.
-* If a consumer disappears, another consumer releases the abandoned locks, so there is no delay.
+* If a consumer disappears, another consumer releases its locks, so reading resumes immediately.
 
 See also: `queue_locks` implements the locks, and `assignment` decides who reads each queue.
 """
@@ -43,7 +43,7 @@ RENEW_INTERVAL_S = 20.0
 
 FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 0.5
-"""The bounds of the retry delay when another consumer holds a queue's lock."""
+"""The minimum and maximum retry delays when another consumer holds a queue's lock."""
 
 
 def lock_group(group: str) -> str:

@@ -20,7 +20,7 @@ OFFSET_PAST_END: Final = 2**53
 async def find_by_pulls(
     requester: QueueRequester, queue: Queue, group: str, position: From, timeout_s: float
 ) -> int:
-    """Return the offset for the position *position*. *timeout_s* applies to each pull.
+    """Convert *position* to an offset. *timeout_s* applies to each pull.
 
     **Raises** ClientError if a pull fails.
     """

@@ -5,8 +5,8 @@ Invariants:
 * At most one request is in flight to each broker group. Acknowledgements made in the meantime go
   into the next batch (request code 200151). The client never waits for a batch to fill. A single
   acknowledgement is sent as an ordinary request.
-* Each caller receives the result of the request that carried its acknowledgement. The broker
-  silently skips expired handles in a batch, because the client could do nothing about them.
+* Each caller receives the result of the request that carried its acknowledgement. The broker skips
+  expired handles in a batch without reporting them, because the client could not act on the error.
 * If a broker does not support batches (before RocketMQ 5.1), the client falls back to one request
   per message.
 """
@@ -43,9 +43,9 @@ BATCH_MAX = 1024
 """The maximum number of messages per request. This project's broker accepts 16,384."""
 
 SPAN_MAX = 8 * BATCH_BYTES_MAX
-"""The maximum offset range of one batch row.
+"""The maximum range of offsets in one row of a batch.
 
-A filtered pop can return messages that are further apart than this.
+A pop with a filter can return messages that span a larger range.
 """
 
 

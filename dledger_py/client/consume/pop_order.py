@@ -3,8 +3,9 @@
 Invariants:
 
 * The broker withholds the rest of a queue until every popped message has been acknowledged or has
-  become visible again. The buffered messages of a queue therefore all come from one pop. A later
-  pop replaces them, because another consumer may have read the queue between the two pops.
+  become visible again. The buffered messages of a queue therefore all come from one pop. Messages
+  from a later pop replace the buffered ones, because another consumer may have read the queue
+  between the two pops.
 * The messages of each queue are delivered one at a time, in order.
 * If the first message is not handled, all messages of the queue are returned to the broker, which
   redelivers them in order.

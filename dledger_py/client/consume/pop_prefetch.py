@@ -3,13 +3,13 @@
 Invariants:
 
 * A message is delivered with nearly all of its invisible time left. If more than `FRESH_FRACTION`
-  of that time has passed, the message is renewed first. A renewal does not count as a delivery
-  attempt.
+  of that time has passed, the message is first *renewed*, which restarts its invisible time. A
+  renewal does not count as a delivery attempt.
 * A delivered message is not renewed, because its invisible time is the handler's time limit.
 * Renewals indicate that too many messages were prefetched. Each renewed message halves the prefetch
   window, which can shrink to zero. The window grows by one for each message that is delivered
   promptly.
-* If the application receives no message for the full invisible time, the waiting
+* If the application does not ask for a message within the invisible time, the waiting
   messages are released to other consumers (see `overdue`). In ordered mode, if a handler exceeds
   the invisible time, the later messages of its queue are released too.
 * An expired message is never delivered, because another consumer may have received it.
@@ -169,7 +169,7 @@ class Prefetch:
         return ready, successors
 
     def overdue(self) -> list[PoppedMessage]:
-        """Remove and return the messages that the application will not receive soon."""
+        """Remove and return the messages that have waited too long for the application."""
         now = anyio.current_time()
         if self._waiting and now - self._progress_at > self.invisible_s:
             self._window = 0

@@ -5,19 +5,19 @@ Invariants:
 * Reading starts at the group's committed offset, or at `from_` if there is none. The offset is
   fetched once per assignment.
 * The reader holds at most `UNFINISHED_MAX` unfinished messages, totalling at most
-  `UNFINISHED_BYTES_MAX` bytes. The reader runs at most `SPAN_MAX` offsets ahead of the oldest
+  `UNFINISHED_BYTES_MAX` bytes. It reads at most `SPAN_MAX` offsets beyond the oldest
   unfinished message, which limits the number of duplicates after a crash.
 * Reading starts only after the previous reader has released the queue (see `handover`). A reader's
   commits are sequential, so an older offset never overwrites a newer one.
-* Tags are compared again as strings, because the broker compares hashes, which may collide.
+* The reader checks tags again, because the broker compares only their hashes, which may collide.
 * In broadcast mode, nothing is committed. Reading starts at `from_`, or where this consumer's
   previous reader stopped.
 * A stopped reader never delivers or completes another message.
 * In ordered mode (with `locks`), the reader reads, delivers, completes and commits only while this
   consumer owns the queue. After regaining ownership, the reader waits for the messages that are
   being handled, and then resumes from the committed offset.
-* A retiring reader delivers no new messages, but the messages that are being handled can still be
-  completed.
+* After `retire`, a reader delivers no new messages, but the messages that are being handled can
+  still be completed.
 """
 
 import logging
@@ -360,7 +360,7 @@ class QueueReader:
             progress.record_read([], next_offset)
 
     async def _move(self, progress: OffsetTracker, reply: PullReply) -> None:
-        """Move to the broker's suggested offset after messages expire or offsets are reset."""
+        """Move to the offset that the broker suggests after message expiry or an offset reset."""
         if reply.max_offset < progress.next_offset:
             # The queue ends before the read position, so either messages were lost or this broker
             # is lagging. Query the leader to find out.
@@ -418,7 +418,7 @@ class QueueReader:
         )
 
     async def find(self, position: From) -> int:
-        """Return the offset for the position *position*. **Raises** ClientError on failure."""
+        """Convert *position* to an offset. **Raises** ClientError on failure."""
         try:
             return await self._query_position(position)
         except AccessDenied:
@@ -454,8 +454,8 @@ class QueueReader:
     async def commit_unless_superseded(self) -> None:
         """Commit the offset, unless another consumer has overwritten this reader's last commit.
 
-        This preserves the other consumer's progress if it started reading before the handover
-        finished.
+        The other consumer may have started reading before the handover finished, and its progress
+        must not be lost.
         """
         async with self._commit_lock:
             last_commit = self._last_commit

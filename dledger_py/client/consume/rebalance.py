@@ -46,7 +46,7 @@ class AssignmentChange:
 
 
 def diff_assignment(current: Collection[Queue], target: Collection[Queue]) -> AssignmentChange:
-    """Return the queues that are lost and gained from *current* to *target*, in queue order."""
+    """Compare *current* with *target*, and return the lost and gained queues in sorted order."""
     current, target = set(current), set(target)
     return AssignmentChange(
         lost=tuple(sorted(current - target)), gained=tuple(sorted(target - current))

@@ -1,8 +1,8 @@
 """Recognises tag filters that probably do not mean what their author intended.
 
 `||` is the only operator in a tag filter, and everything else is compared literally. A consumer
-with the filter `paid,shipped` receives nothing, while its offset moves past all messages. Such tags
-are legal, so the client logs a warning instead of rejecting the filter.
+with the filter `paid,shipped` therefore skips every message. A tag may legally contain a comma, so
+the client logs a warning instead of rejecting the filter.
 """
 
 import re

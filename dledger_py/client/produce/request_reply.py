@@ -1,8 +1,8 @@
 """Request-reply messaging, for both the requester and the replier.
 
-A request is a message that identifies its sender. The consumer sends the reply to a broker, and the
-broker pushes the reply to the sender. The reply is not stored, and is therefore lost if the sender
-has stopped waiting.
+A request is a message that identifies its sender. The request's consumer sends the reply to a
+broker, and the broker pushes the reply to the sender. The reply is not stored, and is therefore
+lost if the sender has stopped waiting.
 
 Invariants:
 

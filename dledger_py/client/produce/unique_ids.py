@@ -19,9 +19,9 @@ from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.remoting.wire.message import pack_host, unique_key
 
 _forks = 0
-"""The number of forks since this module was loaded, counting only this process's ancestry.
+"""The number of forks between the process that loaded this module and the current process.
 
-Comparing this counter is cheaper than calling `getpid`, which would add about 10% to the cost of a
+Checking this counter is cheaper than calling `getpid`, which would add about 10% to the cost of a
 send.
 """
 

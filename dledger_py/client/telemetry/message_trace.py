@@ -52,7 +52,7 @@ SUCCESS, FAILED = 0, 4
 """RocketMQ's codes for the result of consuming a message."""
 
 FLUSH_INTERVAL_S = 1.0
-"""How long records are batched. The Java clients wait up to 5 s."""
+"""How long records are buffered before they are sent. The Java clients wait up to 5 s."""
 
 BATCH_RECORDS = 100
 BATCH_CHARACTERS = 100_000

@@ -12,11 +12,11 @@ Invariants:
 * One task checks all deadlines every `SWEEP_INTERVAL_S`, because a cancel scope per call would cost
   as much as the call itself. A call may therefore time out up to `SWEEP_INTERVAL_S` late.
 * A cancelled call leaves the connection usable, and its response is dropped on arrival.
-* The connection is aborted if a call times out after at least `SILENCE_TIMEOUT_S` and the server is
-  silent. "Silent" means that nothing has arrived since the call was made, or within the last
-  `LIVENESS_WINDOW_S`. Aborting ends long polls to a dead server, and prevents undelivered requests
-  from arriving late. With a stable address, aborting also lets the next attempt reach another
-  member.
+* If a call times out after waiting at least `SILENCE_TIMEOUT_S`, and the server is silent, the
+  connection is aborted. The server is silent if it has sent nothing since the call was made, or has
+  sent nothing for `LIVENESS_WINDOW_S`. Aborting ends long polls to a dead server, and prevents
+  undelivered requests from arriving late. With a stable address, aborting also lets the next
+  attempt reach another member.
 * When the connection breaks, every pending call fails with `ConnectionLost`, and its outcome is
   unknown. `Unreachable` and `ClientClosed` mean that the request was not sent.
 * If the server violates the protocol, the connection closes immediately with `GarbageReceived`.
@@ -107,7 +107,7 @@ READ_BYTES = 256 * 1024
 """The maximum size of one read. It is about the size of a large pull response."""
 
 OUT_BYTES_MAX = 8 * 1024 * 1024
-"""Callers block once this many bytes are unsent. The buffer holds two maximum-size messages."""
+"""Callers block once this many bytes are unsent. The limit fits two maximum-size messages."""
 
 PENDING_MAX = 65_535
 """Callers block once this many calls are pending, as in the Java client."""
@@ -304,7 +304,7 @@ class Connection:
         body: bytes = b"",
         remark: str | None = None,
     ) -> None:
-        """Respond to a request from the server (*request*), unless that request was one-way."""
+        """Respond to *request*, which came from the server, unless it is a one-way request."""
         if not request.flag & ONE_WAY and not self.closed:
             self._write_nowait(encode_response(request, code, fields, body, remark))
 

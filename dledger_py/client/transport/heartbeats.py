@@ -10,8 +10,8 @@ Invariants:
   conflict in its response. Both clients log the error. A consumer that joined within the last
   `NEW_CONSUMER_WINDOW_S` also fails, so that only the older consumer continues.
 * A transactional producer sends heartbeats to every broker in the cluster. This is necessary
-  because a new leader can send transaction checks only to registered producers. In addition, a
-  process that restarts after a crash must be reachable before it has sent any messages.
+  because a new leader can send transaction checks only to registered producers. It also lets a
+  restarted producer receive checks before it has sent any messages.
 """
 
 import logging

@@ -5,9 +5,8 @@ This works because followers forward writes and serve reads, and one of the foll
 next leader. A failed member is avoided until the route names another leader or `AVOID_DURATION_S`
 has passed. The time limit ensures that requests eventually return to the leader.
 
-Failed members are still avoided if the route has no leader, because such a route often lists the
-deposed leader first. They are also avoided if the route's leader has just failed, because the route
-may be out of date.
+A route without a leader does not clear the failures, because it often lists the deposed leader
+first. Nor does a route whose leader has just failed, because that route may be out of date.
 """
 
 import anyio
@@ -29,7 +28,7 @@ Members register with the name servers as soon as they see a new leader.
 
 @define
 class _FailedMembers:
-    """A broker group's failed members, in order of failure, and the leader at that time."""
+    """The failed members of a broker group, oldest failure first, and its leader at the time."""
 
     leader: str | None
     avoid_until: dict[str, float] = field(factory=dict)

@@ -82,10 +82,10 @@ async def find_name_server(
 ) -> Connection:
     """Return a connection to the first name server among *addresses* that responds.
 
-    **Raises** NoNameServer if no name server responds within *timeout_s*. The error is raised
-    immediately if all addresses belong to other kinds of server, and after *startup_wait_s* if all
-    refuse connections. If a server denied access or the TLS handshake failed, AccessDenied or
-    TlsFailed is raised instead.
+    **Raises** NoNameServer if no name server responds within *timeout_s*. If none of the servers is
+    a name server, the error is raised immediately. If all addresses refuse connections, it is
+    raised after *startup_wait_s*. If a server denied access or the TLS handshake failed,
+    AccessDenied or TlsFailed is raised instead.
     """
     wait_s = min(timeout_s, STARTUP_WAIT_S) if startup_wait_s is None else startup_wait_s
     started_at = anyio.current_time()
@@ -130,7 +130,8 @@ def _is_immediate_failure(error: ClientError) -> bool:
 async def _connect_and_verify(pool: Pool, address: str) -> Connection:
     """Connect to *address*, and verify that it is a name server.
 
-    **Raises** _NotANameServer if it is another kind of server, or the error of the failed request.
+    **Raises** _NotANameServer if it is another kind of server, and ClientError if the request
+    fails.
     """
     connection = await pool.get(address)
     request = GetRoute(topic=DEFAULT_TOPIC, accept_standard_json_only=True)

@@ -2,7 +2,7 @@
 
 The first caller that needs a connection opens it, and concurrent callers wait for the same attempt.
 A closed connection is dropped immediately, so the next call opens a new one. If the server is about
-to close a connection, the pool stops using it for new calls but keeps it open for pending ones. The
+to close a connection, the pool stops using it for new calls but lets pending calls finish. The
 pool does not back off, because callers decide when to retry (see `retry`).
 """
 

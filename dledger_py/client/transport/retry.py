@@ -11,9 +11,9 @@ Invariants:
   longer delays would prolong the outage. Each delay is multiplied by a random factor between 0.5
   and 1, so that waiting producers do not all retry at the same moment.
 
-The codes are RocketMQ's. Like the Java 5 client, this module retries after codes 1, 2, 14, 16, 17,
-204, 205 and 1500. However, after code 16 (NO_PERMISSION), it retries only on another *broker
-group*.
+The codes are RocketMQ's. Like RocketMQ 5's Java client, this module retries after codes 1, 2, 14,
+16, 17, 204, 205 and 1500. However, after code 16 (NO_PERMISSION), it retries only on another
+*broker group*.
 """
 
 from bisect import bisect_left
@@ -29,8 +29,8 @@ LONGEST_PAUSE_S = 0.2
 ATTEMPT_TIMEOUT_S = 2.0
 """The timeout for one attempt.
 
-It is long enough for a broker group to replace a hung leader. The Java and Go clients allow 3 s,
-which is also their timeout for the whole call.
+It is long enough for a broker group to replace a hung leader. The Java and Go clients allow 3 s for
+the whole call, including all attempts.
 """
 
 CALL_TIMEOUT_S = 10.0

@@ -1,8 +1,8 @@
 """Parses the topic routes that `routes` fetches from name servers. This module does no I/O.
 
 A route lists broker *groups*. Unlike the Java producer, this client writes to a group even if the
-route lists no leader (broker id 0). Members forward writes, and an election finishes before the
-next route refresh.
+route lists no leader (broker id 0). This works because followers forward writes, and an election
+usually finishes long before the next route refresh.
 """
 
 from collections.abc import Mapping

@@ -193,7 +193,7 @@ class RouteCache:
         )
 
     async def _query(self, topic: str) -> TopicRoute | None:
-        """Return the route from the first name server that responds, or None if there is none."""
+        """Return the route from the first name server that responds, or None if it has no route."""
         return await self._first_response(self._query_route, topic)
 
     async def _first_response(

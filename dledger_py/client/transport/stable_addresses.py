@@ -1,8 +1,8 @@
 """Maintains connections to stable addresses so that brokers can send requests to the client.
 
-Without a stable address, a client is connected to every member, so the next leader can reach it
-with a reply or a transaction check. With a stable address (one load-balanced address for the whole
-broker group), the client has only one connection. This module reopens that connection when it
+Without a stable address, a client is connected to every member, so a new leader can immediately
+send it replies and transaction checks. With a stable address (one load-balanced address for the
+whole broker group), the client has only one connection. This module reopens that connection when it
 closes, and aborts it if the member at the other end stops responding.
 
 If a route lists only one address for a broker group, the route does not say whether that address is

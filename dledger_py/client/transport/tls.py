@@ -54,7 +54,7 @@ def find_context(tls: Tls) -> ssl.SSLContext | None:
     if tls is False or (tls is None and not (ca or certificate or key)):
         return None
     if key and not certificate:
-        raise InvalidSetting(f"{KEY_VARIABLE} is set without {CERTIFICATE_VARIABLE}")
+        raise InvalidSetting(f"{KEY_VARIABLE} is set, but {CERTIFICATE_VARIABLE} is not")
     return make_context(ca if tls is None or tls is True else os.fspath(tls), certificate, key)
 
 
