@@ -35,7 +35,8 @@ def format_body(message: Message, view: str) -> Body:
     if start is None:
         start, view = message.stored_body, "bytes"
         remarks.append(
-            "The body is shown as stored, because it is corrupt or its compression is not zlib."
+            "The body is shown as stored, because it is corrupt or uses a compression format "
+            "other than zlib."
         )
     if view in ("auto", "json"):
         json_text = _indent_json(start)

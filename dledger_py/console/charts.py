@@ -62,7 +62,7 @@ def periods(
     """Return the timeline of one broker group, given its events in chronological order.
 
     A failed member loses its event history, so the end of a period may be unknown. Such a period
-    extends to the present only if the member is still the *leader* or is still *down*.
+    extends to the present only if the member is the current *leader* or is listed in *down*.
     """
     spans = [("leader", *span) for span in _terms(events, leader, end_ms)]
     spans += [("down", *span) for span in _outages(events, down, end_ms)]

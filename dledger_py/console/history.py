@@ -18,8 +18,8 @@ QUEUES_MAX: Final = 50  # This many queues fit on one page.
 class Series:
     """A series of values with monotonic timestamps.
 
-    Stored values are about one sampling interval apart. If the last two values are less than one
-    interval apart, a new value overwrites the last one instead of being appended.
+    Stored values are about one sampling interval apart. A new value is normally appended, but it
+    replaces the last value if the last two are less than one interval apart.
     """
 
     def __init__(self) -> None:

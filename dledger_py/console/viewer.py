@@ -39,7 +39,7 @@ ANONYMOUS: Final = Credentials("console-guest", secrets.token_urlsafe())
 """The credentials for users who have not signed in. They are not valid in any cluster.
 
 Without these placeholders, the client would read credentials from the environment, and every
-visitor would get that user's permissions.
+visitor would act with those credentials.
 """
 
 

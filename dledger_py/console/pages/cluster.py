@@ -51,7 +51,7 @@ async def consensus(ctx: PageRequest) -> Response:
 
 
 def active_warnings(events: Sequence[Event], cluster_status: ClusterStatus) -> list[Event]:
-    """Return the active warnings from members' events. `Health` omits these warnings."""
+    """Return the warning events that are still active. `Health` omits these warnings."""
     leaders = {
         group.name: (group.health.leader, group.health.term) for group in cluster_status.groups
     }

@@ -74,8 +74,8 @@ async def preview_addition(ctx: PageRequest) -> Response:
         title=f"Add {node} to {group.name}",
         effects=effects,
         obstacle=_leader_problem(group),
-        warning="An even number of voters tolerates no more failures than the next lower odd "
-        "number."
+        warning="A group with an even number of voters tolerates no more failures than a group "
+        "with one voter fewer."
         if is_even
         else "",
         button=f"Add {node}",

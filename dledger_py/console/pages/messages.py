@@ -21,7 +21,9 @@ async def search(ctx: PageRequest) -> Response:
     if match := await queue_browser.by_offset_id(reader, query):
         return ctx.redirect(queue_link("/message", match.queue, offset=match.queue_offset))
     if query and not topic:
-        problem = "Enter a topic as well. Only an offset message id can be found without a topic."
+        problem = (
+            "Enter a topic as well. Without a topic, you can search only by offset message id."
+        )
     elif query:
         try:
             search_result = await _by_key_or_id(reader, topic, query)
