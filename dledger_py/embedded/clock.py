@@ -36,9 +36,9 @@ CALLER: Final[ContextVar[Caller]] = ContextVar("caller")
 REACTION_TIMEOUT_S: Final = 2.0
 CERTAIN_TIMEOUT_S: Final = 10.0  # Long enough for a client to discover a new topic or leader.
 ROUND_MAX_S: Final = 0.05  # A longer polling round means that the whole process stalled.
-SHORTEST_PAUSE_MS: Final = 1_000  # The delay of level 1.
+SHORTEST_PAUSE_MS: Final = 1_000  # The shortest delay level.
 EXTRA_WAITS_MAX: Final = 3  # Per step. Keeps a stream of delayed messages from stalling the clock.
-SPAN_MAX: Final = timedelta(days=3660)  # Each day takes two steps per delayed message.
+SPAN_MAX: Final = timedelta(days=3660)  # A delayed message needs two steps per day.
 MILLISECOND: Final = timedelta(milliseconds=1)
 
 
@@ -53,7 +53,7 @@ class Clock:
         self._group = group
         self._offset = offset
         self._marks: dict[End, int] = {}
-        """The times of earlier log end positions. Retention uses them to trim part of a segment."""
+        """The time at which the log reached each position, so that retention can trim a segment."""
         self._awaited_work = 0  # The value of `_finished_work` at the last wait for reactions.
         self._lock = trio.Lock()
 

@@ -1,7 +1,7 @@
 """The `Host` of an embedded server, with an adjustable clock and sockets that can be blocked.
 
-The sockets are real. As with TCP, blocked data is delivered when the fault ends. The connecting
-side enforces partitions, because only that side knows the names of both servers.
+The sockets are real. As in a real network, TCP delivers the blocked data when the fault ends. The
+connecting side enforces partitions, because only that side knows the names of both servers.
 """
 
 import contextvars

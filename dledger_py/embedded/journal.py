@@ -68,7 +68,7 @@ def destination(copy: Message) -> str:
 def retry_topics(group: str, topic: str) -> tuple[str, ...]:
     """Return the consumer group's retry topics for pulls and pops.
 
-    The last topic in the result may be shared with other groups.
+    The last name in the result is ambiguous, and may also belong to another group.
     """
     return names.retry_topic_name(group), *names.pop_retry_topic_names(group, topic)
 

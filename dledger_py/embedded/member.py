@@ -89,7 +89,7 @@ class Member:
         ledger = self.broker.context.ledger
         if ledger.best_successor() is not None:
             with logged_as(self._source):
-                ledger.set_electable(False)  # Otherwise it would wait for a handover.
+                ledger.set_electable(False)  # Do not wait for a handover.
         self._scope.cancel()
 
     async def wait_ended(self) -> None:

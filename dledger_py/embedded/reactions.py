@@ -56,7 +56,8 @@ class Reactions:
     def idle_groups(self) -> set[str]:
         """Return the idle consumer groups.
 
-        A group is idle if its only receiver is the caller, which is blocked waiting for the clock.
+        A group is idle if only the caller receives its messages, because the caller is waiting for
+        the clock.
         """
         return {progress.group for progress in self._groups() if self._is_idle(progress)}
 
