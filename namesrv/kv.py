@@ -37,7 +37,9 @@ class KvTable:
 
     def put(self, namespace: str, key: str, value: str) -> None:
         if len(namespace) + len(key) + len(value) > ENTRY_MAX_BYTES:
-            raise EntryRefused(f"the entry is too large (the limit is {ENTRY_MAX_BYTES} bytes)")
+            raise EntryRefused(
+                f"the configuration entry is too large (the limit is {ENTRY_MAX_BYTES} bytes)"
+            )
         key_exists = key in self._namespaces.get(namespace, ())
         if not key_exists and self.size >= ENTRIES_MAX:
             raise EntryRefused(f"too many configuration entries (the limit is {ENTRIES_MAX})")
@@ -77,7 +79,7 @@ class KvTable:
         kv = cls()
         for namespace, entries in table.items():
             if not isinstance(entries, dict):
-                raise ValueError(f"namespace {namespace!r} is not an object")
+                raise ValueError(f"namespace {namespace!r} is not a JSON object")
             for key, value in entries.items():
                 kv.put(namespace, key, str(value))
         return kv

@@ -21,8 +21,9 @@ LOCK_NAME = "namesrv.lock"
 
 @frozen
 class KvFile:
-    """The file that stores the configuration entries. Its directory serves one name server at a
-    time.
+    """The file that stores the configuration entries.
+
+    Only one name server at a time may use the file's directory.
     """
 
     directory: Path

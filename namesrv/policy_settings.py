@@ -129,7 +129,7 @@ class PolicySettings:
             self.file.save(changed)
         except OSError as error:
             log.warning("settings.save_failed", error=str(error))
-            raise Refused(f"cannot save the change: {error}") from error
+            raise Refused(f"cannot save the name server's settings: {error}") from error
         self.changed = changed
         self.table.policy = self._policy_with(changed)
         log.info("settings.changed", **updates)

@@ -26,13 +26,12 @@ ConnectionId = int
 class RegistrationOrigin:
     """Identifies a member's broker group.
 
-    The names alone are not sufficient, because two groups may be configured with the same cluster
-    name and broker name. A group is therefore identified by the ids of its members' data
-    directories.
+    Names alone cannot identify a group, because two groups may have the same cluster name and
+    broker name. A group is therefore identified by the ids of its members' data directories.
 
-    A lagging member may report an outdated set of ids. However, only one member at a time is moved
-    or has its directory replaced, so the sets reported by any two members always overlap. A copy of
-    a group has the same directory ids, but its members have different addresses.
+    A lagging member may report an outdated set of ids. However, members are moved and directories
+    are replaced one at a time, so the sets reported by any two members always overlap. A copy of a
+    group has the same directory ids, but its members have different addresses.
     """
 
     cluster: str

@@ -19,7 +19,8 @@ Invariants:
 - A partial registration results in the same routes as a full one would (`can_update`).
 - A member is removed when the connection over which it registered is closed.
 - Routes show a group as a single broker at its stable address only if every member has registered a
-  stable address. Only such members share their client registrations with each other.
+  stable address. Members without a stable address do not share their client registrations with each
+  other.
 
 See also: `remoting.commands` for the wire format, `kv` for configuration entries, and `handlers`
 for requests.
@@ -72,7 +73,7 @@ For comparison, RocketMQ's name server remains usable up to about 50,000 topics.
 LEADERLESS_SCANS: Final = 2
 """The number of consecutive leaderless expiry scans after which routes stop showing a master.
 
-Before that, routes still show the stable address as the master's address, because clients cache a
+Until then, routes still show the stable address as the master's address, because clients cache a
 route for 30 s and an election is much shorter. Afterwards, routes show the stable address as a
 slave's address.
 """
@@ -157,8 +158,9 @@ class RouteTable:
         """Add or update a member, unless its id is held by a member with a newer data version.
 
         **Raises** RegistrationRefused if the broker name belongs to another group, if a table is
-        full, or if a member with an unregistered id sends exactly one topic. In the last case, the
-        request is an incremental update that arrived before the member's first full registration.
+        full, or if a member whose id is not registered yet sends exactly one topic. In the last
+        case, the request is an incremental update that arrived before the member's first full
+        registration.
         """
         key = (registration.cluster, registration.address)
         if registration.origin is not None:
@@ -437,7 +439,8 @@ class RouteTable:
             if other.directory_ids and (registration.broker_id == MASTER_ID or address == holder):
                 raise RegistrationRefused(
                     f"broker name {registration.broker_name!r} is in use by {address}, and the "
-                    "registering broker cannot yet determine whether they are in the same group"
+                    "registering broker cannot yet determine whether that address belongs to "
+                    "its own group"
                 )
 
     def _is_fenced(self, holder: str | None, registration: Registration) -> bool:

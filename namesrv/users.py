@@ -1,6 +1,6 @@
-"""The users known to a name server. Brokers register users in the same way as topics.
+"""The users known to a name server. Brokers register their users as they do their topics.
 
-For each broker group, the name server uses the newest table from a connected member. A group's
+For each broker group, the name server uses the newest user table from a connected member. A group's
 users are therefore removed when all its members have disconnected. However, if no brokers are
 connected at all, the last known users are kept until a broker registers.
 """

@@ -10,7 +10,7 @@ Invariants:
   `trio.WouldBlock`. No message is dropped silently.
 - The mailbox belongs to the *child* rather than to one incarnation (one run of the actor), so a
   `Ref` exists before its actor starts and survives restarts. Queued messages are dropped when the
-  incarnation exits, and their senders get `ActorDown`.
+  incarnation exits, and waiting callers get `ActorDown`.
 - A call never waits for a dead actor. When an incarnation exits, queued calls fail with
   `ActorDown(definite=True)`, because they were never started. Calls already received by the actor
   fail with `ActorDown(definite=False)`, because they may have taken effect.

@@ -3,8 +3,8 @@
 Invariants:
 - Each child starts only after the previous one is ready. This has to be enforced, because Trio
   starts tasks in random order.
-- A crash during startup is treated like any other: the strategy applies, and the restart is
-  counted.
+- A crash during startup is treated like any other crash: the restart strategy applies, and the
+  restart counts towards the limit.
 - After more than `max_restarts` restarts in `period_s` seconds, the supervisor stops its children
   and raises `RestartsExhausted` to its own supervisor. The limits of nested supervisors multiply,
   so deep trees need small limits.
@@ -72,7 +72,7 @@ class RestartsExhausted(Exception):
 
     def __init__(self, supervisor: str, child: str, *, max_restarts: int, period_s: float) -> None:
         super().__init__(
-            f"{supervisor!r} gave up on {child!r}: "
+            f"supervisor {supervisor!r} gave up on child {child!r}: "
             f"more than {max_restarts} restarts in {period_s:g} s"
         )
         self.supervisor = supervisor

@@ -32,8 +32,8 @@ log = structlog.get_logger()
 NEW_GROUP_GRACE_S: Final = 60.0
 """How long a single-member group with a new data directory is considered new.
 
-During this time, a peer may connect and list this member as part of a larger group. The
-single-member group is then assumed to have been started by mistake and never used.
+If a peer connects during this time and lists this member as part of a larger group, the
+single-member group is assumed to be an unused group that was started by mistake.
 """
 
 _UNKNOWN_CHANNEL: Final = "asks for channel"  # Every release sends this exact text.

@@ -168,7 +168,7 @@ class LedgerConfig:
     listen: str | None = None
     """The address on which to listen for peers, if it differs from this member's entry in `peers`.
 
-    This is needed behind a NAT, for example.
+    Set this if the member is behind a NAT, for example.
     """
 
     tls_certificate: str = ""
@@ -258,7 +258,7 @@ class LedgerConfig:
 def split_address(address: str, *, owner: str) -> tuple[str, int]:
     """Split `host:port` or `[ipv6]:port` into a host and a port.
 
-    `owner` names the member or setting that has the address. It is used in the error message.
+    `owner` is the name of the member or setting to mention in the error message.
 
     **Raises** ValueError if the address has neither form.
     """

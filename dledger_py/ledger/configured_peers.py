@@ -122,8 +122,8 @@ def contradiction(first: MembershipView, second: MembershipView) -> str | None:
 def other_addresses(ours: MembershipView, theirs: MembershipView) -> dict[str, tuple[str, str]]:
     """Return the members whose configured addresses differ between the two views.
 
-    The two views' owners are excluded, because a member may know itself by a different address than
-    its peers do.
+    The two members that hold these views are excluded, because a member's address for itself may
+    differ from the address that its peers use.
     """
     return {
         name: (address, theirs.initial_members[name])

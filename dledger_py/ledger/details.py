@@ -11,7 +11,7 @@ This module does no I/O. Integers are unsigned and big-endian.
 
 These bytes are stored as the `details` of a configuration entry (see `dledger_py.raft.membership`).
 
-See also: `members`, which explains how the metadata is collected and used.
+See also: the `members` module, which explains how the metadata is collected and used.
 """
 
 from __future__ import annotations
@@ -84,7 +84,8 @@ def _encode_text(text: str) -> bytes:
     raw = text.encode()
     if len(raw) > TEXT_BYTES_MAX:
         raise ValueError(
-            f"{text!r:.40}… is too long: {len(raw)} bytes (the limit is {TEXT_BYTES_MAX})"
+            f"member address {text!r:.40}… is too long: {len(raw)} bytes "
+            f"(the limit is {TEXT_BYTES_MAX})"
         )
     return _LENGTH.pack(len(raw)) + raw
 

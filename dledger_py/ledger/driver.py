@@ -187,8 +187,8 @@ class Driver:
     def current(self) -> bool:
         """Whether this member has caught up after startup.
 
-        The member must have applied every entry that was committed at its first contact with a
-        leader. A new leader knows the true commit index only after it has committed an entry from
+        The member must have applied every entry that was already committed when it first heard from
+        a leader. A new leader knows the true commit index only after it has committed an entry from
         its own term. This member must therefore also have applied an entry from the leader's term.
         """
         if self.view.role == "leader":

@@ -36,7 +36,7 @@ after a long-lived connection has closed.
 """
 
 QUICK_RECONNECT_TIMEOUT_S: Final = 0.05
-"""How long to wait for a process to reconnect if its connection was not closed by the listener.
+"""How long to wait for a process to reconnect if the listener did not close its connection.
 
 A live process reconnects within a few milliseconds.
 """

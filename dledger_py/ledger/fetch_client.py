@@ -183,14 +183,14 @@ async def _dial(
 class FetchSources:
     """The members to fetch from before the ledger is running, and their addresses.
 
-    A running ledger gets this information from `members`. During startup, it comes from the
-    settings or the readable part of the log, and may be out of date.
+    A running ledger gets this information from the `ledger.members` module. During startup, the
+    information comes from the settings or the readable part of the log, and may be out of date.
     """
 
     config: LedgerConfig
     directory_id: int
     addresses: dict[str, tuple[str, ...]]
-    """The addresses of each member. As in `members`, the settings take precedence over the log."""
+    """The addresses of each member. The settings take precedence over the log."""
     credentials: PeerCredentials | None = field(init=False)
 
     @credentials.default

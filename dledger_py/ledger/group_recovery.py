@@ -8,9 +8,9 @@ surviving member keeps all its entries, even unacknowledged ones.
 
 Invariants:
 - *The old and the new group reject each other's connections.* The data directories get new ids,
-  which do not match the ids that members of the old group send in their hellos (see `members`). The
-  only exception is an old group that has not yet recorded its directory ids, which normally happens
-  within seconds of bootstrapping.
+  which do not match the ids that members of the old group send when they connect (see
+  `ledger.members`). The only exception is an old group that has not yet recorded its directory ids,
+  which normally happens within seconds of bootstrapping.
 - *Only one member may be rescued.* If two members with different logs were rescued, they would
   append conflicting entries. The other members are added afterwards with empty data directories,
   and they receive the log from the rescued member.

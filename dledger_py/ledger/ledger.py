@@ -399,8 +399,8 @@ class Ledger:
     def _recently_active_members(self) -> tuple[str, ...]:
         """Return the members that have recently acknowledged an append from this leader.
 
-        The last contact time alone is not reliable. A new leader resets it for every member, to
-        avoid stepping down during the first election timeout.
+        The time of last contact is not reliable, because a new leader resets that time for every
+        member to avoid stepping down during the first election timeout.
         """
         statistics = self.statistics()
         if statistics is None:

@@ -6,8 +6,8 @@ member. The copy extends from the first retained entry to the last committed ent
 
 Raft does not run during the copy, so the member never becomes the leader, votes or acknowledges
 entries while its data is incomplete. It keeps its term and its vote. `dledger_py.raft.far_behind`
-explains when the log may safely be replaced. That condition is checked when the copy starts, and
-the local log stays unchanged until it is replaced.
+defines the condition under which the log may safely be replaced. The condition is checked when the
+copy starts, and the local log stays unchanged until it is replaced.
 
 That check is impossible if the local log is corrupt. In that case, the copy must extend past the
 furthest position that the corrupt log ever reached. Each old entry then has a committed counterpart

@@ -6,8 +6,8 @@ the repair waits as long as necessary and never shortens the log.
 
 Only committed data is fetched, and it can come from any member. If the missing entries are not yet
 known to be committed, the repair waits. If the other members form a majority, they elect a leader.
-That leader commits either the missing entries or different ones. In the second case, the missing
-entries were never committed.
+That leader either commits the missing entries or replaces them, which proves that they were never
+committed.
 
 The fetched data must be consistent with the intact entries on both sides of the gap. This is
 impossible if the local entries were never committed and the group has committed different entries

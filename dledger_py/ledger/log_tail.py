@@ -8,8 +8,8 @@ Invariants:
 - The indices of the cached entries are consecutive.
 - An entry is dropped when it becomes obsolete or the cache is full, but never before it has been
   written to disk. Readers that miss the cache read from disk.
-- Memory use is at most the size limit plus the remainder of the oldest batch that is still
-  referenced.
+- Memory use can exceed the size limit by up to one batch, because a batch is freed only when all of
+  its entries have been dropped.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ costs more than a small write. The writer therefore has a fast path, which it us
 empty and groups take less than `FAST_DISK_S` on average:
 - With `flush = "sync"`, the event loop waits up to `WAIT_MAX_S` for the thread.
 - With `flush = "async"`, the event loop writes the group to the page cache itself. This is called
-  an inline write. If an inline write stalls, the thread takes over for `PAUSE_FACTOR` times the
-  duration of the stall.
+  an inline write. If an inline write stalls, inline writes are suspended for a period proportional
+  to the stall (see `PAUSE_FACTOR`).
 
 Invariants:
 - The event loop and the thread never write to the log at the same time. Each holds the lock while
@@ -26,9 +26,9 @@ Invariants:
   later ones. The kernel may have discarded the dirty pages, in which case a second sync would
   wrongly report success.
 
-The event loop runs `submit`, `trim` and `run`, and the thread runs `_work` and all the methods that
-follow it in this file. The two sides share the queue, the recorded failure, the lock, and the state
-that the lock protects.
+The methods `submit`, `trim` and `run` execute on the event loop. `_work` and all the methods after
+it execute in the thread. The two sides share the queue, the recorded failure, the lock, and the
+state that the lock protects.
 
 See also: `dledger_py.storage` for the files, and `dledger_py.raft` for what must be durable.
 """

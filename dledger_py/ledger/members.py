@@ -106,8 +106,9 @@ class Members:
     def use(self, configuration: Configuration, index: int) -> tuple[str, ...]:
         """Switch to `configuration`, which is at `index` in the log.
 
-        Return the other members that were added or re-added. Such a member has no directory id in
-        the new configuration. In the previous configuration, it either was absent or had an id.
+        Return the other members that were added or re-added. These members have no directory id in
+        the new configuration, and were either absent from the previous configuration or had an id
+        in it.
 
         **Raises** ValueError if the member metadata was written by a newer release.
         """

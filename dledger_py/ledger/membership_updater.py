@@ -1,9 +1,9 @@
 """Records member metadata in the log and promotes learners, while this member is the leader.
 
 Changes are made one at a time, and rejected changes are retried. Unless a learner is permanent, it
-is promoted once it has caught up and its data directory id is in the log (see `members`). In a new
-group, the metadata of all initial members is recorded in one entry. If a member does not connect
-within `INITIAL_MEMBERS_TIMEOUT_S`, its metadata is recorded later.
+is promoted once it has caught up and its data directory id is in the log (see `ledger.members`). In
+a new group, the metadata of all initial members is recorded in one entry. If a member does not
+connect within `INITIAL_MEMBERS_TIMEOUT_S`, its metadata is recorded later.
 """
 
 from __future__ import annotations

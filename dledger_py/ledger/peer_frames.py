@@ -226,7 +226,7 @@ def decode_message(header: bytes, body: bytes) -> Message:
     if tag == _ACCEPTED_TAG and len(values) == 4 and not body:  # This is a fast path.
         return AppendAccepted(term=values[1], match=values[2], round=values[3])
     if tag not in _BODYLESS_MESSAGES:
-        raise PeerFrameError(f"unknown message tag {tag}")
+        raise PeerFrameError(f"unknown Raft message tag {tag}")
     kind, names = _BODYLESS_MESSAGES[tag]
     if body or len(values) != 1 + len(names):
         raise PeerFrameError(
@@ -272,7 +272,7 @@ def split_entries(
     if count == 0 and not body:
         return ()
     if len(body) < ENTRY_HEADER_BYTES:
-        raise PeerFrameError(f"a {len(body)}-byte body is too short for {count} entries")
+        raise PeerFrameError(f"a {len(body)}-byte frame body is too short for {count} entries")
     _, position, crc = peek_entry_header(body)
     walk_result = walk(body, End(before_index, before_term, position, crc))
     if walk_result.bad is not None:

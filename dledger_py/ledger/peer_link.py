@@ -10,7 +10,7 @@ Invariants:
 - `PeerLink.flush` never blocks. It sends as much as the socket accepts and buffers the rest. When
   the buffer is full, new frames are dropped and counted, because Raft tolerates lost messages
   better than delayed ones.
-- Frames are only ever dropped whole. Once part of a frame has been sent, the rest follows unless
+- A frame is never partially dropped. Once part of a frame has been sent, the rest follows unless
   the connection closes.
 
 The link uses non-blocking sockets directly, because Trio's `send` always yields to the scheduler

@@ -194,7 +194,7 @@ class PeerListener:
 
         Choose the oldest connection from the machine with the most connections. However, a recently
         accepted connection may be about to send its hello, so it is never closed in favour of
-        another connection from the same machine. In that case, return False.
+        another connection from the same machine. Return False if no connection can be closed.
         """
         counts = Counter(_machine(waiting.remote) for waiting in self._unidentified)
         ((machine, _),) = counts.most_common(1)

@@ -195,7 +195,7 @@ def load_latest_snapshot(
 
 @frozen
 class _Trim:
-    """A request to trim the log up to `index`. It was made by the entry at `requested_at`."""
+    """A request to trim the log up to `index`, made by the command at index `requested_at`."""
 
     index: int
     requested_at: int

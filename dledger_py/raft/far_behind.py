@@ -16,9 +16,10 @@ entries in the old log. The reasons are as follows:
 - A leader trims only committed entries. The copy, together with the entries before it, is therefore
   a prefix of the log of every later leader (Leader Completeness, §5.4.3).
 - The local log does not match the copy at `first_index - 1`. If the local log ends before that
-  index, every committed entry that this member has acknowledged is in or before the copy. If
-  the local log has a different entry at that index, then by Log Matching (§5.3) no later leader has
-  that entry or the local entries after it. Those entries will therefore never be committed.
+  index, every committed entry that this member has acknowledged is either in the copy or precedes
+  it. If the local log has a different entry at that index, then by Log Matching (§5.3) no later
+  leader has that entry or the local entries after it. Those entries will therefore never be
+  committed.
 - The copy ends at a committed entry, so no uncommitted entry is mistaken for a committed one.
   (Further entries would be harmless as long as they were not treated as committed. An ordinary
   append could have delivered them, and a later append would truncate them.)

@@ -75,7 +75,7 @@ class LogView:
         if any(b[0] <= a[0] or b[1] <= a[1] for a, b in pairwise(runs)):
             raise ValueError(f"term ranges must increase in both index and term, got {runs}")
         if tail and (tail[-1].index != last_index or tail[0].index != last_index - len(tail) + 1):
-            raise ValueError(f"tail {tail[0].index}..{tail[-1].index} must end at {last_index}")
+            raise ValueError(f"log tail {tail[0].index}..{tail[-1].index} must end at {last_index}")
         history = list(configurations)
         indices = [index for index, _ in history]
         if any(b <= a for a, b in pairwise(indices)) or max(indices, default=0) > last_index:

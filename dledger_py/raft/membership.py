@@ -157,7 +157,7 @@ class Configuration:
                 )
             case Remove(node=node):
                 _require(node in voters, f"{node} is not a member")
-                _require(len(voters) > 1, f"{node} is the last voter")
+                _require(len(voters) > 1, f"cannot remove {node}: it is the last voter")
                 return self._joint(_without(voters, node), learners)
             case Promote(node=node):
                 _require(node in learners, f"{node} is not a learner")

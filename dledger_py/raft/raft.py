@@ -126,7 +126,7 @@ class Raft:
         """Create the core from the recovered log and hard state, which must both be durable.
 
         `random(n)` must return a number in `range(n)`, as `random.Random(seed).randrange` does. The
-        first call to `step` reports the entries up to `hard.commit` as committed.
+        first call to `step` reports the entries up to `hard_state.commit` as committed.
         """
         if hard_state.commit > log.last_index:
             raise ValueError(

@@ -4,11 +4,11 @@ All times are measured in ticks.
 
 Invariants:
 - A follower waits until its leader has been silent for one election timeout, or until its
-  connection to the leader breaks. In both cases all followers start counting at the same moment, so
-  they request votes in configuration order, a few ticks apart. A random extra tick allows for
-  differences between their clocks.
-- In all other cases, a member does not know when its peers started counting. It waits for a random
-  period of between one and two election timeouts, so that split votes are rare.
+  connection to the leader breaks. In both cases all followers start their timers at the same
+  moment, so they request votes in configuration order, a few ticks apart. A random extra tick
+  allows for differences between their clocks.
+- In all other cases, a member does not know when its peers started their timers. It waits for a
+  random period of between one and two election timeouts, so that split votes are rare.
 - Requesting votes too early is harmless, because an election requires a majority of pre-votes.
 
 See also: raft.py, which starts the pre-vote.

@@ -1,9 +1,9 @@
 """The write side of the log: the order of writes, and why that order is crash-safe.
 
-Writing one group of entries costs ``pwrite(entries) · pwrite(watermark slot) ·
-fdatasync``. The durable watermark (`formats.Watermark`) records what was synced *before* this
-group, so it is correct no matter which of these writes reach the disk. The following sections
-describe the effect of a crash during each operation.
+Writing one group of entries takes three system calls: a pwrite of the entries, a pwrite of a
+watermark slot, and an fdatasync. The durable watermark (`formats.Watermark`) records what was
+synced *before* this group, so it is correct no matter which of these writes reach the disk. The
+following sections describe the effect of a crash during each operation.
 
 *Append.* The disk may contain none, some or all of the group's sectors. The writer has not reported
 the group as durable, and the newest readable watermark covers at most the previous group. Recovery
@@ -13,8 +13,8 @@ therefore removes the torn tail.
 full segment. Its header and the directory are synced before the first entry is written. A crash
 during these steps can leave a last file with no entries and possibly no readable header. Recovery
 removes a file without a readable header, so a crash never leaves a gap between files. Finally, just
-before the first entry is written, a successor mark is added to the full segment and synced. If the
-last file has this mark, a later file has been lost.
+before the first entry is written, a successor mark is added to the full segment and synced. If
+recovery finds this mark in the last file, a later file has been lost.
 
 *Truncate* to a position P below the watermark:
 

@@ -10,12 +10,12 @@ cannot start from them, because there is no hard state. Rolling an existing memb
 log would lose entries that it had acknowledged, so `restore` creates a new broker group instead.
 
 Invariants:
-1. *The member may be running.* Its lock is not needed and its files are not changed. The backup
-   first reads the hard state and the newest snapshot to determine the commit index. Entries up to
-   that point never change, and later entries are not copied.
-2. *A backup contains every entry that was on disk when the backup started*, provided that the
-   member learns in time that the entry is committed. `keep_waiting` decides how long the backup
-   waits.
+1. *The member may be running.* The backup neither locks the directory nor changes its files. The
+   backup first reads the hard state and the newest snapshot to determine the commit index. Entries
+   up to that point never change, and later entries are not copied.
+2. *A backup contains every entry that was on disk when the backup started*, provided that the entry
+   becomes known to be committed while the backup waits. The `keep_waiting` callback decides how
+   long to wait.
 3. *Concurrent trimming is safe.* If retention removes the oldest files during the copy, the copy
    starts again.
 4. *The manifest is renamed into place last*, after everything else is durable. Until then the

@@ -33,7 +33,7 @@ class BadBatch(ValueError):
 
     def __init__(self, bad: WalkError) -> None:
         self.bad = bad
-        super().__init__(f"invalid raw entries at byte {bad.at}: {bad.reason}")
+        super().__init__(f"invalid log entries at byte {bad.at}: {bad.reason}")
 
 
 @frozen(kw_only=True)

@@ -201,7 +201,7 @@ class RealFile:
             if system.read_cached(self._fd, buffer, offset) < len(buffer):
                 # Either the data is only partly cached or the end of the file was reached. Only a
                 # blocking read can distinguish the two cases.
-                raise BlockingIOError(errno.EAGAIN, "only partly cached")
+                raise BlockingIOError(errno.EAGAIN, "the data is only partly in the page cache")
             return len(buffer)
         filled_bytes = 0
         while filled_bytes < len(buffer):
@@ -218,7 +218,7 @@ class RealFile:
             # because the disk now contains a torn write, which recovery removes.
             raise OSError(
                 errno.ENOSPC,
-                f"short write: {count} of {len(content)} bytes at offset {offset}",
+                f"short write: wrote {count} of {len(content)} bytes at offset {offset}",
                 self.path,
             )
 

@@ -2,9 +2,8 @@
 
 Each save writes and syncs one whole slot, which contains two copies of the record in different
 sectors. The other slot keeps the previous record. After a power cut, each slot therefore still has
-a readable copy of either the old or the new record. The file is overwritten in place because an
-overwrite takes 0.12 ms, whereas replacing it with a new file (write, sync, rename, sync) takes 0.5
-ms.
+a readable copy of either the old or the new record. The file is overwritten in place, which takes
+0.12 ms. Replacing the file (write, sync, rename, sync) would take 0.5 ms.
 
 See also: `formats` defines the layout and explains why a slot with no readable copy is rejected.
 Raft's `Persist` specifies what must be saved before a message is sent.

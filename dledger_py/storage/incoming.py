@@ -6,8 +6,8 @@
     incoming.finish_body(...); incoming.finish()
 
 The copy is a complete data directory, with a hard state that is never used. Recovery can therefore
-open it, and copying resumes after a crash. When the copy is created, its configuration is written
-last. After a crash during creation, copying therefore starts from scratch.
+open it, and copying resumes after a crash. The configuration file is written last when the
+directory is created. If that file is missing after a crash, copying starts from scratch.
 
 All functions block, and only one thread at a time may call them.
 

@@ -82,7 +82,10 @@ def decode_marker(content: bytes, file: str) -> Marker:
     _magic, version, phase = _HEAD.unpack_from(body)
     if version != VERSION:
         raise Corrupt(
-            file, 8, f"unsupported version {version} (expected {VERSION})", ADVICE_UPGRADE
+            file,
+            8,
+            f"unsupported install file version {version} (expected {VERSION})",
+            ADVICE_UPGRADE,
         )
     try:
         if phase not in set(Phase):

@@ -1,4 +1,4 @@
-"""The log's main interface, used by the event loop thread, the writer and reader threads.
+"""The log's main interface, which the event loop, the writer and the reader threads share.
 
 Threads:
 - The *event loop thread* calls `encode`, `accept_encoded`, `accept_verified` and `truncate`, and
@@ -513,9 +513,8 @@ class Log:
         A background task calls this method so that corruption in old entries is detected before the
         other members' copies are also lost. Any position is accepted, so the first call can pass 0.
         Trimmed entries are skipped, and a position inside an entry is rounded down to the start of
-        that entry. At least one entry is read, so memory use is bounded by `max_bytes` and the size
-        of the largest entry. If the data is in the page cache, the cached copy is verified rather
-        than the copy on disk.
+        that entry. At least one entry is read, even if it is larger than `max_bytes`. If the data
+        is in the page cache, the cached copy is verified rather than the copy on disk.
 
         Any thread may call this. **Blocks** on the disk. **Raises** Corrupt with the location of
         any damage, and OSError if I/O fails.

@@ -10,9 +10,9 @@ a watermark. The watermark catches up only with the next write, or after the log
 100 ms. Corruption in such an uncovered write is mistaken for a torn tail, unless the hard state
 shows that its entries were committed.
 
-A full segment is not read if it has a valid summary (`summaries`), so a ten-gigabyte log opens as
-quickly as a one-gigabyte log. Corruption in such a segment is detected the next time the segment is
-read, at the latest by the scrubber. Pass `check_all` to detect such corruption at startup.
+A full segment is not read if it has a valid summary (see `summaries`), so a ten-gigabyte log opens
+as quickly as a one-gigabyte log. Corruption in such a segment is detected the next time the segment
+is read, at the latest by the scrubber. Pass `check_all` to detect such corruption at startup.
 
 Everything is read and checked before anything is repaired, so the directory is unchanged if Corrupt
 or WrongIdentity is raised. A repair that is interrupted by a crash is repeated at the next startup.

@@ -4,8 +4,8 @@ Invariants:
 - *The body is written first, and then the two copies of the header*, with a sync after each step. A
   crash before the header is durable leaves a file without a header, which the next startup removes.
 - *An older snapshot is removed only after the newer one and its name are durable.*
-  `RETAINED_SNAPSHOTS` snapshots are retained, so that one bad file does not force a replay of the
-  whole log.
+  More than one snapshot is kept (see `RETAINED_SNAPSHOTS`), so that one bad file does not force a
+  replay of the whole log.
 - *Damage to a finished snapshot is corruption.* It is always reported and never silently skipped.
   The caller may fall back to an older snapshot if the log still contains all the entries that
   follow it.
@@ -131,7 +131,7 @@ class Snapshots:
         finally:
             file.close()
         if len(body) < header.body_bytes:
-            reason = f"the body ends after {len(body)} of {header.body_bytes} bytes"
+            reason = f"the snapshot body ends after {len(body)} of {header.body_bytes} bytes"
             raise Corrupt(path, HEADER_BLOCK_BYTES + len(body), reason)
         if crc32c(body) != header.body_crc:
             raise Corrupt(path, HEADER_BLOCK_BYTES, "CRC mismatch in the snapshot body")
@@ -252,7 +252,7 @@ def open_snapshots(files: FileSystem, directory: str, identity: Identity) -> Sna
             raise WrongIdentity(f"{path} belongs to {header.identity}, not to {identity}")
         if header.index != index:
             raise Corrupt(
-                path, 12, f"the header has index {header.index}, but the file name has {index}"
+                path, 12, f"snapshot index {header.index} does not match the file name ({index})"
             )
         finished_indices.append(index)
     snapshots = Snapshots(files, directory, identity, finished_indices)
