@@ -33,8 +33,9 @@ from typing import Final
 
 from attrs import frozen
 
-from dledger_py.ledger import details
 from dledger_py.ledger.details import Details
+from dledger_py.ledger.details import decode as decode_details
+from dledger_py.ledger.details import encode as encode_details
 from dledger_py.raft.membership import Configuration, decode, encode
 from dledger_py.raft.types import NodeId
 
@@ -69,7 +70,7 @@ def encode_initial_members(initial_members: Mapping[str, str]) -> bytes:
     if not names:
         return b""
     addresses = tuple(
-        (name, details.encode(Details(address=initial_members[name]))) for name in names
+        (name, encode_details(Details(address=initial_members[name]))) for name in names
     )
     for member_details in (addresses, ()):
         encoded = encode(Configuration(voters=names, details=member_details))
@@ -88,7 +89,7 @@ def decode_membership_view(node: str, index: int, configuration: bytes) -> Membe
     decoded = decode(configuration)
     if index:
         return MembershipView(node=node, initial_members={}, members=decoded.members)
-    addresses = {name: details.decode(raw).address for name, raw in decoded.details}
+    addresses = {name: decode_details(raw).address for name, raw in decoded.details}
     return MembershipView(
         node=node,
         initial_members={name: addresses.get(name, "") for name in decoded.voters},

@@ -17,10 +17,10 @@ from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanag
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.ledger import details
 from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.ledger.configured_peers import addresses_of, has_moved
 from dledger_py.ledger.credentials import PeerCredentials
+from dledger_py.ledger.details import decode as decode_details
 from dledger_py.ledger.fetch_frames import (
     CHUNK_MAX_BYTES,
     DescribeLog,
@@ -43,7 +43,7 @@ from dledger_py.ledger.peer_frames import (
     PeerFrameError,
     encode_hello,
 )
-from dledger_py.ledger.peer_link import prepare
+from dledger_py.ledger.peer_link import set_socket_options
 from dledger_py.raft import membership
 from dledger_py.runtime.host import Host, Socket
 
@@ -170,7 +170,7 @@ async def _dial(
         try:
             with trio.fail_after(DIAL_TIMEOUT_S):
                 sock = await host.dial(name, port)
-                prepare(sock)
+                set_socket_options(sock)
                 if credentials is None:
                     return sock
                 return await credentials.connect_tls(sock, peer, host)
@@ -210,7 +210,7 @@ class FetchSources:
         if configuration is not None:
             members = membership.decode(configuration)
             names = members.members
-            logged_addresses = {node: details.decode(raw).address for node, raw in members.details}
+            logged_addresses = {node: decode_details(raw).address for node, raw in members.details}
         moved = has_moved(config.node, config.peers, logged_addresses)
         candidates = {
             name: addresses_of(name, config.peers, logged_addresses, moved=moved)
@@ -226,7 +226,7 @@ class FetchSources:
     def names(self) -> tuple[str, ...]:
         return tuple(self.addresses)
 
-    def fetch_from(self, peer: str, host: Host) -> AbstractAsyncContextManager[FetchConnection]:
+    def connect_to(self, peer: str, host: Host) -> AbstractAsyncContextManager[FetchConnection]:
         """Connect to the fetch channel of `peer`.
 
         **Raises** FetchFailed if the member cannot be reached.

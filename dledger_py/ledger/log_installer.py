@@ -141,7 +141,7 @@ class LogInstaller:
 
     async def _try_peer(self, peer: str) -> Outcome:
         try:
-            async with self.others.fetch_from(peer, self.host) as fetch:
+            async with self.others.connect_to(peer, self.host) as fetch:
                 return await self._copy_from(fetch)
         except (FetchFailed, BadBatch, BadSnapshot) as error:
             self._reasons.append(f"{peer}: {error}")

@@ -164,7 +164,7 @@ class LogRepairer:
     async def _fetch_from(
         self, peer: str, segment_repair: SegmentRepair, sources: dict[str, None]
     ) -> None:
-        async with self._others.fetch_from(peer, self.host) as fetch:
+        async with self._others.connect_to(peer, self.host) as fetch:
             remote_log = await fetch.describe()
             if segment_repair.next_position < remote_log.start_position:
                 raise _AlreadyTrimmed(

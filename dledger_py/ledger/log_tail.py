@@ -66,7 +66,7 @@ class LogTail:
 
     def extend(self, entries: Iterable[EntryLike], batch: Batch) -> None:
         """Append `entries`, whose encoded bytes are in `batch`."""
-        data, position, end = batch.data, batch.before.position, 0
+        data, position, end = batch.data, batch.previous_end.position, 0
         for entry in entries:
             start, end = end, end + ENTRY_HEADER_BYTES + len(entry.payload)
             offset = position + start

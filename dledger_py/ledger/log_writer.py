@@ -258,7 +258,7 @@ class LogWriter:
             first, last = first or write.batch, write.batch or last
         if first is None or last is None:
             return False
-        size = last.end.position - first.before.position
+        size = last.end.position - first.previous_end.position
         return (
             self._failure is None
             and (not self._inline_paused_until_s or self._is_inline_pause_over())
@@ -387,8 +387,9 @@ class LogWriter:
         self._syncs_s.add(self._monotonic() - started_at)
 
     def _persist_watermark(self, inline_groups: int) -> bool:
-        """Write the watermark and return True. Do nothing and return False after a new inline
-        write.
+        """Write the watermark, unless there has been another inline write in the meantime.
+
+        Return whether the watermark was written.
         """
         with self._lock:
             if self._inline_groups != inline_groups:

@@ -208,7 +208,7 @@ class PeerLink(SupervisedTask):
         host, port = self._addresses[self._address]
         with trio.move_on_after(self._connect_timeout_s):
             sock = await self._host.dial(host, port)
-            prepare(sock)
+            set_socket_options(sock)
             if self._credentials is None:
                 return sock
             return await self._credentials.connect_tls(sock, self.peer, self._host)
@@ -331,7 +331,7 @@ async def wait_for_close(sock: Socket, host: Host) -> str:
     return decode_refusal(received)
 
 
-def prepare(sock: Socket) -> None:
+def set_socket_options(sock: Socket) -> None:
     """Make the socket non-blocking, and set TCP_NODELAY and, if available, TCP_USER_TIMEOUT."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

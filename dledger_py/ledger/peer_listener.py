@@ -33,7 +33,7 @@ from dledger_py.ledger.fetch_frames import (
 )
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.peer_frames import FrameReader, Hello, PeerFrameError, decode_hello
-from dledger_py.ledger.peer_link import prepare
+from dledger_py.ledger.peer_link import set_socket_options
 from dledger_py.runtime.addresses import resolve_local_address
 from dledger_py.runtime.descriptors import FIRST_REQUEST_TIMEOUT_S
 from dledger_py.runtime.host import Host, RealHost, Socket
@@ -212,7 +212,7 @@ class PeerListener:
         remote = connection.remote
         try:
             try:
-                prepare(sock)
+                set_socket_options(sock)
                 with connection.scope:
                     identified = await self._wait_hello(sock)
             finally:

@@ -125,12 +125,12 @@ class Appender:
         parts: list[bytes | memoryview] = []
         end = self.end
         for batch in batches:
-            assert batch.before.position == end.position
-            assert batch.before.crc == end.crc
+            assert batch.previous_end.position == end.position
+            assert batch.previous_end.crc == end.crc
             end = batch.end
             first_unwritten = 0
             while batch.starts[-1] >= (
-                remaining_bytes := self.full_position - batch.before.position
+                remaining_bytes := self.full_position - batch.previous_end.position
             ):
                 split = bisect_left(batch.starts, remaining_bytes, first_unwritten)
                 before = _end_before(batch, split)
@@ -286,7 +286,7 @@ def mark_successor(files: FileSystem, path: str, mark: bytes) -> None:
 def _end_before(batch: Batch, entry: int) -> End:
     """Return the end of the log just before entry number `entry` of the batch."""
     if not entry:
-        return batch.before
+        return batch.previous_end
     index, position, crc = peek_entry_header(batch.data, batch.starts[entry])
     run = bisect_right(batch.terms, (index - 1, 2**64)) - 1
     return End(index - 1, batch.terms[run][1], position, crc)

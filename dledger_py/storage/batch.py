@@ -68,9 +68,9 @@ class Run:
 
 
 class Batch(Struct, frozen=True, kw_only=True, eq=False):
-    """Consecutive entries in their on-disk form, from `before.position` to `end.position`."""
+    """Consecutive encoded entries, from `previous_end.position` to `end.position`."""
 
-    before: End
+    previous_end: End
     end: End
     data: bytes
     starts: tuple[int, ...]  # The offset of each entry in `data`.
@@ -79,7 +79,7 @@ class Batch(Struct, frozen=True, kw_only=True, eq=False):
 
     @property
     def first_index(self) -> int:
-        return self.before.index + 1
+        return self.previous_end.index + 1
 
     @property
     def last_index(self) -> int:
@@ -87,7 +87,7 @@ class Batch(Struct, frozen=True, kw_only=True, eq=False):
 
     @property
     def start_position(self) -> int:
-        return self.before.position
+        return self.previous_end.position
 
     @property
     def end_position(self) -> int:
@@ -95,7 +95,7 @@ class Batch(Struct, frozen=True, kw_only=True, eq=False):
 
     def position_of(self, index: int) -> int:
         """Return the log position of the header of entry `index`."""
-        return self.before.position + self.starts[index - self.before.index - 1]
+        return self.previous_end.position + self.starts[index - self.previous_end.index - 1]
 
     def payload_position_of(self, index: int) -> int:
         """Return the log position of the first payload byte of entry `index`."""
@@ -103,8 +103,8 @@ class Batch(Struct, frozen=True, kw_only=True, eq=False):
 
     def raw(self, first_index: int, last_index: int) -> memoryview:
         """Return the bytes of the entries from `first_index` to `last_index`, without copying."""
-        first = first_index - self.before.index - 1
-        stop = last_index - self.before.index
+        first = first_index - self.previous_end.index - 1
+        stop = last_index - self.previous_end.index
         assert 0 <= first < stop <= len(self.starts)
         end_offset = self.starts[stop] if stop < len(self.starts) else len(self.data)
         return memoryview(self.data)[self.starts[first] : end_offset]
@@ -169,7 +169,7 @@ def batch_from_verified(before: End, entries: Sequence[EntryLike], data: bytes) 
     if starts[-1]:
         crc = ENTRY_HEADER.unpack_from(data, starts[-1])[-1]
     return Batch(
-        before=before,
+        previous_end=before,
         end=End(entries[-1].index, term, position + size, crc),
         data=data,
         starts=tuple(starts),

@@ -362,7 +362,7 @@ class Log:
 
         Call this only while no thread is writing.
         """
-        return batch.before.position + batch.starts[-1] < self._appender.full_position
+        return batch.previous_end.position + batch.starts[-1] < self._appender.full_position
 
     def _perform(self, truncation: Truncation) -> None:
         self._appender.truncate(truncation.end)
