@@ -10,8 +10,8 @@ costs more than a small write. The writer therefore has a fast path, which it us
 empty and groups take less than `FAST_DISK_S` on average:
 - With `flush = "sync"`, the event loop waits up to `WAIT_MAX_S` for the thread.
 - With `flush = "async"`, the event loop writes the group to the page cache itself. This is called
-  an inline write. If an inline write stalls, the thread takes over for `PAUSE_FACTOR` times the
-  duration of the stall.
+  an inline write. If an inline write stalls, inline writes are suspended for a period proportional
+  to the stall (see `PAUSE_FACTOR`).
 
 Invariants:
 - The event loop and the thread never write to the log at the same time. Each holds the lock while
@@ -26,9 +26,9 @@ Invariants:
   later ones. The kernel may have discarded the dirty pages, in which case a second sync would
   wrongly report success.
 
-The event loop runs `submit`, `trim` and `run`, and the thread runs `_work` and all the methods that
-follow it in this file. The two sides share the queue, the recorded failure, the lock, and the state
-that the lock protects.
+The methods `submit`, `trim` and `run` execute on the event loop. `_work` and all the methods after
+it execute in the thread. The two sides share the queue, the recorded failure, the lock, and the
+state that the lock protects.
 
 See also: `dledger_py.storage` for the files, and `dledger_py.raft` for what must be durable.
 """
@@ -258,7 +258,7 @@ class LogWriter:
             first, last = first or write.batch, write.batch or last
         if first is None or last is None:
             return False
-        size = last.end.position - first.before.position
+        size = last.end.position - first.previous_end.position
         return (
             self._failure is None
             and (not self._inline_paused_until_s or self._is_inline_pause_over())
@@ -387,8 +387,9 @@ class LogWriter:
         self._syncs_s.add(self._monotonic() - started_at)
 
     def _persist_watermark(self, inline_groups: int) -> bool:
-        """Write the watermark and return True. Do nothing and return False after a new inline
-        write.
+        """Write the watermark, unless there has been another inline write in the meantime.
+
+        Return whether the watermark was written.
         """
         with self._lock:
             if self._inline_groups != inline_groups:

@@ -10,7 +10,7 @@ Invariants:
 - `PeerLink.flush` never blocks. It sends as much as the socket accepts and buffers the rest. When
   the buffer is full, new frames are dropped and counted, because Raft tolerates lost messages
   better than delayed ones.
-- Frames are only ever dropped whole. Once part of a frame has been sent, the rest follows unless
+- A frame is never partially dropped. Once part of a frame has been sent, the rest follows unless
   the connection closes.
 
 The link uses non-blocking sockets directly, because Trio's `send` always yields to the scheduler
@@ -208,7 +208,7 @@ class PeerLink(SupervisedTask):
         host, port = self._addresses[self._address]
         with trio.move_on_after(self._connect_timeout_s):
             sock = await self._host.dial(host, port)
-            prepare(sock)
+            set_socket_options(sock)
             if self._credentials is None:
                 return sock
             return await self._credentials.connect_tls(sock, self.peer, self._host)
@@ -331,7 +331,7 @@ async def wait_for_close(sock: Socket, host: Host) -> str:
     return decode_refusal(received)
 
 
-def prepare(sock: Socket) -> None:
+def set_socket_options(sock: Socket) -> None:
     """Make the socket non-blocking, and set TCP_NODELAY and, if available, TCP_USER_TIMEOUT."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
