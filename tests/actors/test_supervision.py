@@ -214,7 +214,9 @@ async def test_too_many_restarts_stop_the_supervisor(autojump_clock: Any) -> Non
                 await crash_and_complete(child, RuntimeError(str(number)))
 
     exhausted = caught.value.exceptions[0]
-    assert "'tree' gave up on 'child': more than 2 restarts in 10 s" == str(exhausted)
+    assert "supervisor 'tree' gave up on child 'child': more than 2 restarts in 10 s" == str(
+        exhausted
+    )
     assert "RuntimeError('2')" == repr(exhausted.__cause__)
     assert ["+witness", "+child", "+child", "+child", "-witness"] == lifecycle
 

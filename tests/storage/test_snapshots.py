@@ -142,7 +142,9 @@ def test_truncated_snapshot_body_is_reported_with_its_file_and_position(tmp_path
     path = tmp_path / snapshot_name(5)
     path.write_bytes(path.read_bytes()[:-3])
 
-    with pytest.raises(Corrupt, match=rf"{snapshot_name(5)}, byte \d+: the body ends after"):
+    with pytest.raises(
+        Corrupt, match=rf"{snapshot_name(5)}, byte \d+: the snapshot body ends after"
+    ):
         opened(RealFiles(), folder).read(5)
 
 
