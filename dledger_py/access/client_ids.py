@@ -1,4 +1,4 @@
-"""Tracks which users have announced a producer's client id.
+"""Tracks the users that have registered each producer client id.
 
 Replies are addressed to a client id, and clients choose their own ids. A user who claims the id of
 another user's producer must not receive that producer's replies.

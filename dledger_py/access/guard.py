@@ -2,9 +2,9 @@
 
 Invariants:
 - A rejected request never reaches a handler, so it changes nothing.
-- Each request is checked against the current users. A connection does not retain permissions.
-- A client is never told why its authentication failed, or whether it was denied because of its
-  address. These details appear only in the server's log.
+- Each request is checked against the current user table. A connection does not retain permissions.
+- A client is never told why its authentication failed, or whether its address caused a denial.
+  These details appear only in the server's log.
 - User management requests are checked in every mode. Otherwise, anyone could create a user on an
   unprotected cluster, and keep access after enforcing mode is enabled.
 """
@@ -34,7 +34,7 @@ AUTHENTICATION_FAILED: Final = (
     " reason"
 )
 
-# The connection attribute that records which users have signed requests, and with which secrets.
+# The connection attribute that records the users who have signed requests, and their secrets.
 _SIGNERS: Final = "signers"
 
 
@@ -115,7 +115,7 @@ class Guard:
                 raise
 
     def require(self, context: RequestContext, permission: Permission) -> None:
-        """Check a permission that depends on data that only the handler has.
+        """Check a permission that only the handler can determine.
 
         **Raises** the same errors as `admit`.
         """

@@ -116,9 +116,11 @@ class _Named:
                 yield self.make_permission(name.strip(), self.actions)
 
     def __str__(self) -> str:
-        determiner = "each named" if self.separator else "a named" if self.optional else "the"
         resource_type = self.make_permission.__name__.removeprefix("on_")
-        return f"{' or '.join(self.actions)} on {determiner} {resource_type}"
+        actions = " or ".join(self.actions)
+        if self.separator:
+            return f"{actions} on each {resource_type} in `{self.field}`"
+        return f"{actions} on the {resource_type}{' (if specified)' if self.optional else ''}"
 
 
 @frozen
@@ -164,7 +166,7 @@ def _group(actions: Actions, field: str = "consumerGroup", *, optional: bool = F
 
 @_Computed
 def _route(frame: Frame) -> Iterator[Permission]:
-    """Pub, Sub or Get on the topic (none for `TBW102` and `…_REPLY_TOPIC`)."""
+    """Pub, Sub or Get on the topic (`TBW102` and `…_REPLY_TOPIC` need no permission)."""
     topic = frame.fields.get("topic", "")
     # Clients query the routes of these topics automatically.
     if topic != "TBW102" and not topic.endswith("_REPLY_TOPIC"):
@@ -204,7 +206,7 @@ def _batch_ack(frame: Frame) -> Iterator[Permission]:
 
 @_Computed
 def _assignment(frame: Frame) -> Iterable[Permission]:
-    """Sub on the topic, and Sub on the group."""
+    """Sub on the topic; Sub on the group."""
     request = decode_body(AssignmentQuery, frame.body)
     return on_topic(request.topic, SUB), on_group(request.consumer_group, SUB)
 
@@ -393,10 +395,10 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.PUSH_REPLY_MESSAGE_TO_CLIENT: _UPDATES_CLUSTER,
 }
 
-_LOOKS_UP: Final = " or ".join(LOOK_UP)
+_LOOKS_UP: Final = "Sub or Get. An explicit denial of Sub overrides Get."
 _PULLS: Final = (
     "Sub",
-    "The message is skipped. In the group's own retry topic, the pull stops before the message.",
+    "The message is skipped. A pull from the group's own retry topic stops at the message instead.",
 )
 
 MESSAGE_RULES: Final[dict[int, tuple[str, str]]] = {
@@ -404,20 +406,20 @@ MESSAGE_RULES: Final[dict[int, tuple[str, str]]] = {
     Code.LITE_PULL_MESSAGE: _PULLS,
     Code.POP_MESSAGE: (
         "Sub",
-        "The message is skipped. If it is due for a retry, the pop is rejected.",
+        "The message is skipped. If the message is due for a retry, the pop is rejected instead.",
     ),
     Code.PEEK_MESSAGE: ("Sub", "The message is omitted."),
     Code.QUERY_MESSAGE: (_LOOKS_UP, "The message is omitted."),
     Code.VIEW_MESSAGE_BY_ID: (_LOOKS_UP, "The request is rejected."),
     Code.QUERY_CONSUME_QUEUE: ("Get", "The message's tag hash is reported as 0."),
     Code.CONSUME_MESSAGE_DIRECTLY: (
-        f"{_LOOKS_UP}, and Sub for the consumer",
+        "The caller needs Sub or Get, and must not be denied Sub. The consumer needs Sub.",
         "The request is rejected.",
     ),
     Code.CONSUMER_SEND_MSG_BACK: ("Sub", "The request is rejected."),
     Code.END_TRANSACTION: ("Pub", "The request is rejected."),
     Code.CHECK_TRANSACTION_STATE: (
-        "Pub for the producer",
+        "The producer that receives the check needs Pub.",
         "The check is not sent to that producer.",
     ),
     Code.RESUME_CHECK_HALF_MESSAGE: ("Update", "The request is rejected."),
@@ -435,9 +437,9 @@ _PREAMBLE: Final = """\
 This page lists the permissions that each request needs under [access control](access-control.md).
 It is generated with `python -m dledger_py.access.permissions`.
 
-A retry topic is treated as its consumer group, and sending to it requires Sub. In the table,
-"a named topic" or "a named group" means that the field is optional in the request, and that the
-permission is needed only if the field is set.
+If a row lists several permissions separated by semicolons, the request needs all of them. Access
+to a retry topic is checked against its consumer group. Sending to a retry topic requires Sub on
+that group.
 
 | Code | Request | Required permissions |
 |---:|---|---|
@@ -458,7 +460,7 @@ the topic to which the producer sent the message.
 def permissions_page() -> str:
     """Return the permissions page of the manual."""
     rows = (
-        f"| {code} | {Code(code).name} | {', and '.join(map(str, rule)) or 'A valid signature'} |\n"
+        f"| {code} | {Code(code).name} | {'; '.join(map(str, rule)) or 'A valid signature'} |\n"
         for code, rule in sorted(RULES.items())
     )
     message_rows = (

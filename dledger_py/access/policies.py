@@ -68,7 +68,7 @@ class Policies:
         self._prefix_lengths = sorted(lengths, reverse=True)
 
     def allows_any(self, resource: str, actions: Collection[str], source: str | None) -> bool:
-        """Check whether any action is allowed from `source`. None stands for any address."""
+        """Check whether any action is allowed from `source` (from any address if None)."""
         if resource == EVERY_TOPIC:
             topic_patterns = (name for _, name in self._entries if name.startswith("Topic:"))
             return all(

@@ -12,7 +12,7 @@ log = structlog.get_logger()
 FAILURES_MAX: Final = 60
 """The maximum number of invalid signatures per minute for each user and address pair."""
 
-SOURCES_MAX: Final = 10_000  # Beyond this, addresses share one counter per user.
+SOURCES_MAX: Final = 10_000  # Further addresses share one counter per user.
 LOG_LINES_MAX: Final = 100  # per minute
 LOGGED_KEY_CHARS_MAX: Final = 128  # Longer access keys are truncated in the log.
 _MINUTE_NS: Final = 60 * 10**9

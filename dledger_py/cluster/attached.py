@@ -1,8 +1,8 @@
 """Controls a cluster that was started by another process.
 
 This module can inspect the cluster, kill its members and stop it. It reads the process ids from the
-state file, and signals a process only if the start time also matches. The functions are meant for
-the command line and block the calling thread.
+state file, and signals a process only if the process's start time matches the recorded one. The
+functions are meant for the command line and block the calling thread.
 """
 
 import signal

@@ -32,20 +32,22 @@ PORT_STEP = 10
 """The port offset between consecutive members.
 
 Each member also needs a VIP channel port below its client port and a peer port above it. The first
-member uses 10909, 10911 and 10912, and the second starts at 10919.
+member uses ports 10909, 10911 and 10912, and the second uses 10919, 10921 and 10922.
 """
 
 GROUP_STEP = 100
 """The port offset between consecutive broker groups.
 
-For example, the first node uses 10911, 11011 and 11111 for three groups.
+For example, with three groups, the first node uses ports 10911, 11011 and 11111.
 """
 
 NODES_MAX = 9
 """The maximum number of nodes. Raft groups are small, and nine members tolerate four failures."""
 
 GROUPS_MAX = 9
-"""The maximum number of broker groups. With more, some node would have to lead several groups."""
+"""The maximum number of broker groups. With more groups than `NODES_MAX`, a node would always have
+to lead several of them.
+"""
 
 NAMESRV = "namesrv"
 
@@ -340,7 +342,7 @@ def reserve_grpc(
 ) -> MemberPorts:
     """Reserve a gRPC port, using *preferred_port* if it is free, and return the updated member.
 
-    Many programs use port 8081, so any free port is accepted as a fallback.
+    Many programs use port 8081, so this function falls back to any free port.
     """
     return evolve(member, grpc_port=reservations.reserve_preferred_or_any(preferred_port))
 

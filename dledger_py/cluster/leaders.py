@@ -6,7 +6,7 @@ from dledger_py.client.errors import ClientError, TlsFailed
 from dledger_py.cluster.security import SecurityFiles
 
 REQUEST_TIMEOUT_S = 1.0
-"""The request timeout, which matters only for a paused name server.
+"""The request timeout. It expires only if the name server is paused.
 
 A running name server on this machine responds within a millisecond.
 """

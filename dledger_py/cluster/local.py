@@ -79,7 +79,7 @@ An election takes a few hundred milliseconds.
 class FixedPorts:
     """Selects RocketMQ's default ports, or other fixed ports with the same spacing.
 
-    If a port is in use, startup fails with an error that names the process holding it.
+    If a port is in use, startup fails with an error that names the process that is using the port.
     """
 
     namesrv: int = NAMESRV_PORT
@@ -484,7 +484,7 @@ class LocalCluster:
     def _lock(self) -> Iterator[None]:
         """Lock the directory, creating it if necessary.
 
-        A directory that this method created is removed on exit if it is still empty.
+        If this method created the directory and it is still empty on exit, it is removed.
         """
         is_new_directory = not self.directory.exists()
         self.directory.mkdir(parents=True, exist_ok=True)

@@ -7,9 +7,9 @@ outgoing connection. SO_REUSEPORT would have the same effect, but would also let
 port without an error.
 
 If SO_REUSEADDR is set before binding, two reservations can share a port as long as nothing is
-listening on it. For a port that this module chooses, the socket is therefore bound before the
-option is set, so that binding fails if the port is in use. For a port that the user chose, the
-option is set first, because connections from the previous run may still be in TIME_WAIT.
+listening on it. When this module chooses the port, it therefore binds the socket before setting the
+option, so that binding fails if the port is in use. When the user chooses the port, the option is
+set first, because connections from the previous run may still be in TIME_WAIT.
 """
 
 import errno

@@ -1,7 +1,7 @@
 """The state file, which lets another process inspect a cluster or stop its servers.
 
 The process that runs the cluster replaces the entire file after every change. Readers trust a
-process id only if the start time also matches (see `processes`).
+process id only if the process's start time matches the recorded one (see `processes`).
 
 If a cluster's directory is copied, the copied state file still describes the processes and ports of
 the original cluster.

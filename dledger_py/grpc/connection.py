@@ -7,7 +7,7 @@ Invariants:
   windows already bound memory use.
 - A GOAWAY from the client is ignored, because grpc-js keeps using its open streams after sending
   one.
-- Frames that carry no request are charged to a control frame allowance. The allowance is
+- Frames that carry no request are rate-limited by a *control frame allowance*. The allowance is
   replenished over time, and whenever the server sends a response.
 """
 
@@ -31,16 +31,19 @@ OUTPUT_BUFFER_BYTES: Final = 256 << 10
 """Outgoing messages are split into frames only while the output buffer is smaller than this."""
 
 LARGE_MESSAGES_BYTES_MAX: Final = 32 << 20
-"""The maximum total size of the large messages in transit from one connection. One message at a
-time is always admitted, regardless of its size.
+"""The maximum total size of the large messages in transit from one connection. If no large message
+is in transit, the next one is admitted regardless of its size.
 """
 
 CONTROL_FRAMES_PER_RESPONSE: Final = 4
-"""The allowance per response frame. A client may react with two WINDOW_UPDATEs, a PING and a reset.
+"""The number of control frames that each response frame adds to the allowance.
+
+A client may react to a response with two WINDOW_UPDATEs, a PING and a reset.
 """
 
 RAPID_RESET_S: Final = 1.0
-"""A reset is charged to the control frame allowance only if the call is younger than this.
+"""A reset is charged to the control frame allowance only if the call has been open for less than
+this time.
 
 Older calls are exempt, because clients cancel many calls when brokers are slow.
 """
@@ -162,7 +165,7 @@ class Http2Connection:
             self._on_settings(payload)
         elif kind == frames.SETTINGS and payload:
             raise Http2Error(
-                "a SETTINGS acknowledgement has the wrong size", ErrorCode.FRAME_SIZE_ERROR
+                "invalid size for a SETTINGS acknowledgement", ErrorCode.FRAME_SIZE_ERROR
             )
         elif kind == frames.PUSH_PROMISE:
             raise Http2Error("a client must not send PUSH_PROMISE")
@@ -178,7 +181,7 @@ class Http2Connection:
             self._on_window_changed(stream)
 
     def _on_settings(self, payload: bytes) -> None:
-        self._charge((len(payload) + len(self.streams)) // 64)  # The cost depends on both numbers.
+        self._charge((len(payload) + len(self.streams)) // 64)  # Both counts affect the cost.
         values = frames.decode_settings(payload)
         if Setting.HEADER_TABLE_SIZE in values:
             self._block_prefix = headers.ZERO_TABLE_SIZE_UPDATE

@@ -39,8 +39,8 @@ CONTINUATIONS_MAX: Final = 16
 """The maximum number of CONTINUATION frames per header block. A valid block needs at most three."""
 
 FRAMES_MAX: Final = 256
-"""The maximum number of frames that are processed per read. This keeps thousands of tiny calls from
-starting in one event-loop iteration.
+"""The maximum number of frames that are processed per read. The limit prevents thousands of tiny
+calls from starting in one event-loop iteration.
 """
 
 _HEAD: Final = Struct(">IBI")  # length and type, flags, stream

@@ -45,7 +45,7 @@ log = structlog.get_logger()
 
 RECEIVE_BYTES: Final = 96 << 10  # per read from one connection
 READ_SLICE_S: Final = 0.005
-# Reading pauses when more output than this is unsent.
+# Reading pauses while the unsent output exceeds this size.
 UNREAD_BYTES_MAX: Final = 4 * OUTPUT_BUFFER_BYTES
 ACCEPTS_MAX: Final = 64  # per event-loop iteration
 ACCEPT_PAUSE_S: Final = 0.1  # the pause when the process is out of file descriptors
@@ -295,8 +295,8 @@ class GrpcServer:
         except OSError as error:
             self._fail(connection, error)
             return
-        # Request WRITABLE for a backlog of frames too. The event fires immediately, and so resumes
-        # processing, unless the client has stopped reading.
+        # Also request WRITABLE if there is a backlog of frames. Unless the client has stopped
+        # reading, the event fires immediately and processing resumes.
         events = WRITABLE if transport.unsent or connection.reader.has_backlog else 0
         if connection.out_bytes <= UNREAD_BYTES_MAX:
             events |= READABLE
@@ -330,7 +330,9 @@ class GrpcServer:
             for connection in self._handshakes.overdue(now_s):
                 self._close(connection, "the handshake timed out")
             for connection in self._unauthenticated.overdue(now_s):
-                self._close(connection, "not authenticated in time", ErrorCode.NO_ERROR)
+                self._close(
+                    connection, "the client did not authenticate in time", ErrorCode.NO_ERROR
+                )
             for connection in list(self._by_descriptor.values()):
                 if connection.streams:
                     connection.last_used_s = now_s

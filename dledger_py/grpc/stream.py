@@ -1,8 +1,8 @@
 """The HTTP/2 stream that carries the messages and the status of one gRPC call.
 
 Invariants:
-- The client's send window grows only while the service is waiting in `receive`. A message that is
-  larger than the initial window must also be admitted by the connection.
+- The client's send window grows only while the service is waiting in `receive`. For a message that
+  is larger than the initial window, `Http2Connection.admit_large` must also allow it.
 - At most one outgoing message is waiting for flow control.
 - `send` and the first `receive` are not checkpoints unless they block.
 """
@@ -133,7 +133,9 @@ class Stream:
             self._connection.server.mark_authenticated(self._connection)
 
     def _next_size(self) -> int:
-        """Return the size of the next message with its prefix, or the prefix size if unknown."""
+        """Return the next message's size including its prefix, or the prefix size if the length is
+        unknown.
+        """
         if len(self._received) < _PREFIX.size:
             return _PREFIX.size
         is_compressed, length = _PREFIX.unpack_from(self._received)

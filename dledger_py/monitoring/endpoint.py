@@ -56,7 +56,8 @@ class Endpoint:
 
     sources: Sequence[Source] = ()
     groups: Mapping[str, Callable[[], bool]] = field(factory=dict)
-    """Maps each local broker group's name to a function that checks for leadership."""
+    """Maps each broker group's name to a function that reports whether this member is the leader.
+    """
     _scrape: _Scrape | None = field(default=None, init=False)
 
     async def serve(self, listener: socket.socket) -> None:

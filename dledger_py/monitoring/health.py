@@ -51,7 +51,7 @@ class Finding:
 
 @frozen(kw_only=True)
 class MemberReport:
-    """The member's state, as needed by the health check."""
+    """The state of one member, as input for the health check."""
 
     broker_name: str
     node: str

@@ -59,7 +59,7 @@ class MetricsSettings:
         (address,) = self.configured_addresses() or [default]
         try:
             if address.port and address.port in own_ports:
-                raise CannotListen(address, "the server already uses this port for another setting")
+                raise CannotListen(address, "another setting of this server already uses this port")
             listener = listen_at(address)
         except CannotListen as error:
             if self.listen:

@@ -57,8 +57,8 @@ async def serve_in_broker(config: ProxyConfig, listener: socket.socket) -> None:
     with listener:
         while True:
             try:
-                # Load the certificates now. By the time of the first connection, a renewal may have
-                # left the files in an unusable state.
+                # Load the certificates now, because a renewal could leave the files unusable by the
+                # time the first connection arrives.
                 if tls is None:
                     tls = await trio.to_thread.run_sync(ClientTls.of, config.tls)
                 await trio.lowlevel.wait_readable(listener)

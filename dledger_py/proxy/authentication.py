@@ -2,7 +2,7 @@
 
 Clients sign only a timestamp, so an eavesdropper can reuse the header for any call until the
 timestamp expires. The timestamp must be close to either this machine's time or the brokers' time.
-Accepting both keeps a single wrong clock from locking clients out.
+Because either is accepted, a single wrong clock cannot lock clients out.
 
 Source: RocketMQ's DefaultAuthenticationContextBuilder.java, which accepts any timestamp.
 """
@@ -34,7 +34,7 @@ _SIGNATURE: Final = re.compile(r"[ ,]Signature=([0-9A-Fa-f]{40})\b")
 
 @define(eq=False)
 class Authenticator:
-    """Identifies the client behind each call. Without user tables, all clients are anonymous."""
+    """Identifies the client behind each call. Without a cluster key, all are anonymous."""
 
     _users: UserTables | None
     _brokers: Brokers
@@ -76,7 +76,7 @@ class Authenticator:
             if account.secret and account.user.enabled
         ]
         if not secrets:
-            _matches(b"", signed_at, signature)  # Spend the same time as for a wrong signature.
+            _matches(b"", signed_at, signature)  # Take as long as for an invalid signature.
             raise AccessDenied("unknown access key, or the user is disabled")
         secret = next(
             (candidate for candidate in secrets if _matches(candidate, signed_at, signature)), None
@@ -87,7 +87,7 @@ class Authenticator:
         credentials = Credentials(name, secret.decode())
         is_new = self._signers.get(call.remote) != credentials
         if is_new and users.refusals.is_locked(name, call.remote[0]):
-            raise AccessDenied("too many wrong signatures in this minute")
+            raise AccessDenied("too many invalid signatures were received this minute")
         if not self._is_recent(signed_ms):
             await self._confirm_time(signed_ms)
         if is_new:

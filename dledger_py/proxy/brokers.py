@@ -41,8 +41,8 @@ from dledger_py.remoting.wire.codes import (
 from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, Frame, encode_request
 
 DEADLINE_MARGIN_S: Final = 0.15  # Stop retrying this early, to report the error in time.
-POP_TIMEOUT_S: Final = 15.0  # Generous, because a timed-out pop uses up delivery attempts.
-REFRESH_INTERVAL_S: Final = 0.5  # Between refreshes, followers forward to a new leader.
+POP_TIMEOUT_S: Final = 15.0  # A timed-out pop wastes delivery attempts, so this is long.
+REFRESH_INTERVAL_S: Final = 0.5  # Between refreshes, followers forward to the leader.
 PROBE_TIMEOUT_S: Final = 0.5  # how long a former leader has to respond to a liveness probe
 CLOCK_READ_INTERVAL_S: Final = 10.0  # The clocks are also read when a timestamp is rejected.
 _BACK_OFF: Final = BackOff(first_s=0.005, longest_s=0.1)
@@ -223,7 +223,7 @@ class Brokers:
             raise Transient(f"broker {broker[:127]!r} is not registered with the name server")
         address = self._members.address(groups[broker])
         is_pop = code == RequestCode.POP_MESSAGE
-        # When a request times out, its connection is closed if it is unresponsive. Pops use a
+        # A timeout closes the request's connection if the broker is unresponsive. Pops use a
         # separate connection so that another request's timeout cannot abort them.
         connections = self._pops if is_pop else self._long_polls if wait_s else self._short_requests
         timeout_s = POP_TIMEOUT_S if is_pop else ATTEMPT_TIMEOUT_S

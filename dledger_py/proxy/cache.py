@@ -15,7 +15,7 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 
 REFRESH_AFTER_S: Final = 1.0  # Older values are refreshed in the background.
-STALE_AFTER_S: Final = 3.0  # Above this age, callers wait for the refresh.
+STALE_AFTER_S: Final = 3.0  # Callers wait for the refresh of any value older than this.
 STALE_TIMEOUT_S: Final = 0.5  # how long a caller waits before it uses the stale value
 ENTRIES_MAX: Final = 10_000
 LOADS_MAX: Final = 1_000  # concurrent loads, including those whose callers were cancelled

@@ -21,7 +21,10 @@ from dledger_py.proxy.users import UserTables
 
 @define(eq=False)
 class Caller:
-    """The client that makes a call. Not frozen, for speed: one instance is created per call."""
+    """The client that makes a call.
+
+    An instance is created for every call, so the class is not frozen, which would be slower.
+    """
 
     client_id: str
     metadata: Mapping[str, str] = field(repr=False)

@@ -199,8 +199,8 @@ class Metadata:
     async def _initial_queues(self, topic: str) -> tuple[str, QueueData]:
         """Return the queues that will be created when a new topic receives its first message.
 
-        All the queues are in one broker group, so that a message group maps to the same queue
-        before and after the topic is created.
+        All the queues are in one broker group, so that each FIFO message group maps to the same
+        queue before and after the topic is created.
         """
         templates = (
             {} if topic.startswith(_GROUP_TOPIC_PREFIXES) else await self._queues(DEFAULT_TOPIC)

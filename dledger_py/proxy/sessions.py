@@ -67,7 +67,7 @@ class Session:
 
 @define(eq=False)
 class Sessions:
-    """Tracks each client's current session: the stream on which it last sent settings."""
+    """Tracks each client's current session, which is the last stream on which it sent settings."""
 
     watchers: list[Watcher] = field(factory=list)
     changed: trio.Event = field(factory=trio.Event)

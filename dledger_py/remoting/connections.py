@@ -276,7 +276,7 @@ class ConnectionTable(ABC):
         if self._handshakes is not None:
             self._handshakes.close_overdue(now_s)
         for connection in self._unauthenticated.overdue(now_s):
-            self.close(connection, "not authenticated in time")
+            self.close(connection, "the client did not authenticate in time")
 
     def _count_unauthenticated(self, connection: InboundConnection) -> None:
         """Update the connection's memory use, and enforce the limit for unauthenticated clients."""

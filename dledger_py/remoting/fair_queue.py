@@ -28,8 +28,8 @@ AVERAGING_WINDOW_NS: Final = 20_000_000
 INITIAL_SERVICE_TIME_NS: Final = 10_000_000.0
 """The initial estimate of the typical service time.
 
-The estimate is deliberately high. With a low one, a connection could be charged unfairly and would
-have to wait for all the others.
+The estimate is deliberately high. If it were too low, a connection could be charged unfairly and
+would have to wait for all the others.
 """
 
 CREDIT_NS: Final = 5_000_000

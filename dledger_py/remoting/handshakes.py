@@ -1,7 +1,8 @@
 """Handles a connection from its first byte to its first frame: the PROXY protocol, then TLS.
 
 A trusted load balancer may send a PROXY protocol header first. The next byte identifies the
-protocol: TLS starts with 0x16, and a frame starts with 0 because it is shorter than 16 MiB.
+protocol. A TLS handshake starts with 0x16. A remoting frame starts with 0, the high byte of its
+length prefix (frames are smaller than 16 MiB).
 
 Invariants:
 - A single worker thread runs the handshakes one step at a time, without holding the GIL. Handshakes
@@ -14,8 +15,8 @@ Invariants:
   because plaintext clients open connections long before they use them. An incomplete PROXY protocol
   header always counts as an unfinished handshake.
 
-See also: `pending` chooses the connection to close at the limit. `accepted_tls` and
-`proxy_protocol` implement the two protocols.
+See also: the `pending` module chooses a connection to close when there are too many unfinished
+handshakes. The `accepted_tls` and `proxy_protocol` modules implement the two protocols.
 """
 
 import socket
@@ -166,7 +167,7 @@ class Handshakes:
                 self._track_unfinished(connection)
             return
         if reader.consumed_bytes:  # Neither a frame nor a TLS handshake starts with these bytes.
-            raise ProxyHeaderError("the data is neither a PROXY protocol header nor a frame")
+            raise ProxyHeaderError("the client sent neither a PROXY protocol header nor a frame")
         del self._header_readers[connection]
         if not self._enforcing:
             self.unfinished.discard(connection)

@@ -307,7 +307,8 @@ class InboundConnection:
     def may_need_accounting(self) -> bool:
         """Check cheaply whether `held_bytes` may be large enough to charge to the budget.
 
-        This is false for most connections, which have only one small request outstanding.
+        The result is False for most connections, because they have only one small request
+        outstanding.
         """
         return (
             self.outstanding_requests > 1

@@ -28,7 +28,7 @@ COUNTED_MIN_BYTES: Final = 8 << 10
 """The minimum memory use that is charged to the budget. Most connections use far less."""
 
 IDLE_MIN_S: Final = 0.001
-"""An amount added to every idle time, so that recently active connections are ranked by size."""
+"""A constant that is added to every idle time, so that active connections still rank by size."""
 
 MACHINE_MEMORY_DIVISOR: Final = 4
 """By default, the budget is a quarter of the available memory, within the bounds below."""

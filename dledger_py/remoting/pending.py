@@ -3,7 +3,7 @@
 When a limit is reached, the server does not reject the new connection. Instead, it evicts an old
 connection from the address with the most pending connections. A flood from one address therefore
 does not affect other addresses. Even a legitimate client at the flooding address can connect,
-provided that it finishes before its connection becomes the oldest.
+provided that it completes the handshake or authentication before its connection becomes the oldest.
 """
 
 from collections import Counter

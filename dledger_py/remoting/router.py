@@ -267,7 +267,7 @@ class BulkHandler(Protocol):
     def try_handle_bulk(
         self, connection: ResponseWriter, received: memoryview, requests_max: int
     ) -> tuple[int, int]:
-        """Handle the frames in *received*, up to the first that needs a regular handler.
+        """Handle the frames in *received*, stopping at one that needs a regular handler.
 
         Return the number of frames and the number of bytes consumed. The responses are sent after
         this call returns.

@@ -1,8 +1,8 @@
 """The remoting server, in which one task serves all sockets.
 
 In each iteration, the task polls a private epoll set and reads each ready socket once into a shared
-buffer. It dispatches every complete frame synchronously. It then signals the end of the iteration,
-and the broker proposes everything it has collected as one batch. Finally, the task writes each
+buffer. It dispatches every complete frame synchronously. It then calls `on_iteration_end`, in which
+the broker proposes all the collected commands as one batch. Finally, the task writes each
 connection's responses with a single send call. No message needs a task switch, and batches grow
 naturally as the sockets get busier.
 
@@ -20,8 +20,8 @@ Invariants:
   runs in a separate task.
 - The task yields to other tasks after ITERATIONS_MAX iterations or ITERATION_NS, whichever comes
   first.
-- Responses that a timer or another task completes between iterations are sent by `flush`. Unless a
-  handler calls `flush` directly, a background task calls it shortly afterwards.
+- A timer or another task may complete responses between iterations. `flush` sends these responses.
+  Unless a handler calls `flush` directly, a background task calls it shortly afterwards.
 
 See also: `connections` accepts and closes connections, `inbound` keeps the state of each
 connection, and `handshakes` handles the PROXY protocol and TLS.
@@ -64,7 +64,7 @@ SENDS_MAX: Final = 4  # per connection and flush, before waiting for the socket 
 READY_SOCKETS_MAX: Final = 256  # sockets per iteration
 ITERATIONS_MAX: Final = 16
 ITERATION_NS: Final = 16_000_000  # the maximum time before other tasks get to run
-QUEUED_ITERATION_NS: Final = 4_000_000  # the same, for an iteration that serves the fair queue
+QUEUED_ITERATION_NS: Final = 4_000_000  # the limit for an iteration that serves the fair queue
 SLICE_NS: Final = 250_000  # the time slice of one connection while others are waiting
 LARGE_RESPONSE_BYTES: Final = 64 * 1024  # Responses above this size may be sent after smaller ones.
 LARGE_FLUSH_NS: Final = 3_000_000  # the time that one flush may spend on those large responses

@@ -2,10 +2,10 @@
 
 Invariant: all listeners of a process use the same address for a given name. IPv4 is preferred,
 because Java clients prefer it, and because the ali-ons and C++ clients cannot read records that
-contain IPv6 hosts.
+contain IPv6 addresses.
 
-See also: `port_checks` waits for a name to resolve, and `resolver` resolves the names of other
-servers.
+See also: the `port_checks` module waits for a name to resolve, and the `resolver` module resolves
+the names of other servers.
 """
 
 import errno

@@ -65,7 +65,7 @@ class WatchedFiles(Generic[LoadedT]):
         self._versions: list[tuple[int, int, int] | None] = []
         self._failure = ""
         self._last_warning: tuple[Expiry, int] | None = (
-            None  # The last warning: expiry and days left.
+            None  # The expiry and the days left at the last warning.
         )
         self._check_lock = Lock()
 

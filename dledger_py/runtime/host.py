@@ -138,7 +138,8 @@ class Host(Protocol):
     def disk_is_fast(self) -> bool:
         """Check whether the event loop is allowed to block on a disk write.
 
-        Even if it is, the caller blocks only while the measured write latency is low.
+        Even if the result is True, the caller blocks only as long as the measured write latency is
+        low.
         """
         ...
 
@@ -226,9 +227,9 @@ class RealWorker(Generic[T]):
         self._name = name
         self._queue: SimpleQueue[T] = SimpleQueue()
         self._token: trio.lowlevel.TrioToken | None = None
-        # This lock is free only while the loop waits in `put_and_wait`. If the worker thread
-        # acquires the lock before the wait times out, the thread passes its callback directly to
-        # the loop.
+        # This lock is unlocked only while the event loop is waiting in `put_and_wait`. If the
+        # worker thread acquires the lock before the wait times out, the thread passes its callback
+        # directly to the event loop.
         self._handoff_lock = threading.Lock()
         self._handoff_lock.acquire()
         self._handoff_calls: SimpleQueue[Callable[[], object]] = SimpleQueue()

@@ -1,4 +1,4 @@
-"""Finds the address at which other machines can most likely reach this one."""
+"""Finds the address at which other machines are most likely to reach this machine."""
 
 import fcntl
 import socket

@@ -36,8 +36,8 @@ GC_THRESHOLDS: Final = (10_000, 10, 10)
 """The arguments for `gc.set_threshold`.
 
 The first is the net number of container allocations that triggers a collection of the youngest
-generation (Python's default is 700). The other two specify how many times a generation is collected
-before the next older generation is collected.
+generation (Python's default is 700). The other two specify how many collections of one generation
+trigger a collection of the next.
 """
 
 MALLOPT: Final = {-1: 4 << 20, -3: 768 << 10, -8: 1}

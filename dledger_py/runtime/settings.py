@@ -13,12 +13,12 @@ Invariants:
 - An unknown key or a value of the wrong type is an error, and the message names its source. Types
   are not converted: `1` is not a boolean, and `"20"` in a file is not a number.
 - An unknown key in the environment only produces a warning, because other programs also set
-  variables with this prefix. Kubernetes, for example, sets some for every service whose name starts
-  with `dledger`.
+  variables with this prefix. Kubernetes, for example, sets such variables for every service whose
+  name starts with `dledger`.
 - The file is either TOML or in a format that a `FileFormat` can read. It is decoded by
   `text_files`.
-- The environment and the command line provide only strings. Strings are used as they are,
-  lists may be comma-separated, and all other values are parsed as TOML.
+- The environment and the command line provide only strings. Strings are used as they are, lists may
+  be comma-separated, and all other values are parsed as TOML.
 - Constraints between fields belong in the `__attrs_post_init__` of their class. If that method
   raises ValueError, the error is reported with the source of each setting named in its message. If
   the message names no setting, the sources of all settings in the class are reported.
@@ -301,7 +301,7 @@ class _Merge(Generic[T]):
     def _build(self, cls: type[Any], prefix: Key, base: Any) -> Any:
         """Build an instance of `cls` from the collected values.
 
-        Any other values come from `base` or the defaults.
+        Settings without a collected value come from `base` or the defaults.
         """
         arguments: dict[str, Any] = {}
         for attribute in attrs.fields(cls):

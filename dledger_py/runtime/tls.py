@@ -1,19 +1,19 @@
 """TLS over a non-blocking socket, with the same methods and exceptions as a plain socket.
 
-The standard library's TLS implementation operates on two memory buffers. This module moves
-their contents to and from a socket.
+The standard library's TLS implementation operates on two memory buffers. This module moves their
+contents to and from a socket.
 
 Invariants:
-- No socket method blocks. As with a plain socket, the bytes that `send` reports as sent have left
-  this process, and the caller must pass the remaining bytes to the next call.
+- No socket method blocks. As with a plain socket, `send` returns the number of bytes that it has
+  passed to the kernel. The caller must pass the remaining bytes to the next call.
 - A read leaves no readable data buffered, so a task can safely wait on the socket afterwards. This
   requires a read buffer that is large enough for at least two records.
 - Connections between members (`TlsFiles.load`) use TLS 1.3 or newer with the library's default
   ciphers, because both sides run this program. Sessions are not resumed, so every connection is
   verified.
-- The handshake fails for a member that has no certificate from the given CA. Names are the DNS
-  entries of the certificate's subjectAltName and are compared exactly. Wildcards and the common
-  name are not used.
+- The handshake fails for a member that has no certificate from the given CA. Member names must
+  exactly match a DNS entry in the certificate's subjectAltName. Wildcards and the common name are
+  not used.
 - A connection may close without a TLS close_notify, because frames carry their length. Data after a
   close_notify is never read.
 
@@ -271,8 +271,8 @@ class TlsSocket:
 
     def recv_into(self, buffer: memoryview, /) -> int:
         """Receive like a socket, but also raise BlockingIOError while a record is incomplete."""
-        # Data is decrypted in place. The gap at the start of the buffer leaves room for the
-        # plaintext of a record that an earlier read received only in part.
+        # Data is decrypted in place. An earlier read may have received part of a record, and the
+        # gap at the start of the buffer leaves room for that record's plaintext.
         ciphertext = buffer[RECORD_MAX_BYTES:]
         assert len(ciphertext) >= RECORD_MAX_BYTES, "the buffer must hold two records"
         if self._failure is not None:

@@ -31,8 +31,8 @@ SETTINGS_BYTES_MAX: Final = 256 * 1024  # Enough for `TOPICS_MAX` long topic nam
 _IN_BAND_ERROR_CODES: Final = frozenset(
     {pb.UNAUTHORIZED, pb.TOO_MANY_REQUESTS, pb.NOT_IMPLEMENTED, pb.UNRECOGNIZED_CLIENT_TYPE}
 )
-"""The errors that are sent as a status inside the response. Such a status makes the Node.js client
-fail at startup, whereas a gRPC error would make it retry forever.
+"""The errors that are reported as a RocketMQ status instead of a gRPC error. The Node.js client
+then fails at startup instead of retrying forever.
 """
 
 

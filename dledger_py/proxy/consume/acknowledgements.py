@@ -73,8 +73,8 @@ class AckMessageHandler:
             invisible_ms = checked_invisible_ms(request.invisible_duration, min_ms=0)
             receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
             await receipt.check_time(self.brokers)
-            # Use the renewable form of the handle, so that a retry works. The original handle
-            # becomes invalid once an attempt succeeds, even if the response is lost.
+            # Use the renewable form of the handle, so that the request can be retried. A successful
+            # attempt invalidates the original handle, even if the response is lost.
             receipt = await receipt.renewable().change(
                 self.brokers, caller, invisible_ms, suspend=request.suspend
             )

@@ -5,8 +5,8 @@ A *receive* is one ReceiveMessage call.
 Invariants:
 - The proxy waits for messages with notification requests, never with pops. A notification request
   does not pop messages, so cancelling the wait does not use up a delivery attempt.
-- Receives that are waiting for the same messages share one wait list. Regardless of its length, a
-  wait list has at most one outstanding notification request per broker group.
+- Receives that are waiting for the same messages share one wait list. However many receives it
+  contains, a wait list has at most one outstanding notification request per broker group.
 
 See also: docs/decisions/grpc-receive-notifications.md.
 """
@@ -36,8 +36,8 @@ from dledger_py.remoting.commands.pop import Notification
 SUSPEND_TIMEOUT_S: Final = 3.0  # This also determines how soon a dead member is detected.
 POLL_INTERVAL_S_MIN: Final = 0.05  # Notifications ignore filters, so pops may be empty.
 FALLBACK_POLL_INTERVAL_S: Final = 0.25  # used if the broker rejects notification requests
-ROUTE_REFRESH_S: Final = 2.0  # how often added or removed broker groups are detected
-RESPONSE_MARGIN_S: Final = 0.5  # the time that is reserved before the deadline for the response
+ROUTE_REFRESH_S: Final = 2.0  # how often to check for added or removed broker groups
+RESPONSE_MARGIN_S: Final = 0.5  # the time reserved for responding before the deadline
 REQUEST_TIMEOUT_S: Final = 3.0  # the clients' default, used if a client's settings are unknown
 SHORTENED_WAIT_S_MIN: Final = 5.0  # A deadline may shorten the requested wait, but not below this.
 
@@ -114,7 +114,7 @@ class ReceivePolls:
         """Do nothing, because waiting does not depend on the Telemetry stream."""
 
     def terminated(self, caller: Caller) -> None:
-        """Cancel a terminating client's receive calls, as the client would discard any messages."""
+        """Cancel a terminating client's receives, because the client would discard any messages."""
         for scope in self._waits.get(caller.key, ()):
             scope.cancel()
 

@@ -161,8 +161,8 @@ class Receive:
         if self._has_response and not (self.scheduled_brokers or self.in_flight):
             return poll.until
         # After polling ends, give unfinished pops half of the time that remains before the client's
-        # deadline. If no broker group has responded, wait almost until the deadline, because the
-        # receive would otherwise fail.
+        # deadline. If no broker group has responded yet, wait almost until the deadline, because
+        # giving up would make the receive fail.
         ends_at = (poll.until + poll.caller.deadline) / 2
         if not self._has_response:
             ends_at = max(ends_at, poll.caller.deadline - DEADLINE_MARGIN_S)

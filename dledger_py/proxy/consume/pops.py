@@ -41,8 +41,9 @@ class _Health:
     hedge_delay_s: float = HEDGE_DELAY_S_MIN
     """How long a call waits for a pop before trying the next broker group.
 
-    The delay adapts to the duration of recent pops. With a fixed delay, a broker group with a slow
-    disk would never be consumed from, because the other groups would always respond first.
+    The delay adapts to the duration of recent pops. With a fixed delay, the proxy would never
+    deliver messages from a broker group with a slow disk, because the other groups would always
+    respond first.
     """
     is_suspect: bool = False
     """Whether a request has failed or taken too long since the broker group last responded."""
@@ -62,9 +63,8 @@ class PopSender:
         """Schedule a pop from each broker group for a new receive call.
 
         The order is random, so that all backlogs shrink evenly. A broker group that seems
-        unavailable gets only one pop at a time, which detects when the group recovers. In the
-        common case of a single broker group, this method makes the first attempt itself to avoid
-        starting a task.
+        unavailable gets only one pop at a time, as a probe for its recovery. In the common case of
+        a single broker group, this method makes the first attempt itself to avoid starting a task.
         """
         brokers = list(receive.poll.brokers)
         if len(brokers) == 1 and await self._pop(receive, brokers[0]):
@@ -75,7 +75,7 @@ class PopSender:
                 receive.schedule(broker)
 
     def suspect(self, broker: str) -> None:
-        """Mark a broker group as suspect. Calls stop waiting for it until a pop succeeds."""
+        """Mark a broker group as suspect. Calls do not wait for it again until a pop succeeds."""
         self._health[broker].is_suspect = True
 
     async def send_next(self, receive: Receive) -> None:

@@ -171,7 +171,7 @@ class Delivery:
 
 
 def parse_deliveries(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> Iterator[Delivery]:
-    """Yield the messages in a pop response. Its header and body list them in the same order."""
+    """Yield the messages in a pop response, whose header and body list them in the same order."""
     header = reply.header
     locations = (
         (queue, offset, count)

@@ -32,7 +32,7 @@ HEARTBEAT_TIMEOUT_S: Final = 32.0  # three missed heartbeats
 LEASE_S_MAX: Final = 3 * 3600.0
 SCAN_INTERVAL_S: Final = 2.0
 ACK_GRACE_MS: Final = 1_000  # Acknowledgements may still be in flight at client shutdown.
-LEASES_MAX: Final = 100_000  # A broker group tracks at most this many changed invisible times.
+LEASES_MAX: Final = 100_000  # the limit on changed invisible times in one broker group
 CONCURRENT_REQUESTS_MAX: Final = 32  # per client
 
 

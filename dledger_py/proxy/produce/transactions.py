@@ -85,7 +85,7 @@ class TransactionHandler:
             await self.proxy.brokers.call(caller, location.broker, request)
         except ProxyError as error:
             # Ignore the error if the transaction has already ended and the new leader does not know
-            # the outcome. Usually, an earlier attempt of this request ended it.
+            # the outcome. This usually means that an earlier attempt of this request succeeded.
             if str(error) != f"{NOT_PENDING} {location.position}":
                 raise
 

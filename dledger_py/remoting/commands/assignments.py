@@ -72,7 +72,8 @@ class RequestMode:
     """The consumption mode of a consumer group for one topic.
 
     In pop mode, each consumer also shares the queues of the next `pop_share_queue_num` consumers.
-    If that number is 0 or less, or covers all the other consumers, every consumer gets every queue.
+    Every consumer gets every queue if that number is 0 or less, or is large enough to include all
+    the other consumers.
     """
 
     topic: str

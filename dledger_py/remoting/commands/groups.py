@@ -66,10 +66,11 @@ class GroupConfigs:
     group_config_list: tuple[GroupConfig, ...] = ()
     check_only: tuple[GroupConfig, ...] | None = None
     """The consumer groups to validate in a dry run. This is an extension to RocketMQ's protocol.
-    The key is separate so that RocketMQ's brokers ignore these groups instead of creating them.
+    They have a separate key so that RocketMQ's brokers ignore these groups instead of creating
+    them.
     """
     created_before: Int32 | None = None
-    """In a dry run, how many groups the earlier batches of the same import would create."""
+    """In a dry run, the number of groups that the import's earlier batches would create."""
 
 
 @frozen(kw_only=True)

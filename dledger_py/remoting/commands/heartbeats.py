@@ -3,7 +3,7 @@
 Clients encode the body in different ways, and `json_bodies` accepts all of them. Enum members
 arrive as names (Java, Go, ali-ons) or ordinals (C++). Versions and tag codes arrive as numbers or
 strings, and arrays may be null or missing. Tag codes are always recomputed from the tags, because
-the Go and Java clients hash different code units.
+the Go and Java clients hash non-ASCII tags differently.
 """
 
 from enum import IntEnum

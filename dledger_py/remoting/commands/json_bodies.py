@@ -9,9 +9,9 @@
 
 The output is compact. It has no whitespace, because the Go client extracts broker addresses from
 the raw text. Members are in alphabetical order as in Java, None values are omitted, and map keys
-are quoted. The output is strict JSON, except for maps that are keyed by message queue. Their keys
-are unquoted objects, as in fastjson, because the Go client and Java clients 5.5.0 and later do not
-accept quoted objects.
+are quoted. The output is strict JSON, except for maps that are keyed by message queue. The keys of
+those maps are unquoted objects, as in fastjson. The Go client and the Java client (5.5.0 and later)
+do not accept quoted objects as keys.
 
 The decoder accepts the dialects of all clients:
 - Unknown members are ignored.

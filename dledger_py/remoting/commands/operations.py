@@ -144,7 +144,7 @@ class ChangeMembers(Request[None]):
     node: str  # such as n3
     address: str = ""  # For `add`: the host:port on which the member listens for its peers.
     stays_learner: bool = False  # For `add`: never promote the member to a voter.
-    only_silent: bool = False  # For `remove`: fail if the member is an active follower or leader.
+    only_silent: bool = False  # For `remove`: remove the member only if it is unresponsive.
 
 
 @frozen(kw_only=True)

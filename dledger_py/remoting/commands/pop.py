@@ -23,7 +23,7 @@ from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Malformed, Reply, Request, wire
 
 ANY_QUEUE: Final = -1
-"""The queue id with which a consumer pops from any of the topic's queues on a broker."""
+"""The queue id that selects all of the topic's queues on a broker."""
 
 IN_ORDER: Final = 999
 """The `revive_qid` of an ordered pop. Any other value means that the pop is unordered."""
@@ -94,7 +94,7 @@ class Handle:
         )
 
     def real_topic(self, group: str, topic: str) -> str:
-        """Return the topic that stores this message, given that *group* popped it from *topic*.
+        """Return the topic that stores this message, which *group* popped from *topic*.
 
         Requests that acknowledge the message or change its invisible time must name the returned
         topic.

@@ -50,7 +50,7 @@ class DelayOffsets:
 
 @frozen(kw_only=True)
 class QueryGroupTopics(Request[None]):
-    """List the topics in which a consumer group has offsets. The response body is a
+    """List the topics for which a consumer group has committed offsets. The response body is a
     `routes.TopicList`. Code 343.
     """
 
@@ -116,7 +116,7 @@ class TimeSpans:
 
 @frozen(kw_only=True)
 class QueryCorrectionOffsets(Request[None]):
-    """Get the lowest offset of any consumer group in each queue. Only queues in which
+    """For each queue, get the lowest offset across all consumer groups. Only queues in which
     `compare_group` has an offset are included. The response body is a `CorrectionOffsets`. Code
     308.
 

@@ -37,8 +37,8 @@ class QueryMessage(Request[QueryReply]):
     """The index to search. Newer clients (5.5.0) send this field."""
     before_offset: int | None = None
     """Return only messages before this log position. To get the next page, pass the position of the
-    oldest message on the previous page. RocketMQ's brokers ignore this field, and its tools do not
-    send it.
+    oldest message on the previous page. RocketMQ's brokers ignore this field, and RocketMQ's tools
+    do not send it.
     """
 
 

@@ -99,7 +99,7 @@ def _inflate(body: bytes) -> bytes:
 def _topic(text: bytes) -> TopicConfig:
     words = text.decode(errors="replace").split(" ", 5)
     if len(words) < len(_TOPIC_FIELDS):
-        raise MalformedBody(f"invalid topic settings {text[:80]!r}: fewer than five fields")
+        raise MalformedBody(f"invalid topic settings {text[:80]!r}: expected at least five fields")
     members: dict[str, object] = dict(zip(_TOPIC_FIELDS, words, strict=False))
     attributes = parse(words[5].encode()) if len(words) > 5 and words[5] else None
     if isinstance(attributes, dict):

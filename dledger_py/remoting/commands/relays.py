@@ -114,7 +114,7 @@ class ConsumerStatus:
 
 @frozen(kw_only=True)
 class GetConsumerStatus(Request[None]):
-    """Get the offsets that a group's consumers have reached in a topic. The response body is a
+    """Get the current offsets of a group's consumers in a topic. The response body is a
     `ConsumerStatus`. Code 223.
 
     Despite its name, `client_addr` is a client id. If the field is omitted, all consumers are

@@ -43,8 +43,8 @@ class GetTopicsOfCluster(Request[None]):
 
 @frozen(kw_only=True)
 class GetSystemTopicNames(Request[None]):
-    """List the cluster names and broker names, each of which is also a topic name. The response
-    body is a `routes.TopicList`. Code 304.
+    """List the cluster names and broker names, which RocketMQ also uses as system topics. The
+    response body is a `routes.TopicList`. Code 304.
     """
 
     code = RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_NS

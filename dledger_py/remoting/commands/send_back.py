@@ -1,4 +1,4 @@
-"""The request that a consumer sends to return a message that it failed to process."""
+"""The request with which a consumer returns a message after failing to process it."""
 
 from attrs import frozen
 

@@ -30,8 +30,8 @@ class SharedClient:
     is_consumer: bool
     producer_user: str = ""
     """The user that registered this producer, if access control is enabled. Producers are tracked
-    separately for each user. If two users register the same client id, every member can therefore
-    detect the conflict and reject reply messages for that id.
+    separately for each user. Every member can therefore detect when two users register the same
+    client id, and reject reply messages for that id.
     """
     presence: Presence
     connection: str

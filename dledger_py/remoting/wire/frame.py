@@ -11,8 +11,8 @@ Invariants:
   an allocation.
 - An outgoing JSON header is strict JSON with its members in Java's order. Every extFields value is
   a *string*, because the Go client otherwise drops the whole frame.
-- A peer that sent a JSON header never receives a binary header, which the C++ and ali-ons clients
-  cannot read.
+- A peer that sent a JSON header never receives a binary header, because the C++ and ali-ons clients
+  cannot read binary headers.
 
 See also: `schema` provides typed access to `Frame.fields`, `headers_json` handles the JSON dialects
 of old clients, and `headers_binary` handles the binary header.
@@ -164,7 +164,10 @@ def _explain_invalid_prefix(length: int, header_size: int) -> str:
         if starts_header(length.to_bytes(4)):
             return UNEXPECTED_HEADER
         return f"the frame is too large ({length + 4} bytes, maximum {FRAME_SIZE_MAX})"
-    return f"a header of {header_size} bytes does not fit in a frame of length {length}"
+    return (
+        f"malformed frame: a header of {header_size} bytes does not fit in a frame of length "
+        f"{length}"
+    )
 
 
 # The members are in alphabetical order, as in Java. The language is LanguageCode.PYTHON.

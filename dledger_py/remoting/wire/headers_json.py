@@ -32,7 +32,7 @@ def decode(header: bytes | memoryview) -> Frame:
     except ValidationError:
         return _decode_dialect(header)
     except (DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise FrameError(f"the header is not JSON: {error}") from error
+        raise FrameError(f"the frame header is not JSON: {error}") from error
 
 
 def encode(frame: Frame) -> bytes:
@@ -50,9 +50,9 @@ def _decode_dialect(header: bytes | memoryview) -> Frame:
     try:
         members = _decode_untyped(header)
     except (DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise FrameError(f"the header is not JSON: {error}") from error
+        raise FrameError(f"the frame header is not JSON: {error}") from error
     if not isinstance(members, dict):
-        raise FrameError(f"the header is a JSON {type(members).__name__}, not an object")
+        raise FrameError(f"the frame header is a JSON {type(members).__name__}, not an object")
     return Frame(
         code=_int32(members, "code"),
         flag=_int32(members, "flag"),

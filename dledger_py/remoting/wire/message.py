@@ -1,15 +1,15 @@
 """The format of a stored message, which is the same in the log, in pulls and in transaction checks.
 
 Invariants:
-- A record is encoded once. Afterwards only its two offsets change: `patch_offsets` writes them at
-  fixed positions, which are not covered by the body's CRC.
+- A record is encoded once. Afterwards, only its queue offset and log position change.
+  `patch_offsets` writes them at fixed positions, which the body's CRC does not cover.
 - The IPv6 bits of sysFlag reflect the actual host addresses, regardless of what the client sent.
 - A topic name longer than 127 bytes requires a V2 record, which the Go, ali-ons and C++ clients
   cannot read. Some topics are named after consumer groups, so the broker limits the length of group
   names.
 
-This module treats the properties as one string, which `properties` can decode. It does not
-decompress bodies.
+This module treats the properties as one string, which the `properties` module can decode. Message
+bodies are not decompressed.
 
 Source: MessageDecoder, MessageExtEncoder, MessageSysFlag, MessageClientIDSetter, HookUtils.
 """
@@ -50,7 +50,7 @@ _CACHED_TAG_CHARS_MAX: Final = 128  # the longest tag whose hash is cached, in c
 TOPIC_SIZE_V1_MAX: Final = 127
 TOPIC_SIZE_MAX: Final = 255
 BODY_CRC_MASK: Final = 0x7FFFFFFF
-RECONSUME_TIMES_MAX: Final = 0x7FFFFFFF  # Increments stop here, as a producer may send any count.
+RECONSUME_TIMES_MAX: Final = 0x7FFFFFFF  # The cap is needed because producers set the count.
 
 _HEAD_V4 = Layout(">IIIiiqqiq8sq8siqi")  # up to and including the body length
 _HEAD = {
@@ -353,8 +353,8 @@ def decode_record(buffer: bytes | bytearray | memoryview, position: int = 0) -> 
         layout = _HEAD[bool(sys_flag & BORN_HOST_IPV6), bool(sys_flag & STORE_HOST_IPV6)]
         if layout.size > size:
             raise MalformedRecord(
-                f"corrupt record at position {position}: "
-                f"size {size} is too small for its IPv6 hosts"
+                f"corrupt record at position {position}: {size} bytes is too small for a record "
+                "with IPv6 addresses"
             )
     fields = layout.unpack_from(buffer, position)
     end = position + size
