@@ -187,7 +187,7 @@ class GrpcServer:
         )
         slot = connection_budget().acquire("grpc", join_address(*remote), close)
         if slot is None and self._unauthenticated:
-            self._close(self._unauthenticated.victim_by_count(), "too many connections")
+            self._close(self._unauthenticated.victim_by_connection_count(), "too many connections")
             slot = connection_budget().acquire("grpc", join_address(*remote), close)
         if slot is None:
             sock.close()
@@ -198,13 +198,15 @@ class GrpcServer:
             connection.unauthenticated = True
             self._unauthenticated.add(connection, now_s + limits.unauthenticated_timeout_s)
         if len(self._handshakes) > limits.handshakes_max:
-            self._close(self._handshakes.victim_by_count(), "too many unfinished handshakes")
+            self._close(
+                self._handshakes.victim_by_connection_count(), "too many unfinished handshakes"
+            )
         if len(self._unauthenticated) > limits.unauthenticated_max:
-            victim = self._unauthenticated.victim_by_count()
+            victim = self._unauthenticated.victim_by_connection_count()
             self._close(victim, "too many unauthenticated connections")
         if len(self._transports) > limits.connections_max:
             pending = self._unauthenticated or self._handshakes
-            self._close(pending.victim_by_count(), "too many connections")
+            self._close(pending.victim_by_connection_count(), "too many connections")
         self._nursery.start_soon(self._establish, connection, transport)
 
     async def _establish(self, connection: Http2Connection, transport: _Transport) -> None:
@@ -311,7 +313,7 @@ class GrpcServer:
         budget, pending = self.budget, self._unauthenticated
         budget.count(connection)
         if connection.unauthenticated:
-            pending.count(connection)
+            pending.record_progress(connection)
             limit_bytes = min(self.limits.unauthenticated_bytes_max, budget.limit_bytes // 2)
             while pending.held_bytes > limit_bytes:
                 reason = "unauthenticated connections use too much memory"

@@ -104,7 +104,7 @@ class Brokers:
                             nursery.start_soon(_abort_if_unresponsive, connection)
                 await trio.sleep(REFRESH_INTERVAL_S)
 
-    async def follow_clocks(self) -> None:
+    async def track_clock_offsets(self) -> None:
         """Keep `clocks` up to date until cancelled."""
         while True:
             try:

@@ -66,24 +66,26 @@ async def open_service(
     keys = await trio.to_thread.run_sync(access.read_keys)
     async with trio.open_nursery() as nursery:
         connections = Connections(nursery, keys, tls)
-        names = NameServers(name_servers, connections)
+        name_server_client = NameServers(name_servers, connections)
         brokers = Brokers(
-            names,
+            name_server_client,
             short_requests=connections,
             long_polls=Connections(nursery, keys, tls),
             pops=Connections(nursery, keys, tls),
         )
-        metadata = Metadata(nursery, names, brokers)
+        metadata = Metadata(nursery, name_server_client, brokers)
         proxy = ProxyContext(
             nursery=nursery, brokers=brokers, metadata=metadata, sessions=Sessions()
         )
         transactions = TransactionHandler(proxy)
-        relays = ClientRelays(proxy, names, transactions)
+        relays = ClientRelays(proxy, name_server_client, transactions)
         registration_connections = Connections(nursery, keys, tls, relays.on_request)
-        nursery.start_soon(SessionRegistrar(proxy.sessions, names, registration_connections).run)
+        nursery.start_soon(
+            SessionRegistrar(proxy.sessions, name_server_client, registration_connections).run
+        )
         nursery.start_soon(brokers.run)
-        nursery.start_soon(brokers.follow_clocks)
-        users = UserTables(access, keys, names, brokers) if keys else None
+        nursery.start_soon(brokers.track_clock_offsets)
+        users = UserTables(access, keys, name_server_client, brokers) if keys else None
         if users:
             nursery.start_soon(users.run)
         yield MessagingService(proxy, users, _methods(proxy, transactions))

@@ -199,7 +199,7 @@ class ConnectionTable(ABC):
             self._handshakes.admit(connection)
         if self._authenticates:
             if len(self._unauthenticated) >= self.limits.unauthenticated_max:
-                victim = self._unauthenticated.victim_by_count()
+                victim = self._unauthenticated.victim_by_connection_count()
                 self.close(victim, "too many unauthenticated connections", broken=True)
             connection.unauthenticated = True
             deadline_s = self._host.monotonic_s() + self.limits.unauthenticated_timeout_s
@@ -220,7 +220,7 @@ class ConnectionTable(ABC):
         pending = self._unauthenticated or (self._handshakes and self._handshakes.unfinished)
         if not pending:
             return False
-        self.close(pending.victim_by_count(), "too many connections", broken=True)
+        self.close(pending.victim_by_connection_count(), "too many connections", broken=True)
         return True
 
     def _stop_accepting(self, error: OSError) -> None:
@@ -281,7 +281,7 @@ class ConnectionTable(ABC):
     def _count_unauthenticated(self, connection: InboundConnection) -> None:
         """Update the connection's memory use, and enforce the limit for unauthenticated clients."""
         pending = self._unauthenticated
-        pending.count(connection)
+        pending.record_progress(connection)
         limit_bytes = min(self.limits.unauthenticated_bytes_max, self.budget.limit_bytes // 2)
         while pending.held_bytes > limit_bytes:
             reason = "unauthenticated connections use too much memory"

@@ -29,7 +29,7 @@ from attrs import define
 from dledger_py.remoting.accepted_tls import AcceptedTls
 from dledger_py.remoting.inbound import InboundConnection, ServerLimits
 from dledger_py.remoting.pending import PendingConnections
-from dledger_py.remoting.plain_refusal import PlainRefusal
+from dledger_py.remoting.plain_refusal import PlaintextRejector
 from dledger_py.remoting.proxy_protocol import HeaderReader, TrustedBalancers
 from dledger_py.remoting.wire.proxy_header import (
     DETECTION_BYTES,
@@ -89,7 +89,7 @@ class Handshakes:
         self._balancers = balancers
         self._header_readers: dict[InboundConnection, HeaderReader] = {}
         self._handshakes: dict[InboundConnection, _Handshake] = {}
-        self._refusals: dict[InboundConnection, PlainRefusal] = {}
+        self._refusals: dict[InboundConnection, PlaintextRejector] = {}
         # The handshake steps that are waiting for the worker thread, keyed by client address.
         self._steps: dict[str, OrderedDict[InboundConnection, _Handshake]] = {}
         self._wakeups = trio.lowlevel.ParkingLot()
@@ -191,14 +191,14 @@ class Handshakes:
                 self._track_unfinished(connection)
             self._handshakes[connection] = _Handshake(AcceptedTls(sock, self._tls.listening))
         elif self._enforcing:
-            self._refusals[connection] = PlainRefusal(sock)
+            self._refusals[connection] = PlaintextRejector(sock)
         else:
             self._table.establish(connection)
 
     def _track_unfinished(self, connection: InboundConnection) -> None:
         limits = self._table.limits
         if len(self.unfinished) >= limits.handshakes_max:
-            victim = self.unfinished.victim_by_count()
+            victim = self.unfinished.victim_by_connection_count()
             self._table.close(victim, "too many unfinished TLS handshakes", broken=True)
         self.unfinished.add(connection, self._host.monotonic_s() + limits.handshake_timeout_s)
 
@@ -227,7 +227,7 @@ class Handshakes:
     def _finish_step(self, connection: InboundConnection, handshake: _Handshake) -> None:
         handshake.has_responded = handshake.tls.unsent_bytes > 0
         if handshake.has_responded:
-            self.unfinished.count(connection)
+            self.unfinished.record_progress(connection)
         failure: OSError | None = handshake.failure
         try:
             self._send(connection, handshake)  # After a failure, this sends the TLS alert.

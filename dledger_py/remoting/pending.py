@@ -58,7 +58,7 @@ class PendingConnections(Generic[PendingT]):
         if not self._by_address[address]:
             del self._by_address[address], self._bytes_by_address[address]
 
-    def count(self, connection: PendingT) -> None:
+    def record_progress(self, connection: PendingT) -> None:
         """Record the connection's progress and memory use, without changing its deadline."""
         deadline_s = self._deadlines_s[connection]
         self.discard(connection)
@@ -67,7 +67,7 @@ class PendingConnections(Generic[PendingT]):
     def update_address(self, connection: PendingT) -> None:
         """Regroup a pending connection under the client address reported by a load balancer."""
         if connection in self:
-            self.count(connection)
+            self.record_progress(connection)
 
     def overdue(self, now_s: float) -> list[PendingT]:
         return [
@@ -76,7 +76,7 @@ class PendingConnections(Generic[PendingT]):
             if deadline_s <= now_s
         ]
 
-    def victim_by_count(self) -> PendingT:
+    def victim_by_connection_count(self) -> PendingT:
         """Return the connection to evict when there are too many pending connections."""
         largest_group = max(self._by_address.values(), key=len)
         return next(iter(largest_group))

@@ -10,7 +10,7 @@ REMARK: Final = "this server accepts only TLS: enable TLS in the client"
 HEAD_BYTES_MAX: Final = 64 << 10  # The properties of a send use at most half of this.
 
 
-class PlainRefusal:
+class PlaintextRejector:
     """Sends an error response to the first request as soon as its header has arrived.
 
     The remaining input is read and discarded. Closing the socket with unread data would reset the
