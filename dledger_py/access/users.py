@@ -12,7 +12,7 @@ TABLE_BYTES_MAX: Final = 4 << 20
 """The maximum size of the user table, which is sent to a name server in one request.
 
 The limit allows about 4,000 users with seven entries each. The outcome of replicated commands
-depends on the limit, so all members must use the same value.
+depends on the limit, so a change to it must be rolled out as an upgrade.
 """
 
 _RECORD_BYTES: Final = 100  # The size of a user or entry in JSON, excluding its names.

@@ -1,8 +1,8 @@
 """The HTTP/2 stream that carries the messages and the status of one gRPC call.
 
 Invariants:
-- The client's send window grows only while the service is waiting in `receive`. For a message that
-  is larger than the initial window, `Http2Connection.admit_large` must also allow it.
+- The client's send window grows only while the service is waiting in `receive`. A message that is
+  larger than the initial window must also wait for `Http2Connection.admit_large`.
 - At most one outgoing message is waiting for flow control.
 - `send` and the first `receive` are not checkpoints unless they block.
 """

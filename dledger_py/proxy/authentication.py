@@ -34,7 +34,10 @@ _SIGNATURE: Final = re.compile(r"[ ,]Signature=([0-9A-Fa-f]{40})\b")
 
 @define(eq=False)
 class Authenticator:
-    """Identifies the client behind each call. Without a cluster key, all are anonymous."""
+    """Identifies the client behind each call.
+
+    Without a cluster key, all clients are anonymous.
+    """
 
     _users: UserTables | None
     _brokers: Brokers

@@ -23,7 +23,7 @@ from dledger_py.proxy.users import UserTables
 class Caller:
     """The client that makes a call.
 
-    An instance is created for every call, so the class is not frozen, which would be slower.
+    For speed, the class is not frozen: an instance is created for every call.
     """
 
     client_id: str

@@ -20,8 +20,8 @@ Invariants:
   runs in a separate task.
 - The task yields to other tasks after ITERATIONS_MAX iterations or ITERATION_NS, whichever comes
   first.
-- A timer or another task may complete responses between iterations. `flush` sends these responses.
-  Unless a handler calls `flush` directly, a background task calls it shortly afterwards.
+- A timer or another task may complete responses between iterations. Unless a handler calls `flush`
+  directly, a background task calls `flush` shortly afterwards to send them.
 
 See also: `connections` accepts and closes connections, `inbound` keeps the state of each
 connection, and `handshakes` handles the PROXY protocol and TLS.

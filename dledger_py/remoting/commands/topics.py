@@ -89,8 +89,8 @@ class CreateTopics(Request[None]):
 class TopicConfigs:
     topic_config_list: tuple[TopicConfig, ...] = ()
     check_only: tuple[TopicConfig, ...] | None = None
-    """The topics to validate in a dry run. This is an extension to RocketMQ's protocol. They have a
-    separate key so that RocketMQ's brokers ignore these topics instead of creating them.
+    """The topics to validate in a dry run. This is an extension to RocketMQ's protocol. The topics
+    have a separate key so that RocketMQ's brokers ignore them instead of creating them.
     """
     created_before: Int32 | None = None
     """In a dry run, the number of topics that the import's earlier batches would create."""
