@@ -45,7 +45,7 @@ log = structlog.get_logger()
 
 RECEIVE_BYTES: Final = 96 << 10  # per read from one connection
 READ_SLICE_S: Final = 0.005
-# Reading pauses when more output than this is unsent.
+# Reading pauses while the unsent output exceeds this size.
 UNREAD_BYTES_MAX: Final = 4 * OUTPUT_BUFFER_BYTES
 ACCEPTS_MAX: Final = 64  # per event-loop iteration
 ACCEPT_PAUSE_S: Final = 0.1  # the pause when the process is out of file descriptors
@@ -187,7 +187,7 @@ class GrpcServer:
         )
         slot = connection_budget().acquire("grpc", join_address(*remote), close)
         if slot is None and self._unauthenticated:
-            self._close(self._unauthenticated.victim_by_count(), "too many connections")
+            self._close(self._unauthenticated.victim_by_connection_count(), "too many connections")
             slot = connection_budget().acquire("grpc", join_address(*remote), close)
         if slot is None:
             sock.close()
@@ -198,13 +198,15 @@ class GrpcServer:
             connection.unauthenticated = True
             self._unauthenticated.add(connection, now_s + limits.unauthenticated_timeout_s)
         if len(self._handshakes) > limits.handshakes_max:
-            self._close(self._handshakes.victim_by_count(), "too many unfinished handshakes")
+            self._close(
+                self._handshakes.victim_by_connection_count(), "too many unfinished handshakes"
+            )
         if len(self._unauthenticated) > limits.unauthenticated_max:
-            victim = self._unauthenticated.victim_by_count()
+            victim = self._unauthenticated.victim_by_connection_count()
             self._close(victim, "too many unauthenticated connections")
         if len(self._transports) > limits.connections_max:
             pending = self._unauthenticated or self._handshakes
-            self._close(pending.victim_by_count(), "too many connections")
+            self._close(pending.victim_by_connection_count(), "too many connections")
         self._nursery.start_soon(self._establish, connection, transport)
 
     async def _establish(self, connection: Http2Connection, transport: _Transport) -> None:
@@ -295,8 +297,8 @@ class GrpcServer:
         except OSError as error:
             self._fail(connection, error)
             return
-        # Request WRITABLE for a backlog of frames too. The event fires immediately, and so resumes
-        # processing, unless the client has stopped reading.
+        # Also request WRITABLE if there is a backlog of frames. Unless the client has stopped
+        # reading, the event fires immediately and processing resumes.
         events = WRITABLE if transport.unsent or connection.reader.has_backlog else 0
         if connection.out_bytes <= UNREAD_BYTES_MAX:
             events |= READABLE
@@ -311,7 +313,7 @@ class GrpcServer:
         budget, pending = self.budget, self._unauthenticated
         budget.count(connection)
         if connection.unauthenticated:
-            pending.count(connection)
+            pending.record_progress(connection)
             limit_bytes = min(self.limits.unauthenticated_bytes_max, budget.limit_bytes // 2)
             while pending.held_bytes > limit_bytes:
                 reason = "unauthenticated connections use too much memory"
@@ -330,7 +332,9 @@ class GrpcServer:
             for connection in self._handshakes.overdue(now_s):
                 self._close(connection, "the handshake timed out")
             for connection in self._unauthenticated.overdue(now_s):
-                self._close(connection, "not authenticated in time", ErrorCode.NO_ERROR)
+                self._close(
+                    connection, "the client did not authenticate in time", ErrorCode.NO_ERROR
+                )
             for connection in list(self._by_descriptor.values()):
                 if connection.streams:
                     connection.last_used_s = now_s
