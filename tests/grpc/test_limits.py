@@ -266,7 +266,9 @@ async def test_authentication_has_a_deadline(mock_clock):
         await user.check("/login")
         mock_clock.jump(5)
 
-        assert b"not authenticated in time" == (await unknown.closed()).additional_data
+        assert (
+            b"the client did not authenticate in time" == (await unknown.closed()).additional_data
+        )
         await user.check()
 
 
