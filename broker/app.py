@@ -18,7 +18,7 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ registrar            registers this member with the name servers
     ├─ retention            * trims the oldest messages
     ├─ key index            indexes the log in the background for lookups by key
-    ├─ check back           * checks the state of open transactions with their producers
+    ├─ check back           * asks producers for the state of open transactions
     ├─ feature level        * raises the group's feature level once all members support it
     ├─ preferred leader     * transfers leadership to the preferred member
     ├─ client sharing       copies the other members' clients, if the group has a stable address

@@ -50,7 +50,7 @@ ISOLATION_DRAIN_TIMES_S: Final = (2, 6, 15, 30)
 
 The values are seconds since the member lost contact with its group. Connections are drained several
 times, because some load balancers are slow to notice failing probes. The member eventually stops
-draining, because it may be the only surviving member.
+draining, in case it is the only one still running.
 """
 
 GO_AWAY_VERSION: Final = 477

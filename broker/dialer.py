@@ -1,4 +1,4 @@
-"""Opens a broker's connections to name servers and to the client ports of other members."""
+"""Opens connections from a broker to name servers and to other members' client ports."""
 
 from contextlib import AbstractAsyncContextManager
 

@@ -119,7 +119,7 @@ class NotPermitted(Refused):
 
 
 class IllegalMessage(Refused):
-    """The message exceeds a limit, so sending it again will not help."""
+    """The message is invalid or exceeds a limit, so sending it again will not help."""
 
     code = ResponseCode.MESSAGE_ILLEGAL
 
@@ -196,8 +196,8 @@ class SubscriptionOutdated(Refused):
 
     def __init__(self, group: str, topic: str) -> None:
         super().__init__(
-            f"group {group}'s subscription to topic {topic} is out of date; waiting for the "
-            "consumer's next heartbeat"
+            f"the broker's copy of group {group}'s subscription to topic {topic} is out of date; "
+            "waiting for the consumer's next heartbeat"
         )
 
 

@@ -36,8 +36,8 @@ from dledger_py.remoting.wire.message import Record, decode_record, decode_recor
 class RetryWithheld(NotPermitted):
     """The group's next retry message comes from a topic that this user may not consume.
 
-    The text differs from a normal access denial. Consumers therefore keep reading their other
-    topics and return to the retry topic later.
+    The error message differs from that of a normal access denial, so that consumers keep reading
+    their other topics and return to the retry topic later.
     """
 
     def __init__(self, record: Record, missing_permission: Permission) -> None:
@@ -66,7 +66,7 @@ class MessageAccess:
     def of(
         cls, broker: BrokerContext, context: RequestContext, topic: str, actions: Actions
     ) -> "MessageAccess | None":
-        """Return the access check for a request, or None if the user may see all of `topic`.
+        """Return a request's access check, or None if the user may see every message in `topic`.
 
         **Raises** the same errors as `Guard.admit`.
         """
@@ -120,7 +120,7 @@ class MessageAccess:
 def permissions_for_record(
     broker: BrokerContext, record: Record, actions: Actions
 ) -> list[Permission]:
-    """Return the extra permissions needed to access a message, beyond those for its own topic."""
+    """Return the permissions that a message requires in addition to those for its own topic."""
     return _permissions_for(sorted(OriginalTopics(broker).of_record(record)), actions)
 
 

@@ -136,7 +136,7 @@ class Node:
 
 @define(eq=False)
 class _Member:
-    """Runs a member as an actor. Reports readiness immediately so groups start in parallel."""
+    """Runs a member as an actor. Readiness is reported immediately, so groups start in parallel."""
 
     broker: Broker
 

@@ -86,7 +86,7 @@ def origin_digest(record: Record) -> int:
 class OriginalTopics:
     """Looks up original topics.
 
-    An instance caches the names of the existing topics, so create a new one for each request.
+    An instance caches the names of the existing topics, so each request needs a new instance.
     """
 
     broker: BrokerContext

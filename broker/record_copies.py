@@ -84,7 +84,7 @@ def fit_stored_properties(properties: Mapping[str, str]) -> bytes:
     encoded_properties = fit_properties(properties)
     assert (
         encoded_properties is not None
-    )  # The producer's properties already fit in the stored record.
+    )  # The producer's properties fit, because they were stored before.
     return encoded_properties
 
 

@@ -22,8 +22,8 @@ from dledger_py.runtime.host import Socket
 LEADERLESS_TIMEOUT_S: Final = 2.0
 """How long the group may be without a leader before all members start accepting connections.
 
-Clients can then read messages, and their writes fail instead of timing out. This period is longer
-than an election and shorter than a client's timeout.
+Clients can then read messages, and their writes fail promptly instead of timing out. This period is
+longer than an election and shorter than a client's timeout.
 """
 
 # The retry interval while the member is stopping or has no free file descriptors.

@@ -30,7 +30,7 @@ from attrs import define, field, frozen
 HELD_MAX: Final = 100_000  # enough for 2,000 clients with 50 queues each
 HOLD_MS_MAX: Final = 100_000  # Clients request 15 to 20 s. Idle connections close at 120 s.
 ANY_QUEUE: Final = -1  # the queue id of a pop that accepts messages from any queue
-RESUME_BATCH_MAX: Final = 64  # A few milliseconds of work, as each pull reads up to 256 KB.
+RESUME_BATCH_MAX: Final = 64  # A batch takes a few ms, as each pull reads up to 256 KB.
 # Compact the deadline heap when finished pulls outnumber waiting ones by more than this margin.
 FINISHED_PULLS_MAX: Final = 1_024
 

@@ -1,4 +1,4 @@
-"""Restarts a Go consumer's pulls after they were lost with a broken connection.
+"""Restarts the pulls that a Go consumer loses when its connection breaks.
 
 The Go client does not fail outstanding requests when its connection breaks. After a member dies,
 the client waits 30 s for each suspended pull to time out. However, the client reconnects through

@@ -104,7 +104,7 @@ class OffsetHandler:
     def end(
         self, request: GetMaxOffset, context: RequestContext
     ) -> Response[OffsetReply] | DeferredResponse[OffsetReply]:
-        """Return the offset that the next message in the queue will get."""
+        """Return the offset that will be assigned to the queue's next message."""
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)

@@ -19,9 +19,9 @@ Invariants:
 - A response with code 0 never has an empty body, because an empty body crashes the ali-ons and Java
   clients.
 - A member confirms its leadership before reporting that an offset is past the end of the queue. A
-  follower may be lagging, and its response would send consumers back to messages that
-  they have already received. Similarly, only the leader announces offset resets (see
-  `state.resets`), because other members may not know that a reset has completed.
+  follower may be lagging, and its response would make consumers receive messages again. Similarly,
+  only the leader announces offset resets (see `state.resets`), because other members may not know
+  that a reset has completed.
 
 Source: docs/development/protocol/consuming.md; PullMessageProcessor.java.
 """
@@ -410,7 +410,7 @@ class PullHandler:
             )
 
     def _run_past_end(self, pull: _Pull, outcome: object) -> None:
-        """Continue a pull whose offset was past the end of the queue, after a read barrier.
+        """After a read barrier, continue a pull whose offset was past the end of the queue.
 
         `outcome` is None if this member was confirmed as the leader.
         """

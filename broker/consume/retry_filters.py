@@ -1,4 +1,4 @@
-"""Filters that separate each consumer group's messages in a shared retry topic.
+"""Filters that select one consumer group's messages from a shared retry topic.
 
 At feature levels 1 and 2, `%RETRY%a_b_c` contains the pop retries of consumer group `a` for topic
 `b_c`, the pop retries of group `a_b` for topic `c`, and the pull retries of group `a_b_c`. Each

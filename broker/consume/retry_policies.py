@@ -85,7 +85,7 @@ def policy_of(text: str) -> Policy | None:
             return None if options is None else _parse_exponential(options)
         case kind:
             raise InvalidParameter(
-                f"groupRetryPolicy: type must be CUSTOMIZED or EXPONENTIAL, got {kind!r:.40}"
+                f"groupRetryPolicy: 'type' must be CUSTOMIZED or EXPONENTIAL, got {kind!r:.40}"
             )
 
 
@@ -103,14 +103,14 @@ def stored_policy_of(text: str) -> Policy | None:
 def _parse_object(document: dict[str, Any], name: str) -> dict[str, Any] | None:
     value = document.get(name)
     if value is not None and not isinstance(value, dict):
-        raise InvalidParameter(f"groupRetryPolicy: {name} must be a JSON object")
+        raise InvalidParameter(f"groupRetryPolicy: {name!r} must be a JSON object")
     return value
 
 
 def _parse_delays(delays: Any) -> tuple[int, ...]:
     if not isinstance(delays, list) or not 0 < len(delays) <= DELAYS_MAX:
         raise InvalidParameter(
-            f"groupRetryPolicy: next must be a list of 1 to {DELAYS_MAX} delays in milliseconds"
+            f"groupRetryPolicy: 'next' must be a list of 1 to {DELAYS_MAX} delays in milliseconds"
         )
     return tuple(_parse_integer("next", delay, 0, PAUSE_MS_MAX) for delay in delays)
 
@@ -130,7 +130,7 @@ def _parse_exponential(options: dict[str, Any]) -> ExponentialPolicy:
 def _parse_integer(name: str, value: Any, minimum: int, maximum: int) -> int:
     if type(value) is not int or not minimum <= value <= maximum:
         raise InvalidParameter(
-            f"groupRetryPolicy: {name} must be an integer from {minimum} to {maximum}, got "
+            f"groupRetryPolicy: {name!r} must be an integer from {minimum} to {maximum}, got "
             f"{value!r:.40}"
         )
     return value

@@ -1,5 +1,4 @@
-"""The send-back handler, which stores a copy of a message after a push consumer fails to process
-it.
+"""The send-back handler, which stores a copy of a message that a push consumer failed to process.
 
 The message is read from the log and copied to the consumer group's retry topic. The delay grows
 with each retry, according to either the delay levels or the group's retry policy. If the message

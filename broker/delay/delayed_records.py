@@ -4,7 +4,7 @@ The record needs additional properties for the message's destination, but the ex
 may already be at the size limit. In that case, the message is *packed*: its properties are moved to
 the start of the body, and the record's properties contain only the destination.
 
-Invariant: Records are packed only once every member can unpack them.
+Invariant: Records are not packed until every member can unpack them.
 
 See also: `record_copies` defines which properties are dropped first.
 """

@@ -6,7 +6,7 @@ arrives, the task reads the first messages of the queue, encodes them for their 
 and proposes them as one `MoveMessages` command. Each queue has at most one entry in flight. A queue
 uses a few hundred bytes of memory, even if millions of messages are waiting in it.
 
-If a message's delivery time is still in the future, the message moves to another delay queue (see
+If a message becomes due in its queue before its delivery time, it moves to another delay queue (see
 `state.timer_wheel`). A message is dropped if it was recalled or has no destination topic. It is
 also dropped if the topic was deleted after the send, even if the topic has since been re-created.
 

@@ -59,11 +59,11 @@ class RecallHandler:
             raise IllegalOperation("cannot recall a message in a retry topic")
         if handle.topic != topic:
             raise IllegalOperation(
-                f"the recall handle belongs to a different topic, {handle.topic[:127]!r}"
+                f"the recall handle belongs to a different topic ({handle.topic[:127]!r})"
             )
         if handle.broker_name != broker.config.broker_name:
             raise IllegalOperation(
-                f"the recall handle belongs to a different broker, {handle.broker_name[:127]!r}"
+                f"the recall handle belongs to a different broker ({handle.broker_name[:127]!r})"
             )
         if handle.deliver_ms <= broker.now_ms():
             raise IllegalOperation("too late to recall the message: its delivery time has passed")

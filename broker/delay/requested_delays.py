@@ -38,7 +38,7 @@ TIMER_PROPERTIES: Final = (
     (props.TIMER_DELAY_MS, 1, False),
     (props.TIMER_DELIVER_MS, 1, True),
 )
-"""Each row has a property name, its unit in milliseconds, and whether it is an absolute time."""
+"""Each row is (property name, unit in milliseconds, whether the time is absolute)."""
 
 INTEGER_PATTERN = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
 _LEVEL_PATTERN = re.compile(r"[+]?[0-9]{1,9}", re.ASCII)

@@ -5,8 +5,8 @@ Acknowledgements are batched into log entries, and the broker responds once the 
 A receipt handle becomes outdated when its message is acknowledged, redelivered or given a new
 invisible time. As in RocketMQ, an acknowledgement with an outdated handle succeeds, because the
 consumer would have no way to act on an error. In contrast, an attempt to change the invisible time
-with an outdated handle fails. A `RENEWABLE` handle stays valid when the invisible time changes.
-Even requests that are already in flight can still use the handle.
+with an outdated handle fails. The exception is a `RENEWABLE` handle, which stays valid when the
+invisible time changes, even for requests that are already in flight.
 
 Source: docs/development/protocol/transactions-delays-pop.md; AckMessageProcessor.java,
 ChangeInvisibleTimeProcessor.java.

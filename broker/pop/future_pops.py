@@ -1,8 +1,8 @@
 """Expires pops whose invisible time was computed with a fast clock.
 
 If the group's clock is later set back, such a pop would hide its messages for longer than
-requested. An ordered pop would also block its queue. To prevent this, the pop's invisible time
-restarts when the clock is corrected.
+requested. An ordered pop would also block its queue. To prevent both problems, the pop's invisible
+time restarts when the clock is corrected.
 """
 
 from collections.abc import Iterable

@@ -1,8 +1,8 @@
-"""Suspends pops until a message may be available in the topic or the group's retry topic.
+"""Suspends pops until a message arrives in the topic or the group's retry topic.
 
 Each pop waits on two keys (see `consume.long_polls`), one for its topic and one for its retries.
-When either key wakes the pop, both waits end. A new message completes only one pop. The first pop
-claims the message, and the next one finds nothing and keeps waiting.
+When either key wakes the pop, both waits end. A new message completes only the pop that claims it.
+The other pops keep waiting.
 
 Invariant: A pop never claims a message after its consumer has left the consumer group or
 unsubscribed from the topic, even if the connection stays open.

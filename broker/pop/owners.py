@@ -7,11 +7,11 @@
 
 Only the leader tracks owners. A consumer is tracked only if its heartbeats and pop requests use the
 same connection. A proxy pops on behalf of many consumers and sends no heartbeats for them. Those
-consumers may still be running when the proxy's connection closes. Their messages stay hidden until
-the invisible time expires. The same is true of all messages after a leader change.
+consumers may still be running when the proxy's connection closes, so their messages stay hidden
+until the invisible time expires. The same is true of all messages after a leader change.
 
-A response cannot be delivered if the connection has closed or the consumer has left. The messages
-are then released immediately, and the delivery does not count as an attempt.
+If the connection closes or the consumer leaves before the pop's response is sent, the messages are
+released immediately, and the delivery does not count as an attempt.
 
 Invariants:
 - A handle is valid until its message is moved to the retry topic, so a late acknowledgement still
@@ -40,7 +40,7 @@ from dledger_py.remoting.router import Connection
 POPS_PER_ENTRY_MAX: Final = 1_000
 """The maximum number of pops per log entry. A full entry is at most about 200 KB."""
 
-PRUNE_THRESHOLD: Final = 64  # Finished pops are pruned once a consumer has this many.
+PRUNE_THRESHOLD: Final = 64  # Finished pops are pruned once a consumer owns this many pops.
 
 OwnedPop = tuple[PopKey, Handle]
 

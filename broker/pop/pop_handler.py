@@ -6,7 +6,7 @@ committed to the log. No later leader can therefore give the same messages to an
 the response is lost, the messages are redelivered when their invisible time expires.
 
 A pop that finds no messages is suspended until a message arrives or the client's timeout expires.
-Followers also suspend pops. A follower forwards a pop to the leader when a message appears to be
+Followers also suspend pops. A follower forwards a pop to the leader once a message seems to be
 available. The leader does not suspend a forwarded pop.
 
 See also: `responses` encodes the response, and `acknowledgements` handles acknowledgements.
@@ -286,8 +286,8 @@ class PopHandler:
                 parts.append(part)
                 messages_left -= len(part.chosen)
                 bytes_left -= part.size
-                # Return previously failed messages in a separate response. Otherwise, a second
-                # failure would stop the consumer before it reached the other queues' messages.
+                # Previously failed messages get a separate response. Otherwise, a second failure
+                # would stop the consumer before it reached the other queues' messages.
                 is_alone = part.follows_failure or (pop.request.one_queue and part.chosen)
                 if is_alone or messages_left <= 0 or bytes_left <= 0 or len(parts) >= CLAIMS_MAX:
                     break
@@ -404,7 +404,7 @@ class PopHandler:
             )
 
     def _skip_unmatched(self, pop: _Pop) -> None:
-        """Propose skipping the messages that did not match the filter."""
+        """Propose an entry that skips the messages that did not match the filter."""
         skips = map(
             self.pop_queues.selection.skipped,
             self.pop_queues.queries(pop.request, pop.message_filter),

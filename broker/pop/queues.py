@@ -43,7 +43,7 @@ MESSAGES_MAX: Final = 32
 
 COUNTED_QUEUES_MAX: Final = 4_096
 """The maximum number of queues to examine when counting the remaining messages. Examining this many
-takes a few milliseconds, and a topic can have 65,536.
+takes a few milliseconds. A topic can have up to 65,536 queues.
 """
 
 ATTEMPT_ID_MAX: Final = 256
@@ -56,8 +56,8 @@ This ensures that neither topic starves the other.
 """
 
 REMEMBERED_WARNINGS_MAX: Final = 10_000
-"""How many logged warnings to remember, one per (consumer group, topic) pair. Beyond this limit,
-warnings may be repeated.
+"""How many (consumer group, topic) pairs are remembered to avoid duplicate warnings. Beyond this
+limit, warnings may be repeated.
 """
 
 

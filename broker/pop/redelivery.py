@@ -54,7 +54,7 @@ from dledger_py.remoting.wire.message import (
 log = structlog.get_logger()
 
 MESSAGES_MAX: Final = 256
-"""The maximum number of messages per log entry, unless a single pop has more."""
+"""The maximum number of messages per log entry. A single larger pop is not split."""
 
 BYTES_MAX: Final = 256 * 1024
 """The maximum size of the messages in one log entry. A single pop never exceeds this size unless it

@@ -32,7 +32,7 @@ from dledger_py.remoting.wire.message import decode_records
 MessageFilter = frozenset[int] | SqlFilter | None
 
 SCANNED_MAX: Final = 4_000
-"""The number of index entries to read from a queue at a time. One read takes about 0.3 ms.
+"""The number of index entries to read from a queue at a time. Each read takes about 0.3 ms.
 
 Pulls read fewer entries, because the broker does not remember how far a pull has scanned.
 """

@@ -189,8 +189,8 @@ class DeduplicationCache:
     def applied(self, committed: Committed, outcome: Applied) -> None:
         """Record an applied entry.
 
-        The entry's messages are read lazily. If the proposer first supplies their identities with
-        `completed`, they are never read.
+        The entry's messages are read lazily. They are not read at all if the proposer supplies
+        their identities first, by calling `completed`.
         """
         if self.enabled and committed.payload[0] == put_messages.TAG:
             if self._unread_entry is not None:

@@ -1,8 +1,8 @@
 """The fast path for batch sends, which encodes a batch without creating an object per message.
 
-The fast path requires every message to have ASCII properties and to use no feature except a tag.
-For any other batch, including a malformed one, the fast path has no side effects. The whole batch
-then goes through `MessageEncoder`, which encodes it or rejects it with a reason.
+The fast path requires plain messages with ASCII properties. Tags are the only optional feature that
+it supports. For any other batch, including a malformed one, the fast path has no side effects. The
+whole batch then goes through `MessageEncoder`, which encodes it or rejects it with a reason.
 """
 
 import re

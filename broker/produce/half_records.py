@@ -32,7 +32,7 @@ EXPIRED_TOPIC: Final = TopicConfig(name=names.CHECKS_EXHAUSTED_TOPIC, read_queue
 # The broker sets these properties on a half message, replacing any values from the producer.
 BROKER_PROPERTIES: Final = frozenset({props.REAL_TOPIC, props.REAL_QUEUE_ID, props.TRANSACTION_ID})
 
-_IMMUNITY_DIGITS_MAX: Final = 9  # This allows about thirty years, and keeps parsing fast.
+_IMMUNITY_DIGITS_MAX: Final = 9  # Enough for about thirty years, and fast to parse.
 
 
 def is_marked_as_half(properties: Mapping[str, str]) -> bool:
@@ -67,7 +67,7 @@ def added_properties(topic: str, queue_id: int, unique_id: str) -> str:
 
 
 def immunity_ms(properties: Mapping[str, str], timeout_ms: int) -> int:
-    """Return the delay, in ms, between storing a half message and first checking it."""
+    """Return the delay in ms between storing a half message and its first check."""
     text = properties.get(props.CHECK_IMMUNITY_TIME_S, "")
     if not (text.isascii() and text.isdecimal() and len(text) <= _IMMUNITY_DIGITS_MAX):
         return timeout_ms

@@ -22,8 +22,8 @@ from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import MessageReply
 from dledger_py.broker.statistics.durations import Durations
 
-MESSAGES_MAX: Final = 512  # per entry; 64 messages already give 80% of peak throughput
-BYTES_MAX: Final = 512 * 1024  # per entry; lets followers write while the leader builds the next
+MESSAGES_MAX: Final = 512  # Per entry. Even 64 messages give 80% of peak throughput.
+BYTES_MAX: Final = 512 * 1024  # Per entry. Followers write one while the leader builds the next.
 
 Completed = Callable[[Sequence[MessageReply]], None]
 Failed = Callable[[Exception], None]

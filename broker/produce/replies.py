@@ -81,8 +81,8 @@ class ReplyHandler:
                 return forwarded_response
             if not self.broker.guard.may_receive_replies(client.connection, client_id):
                 raise NotPermitted(
-                    "cannot deliver the reply: producers of different users share the client id "
-                    f"{client_id!r}; give each client a unique id"
+                    "cannot deliver the reply: producers that belong to different users share "
+                    f"client id {client_id!r}; give each client a unique id"
                 )
             try:
                 push = self._push(request, context)
@@ -124,7 +124,7 @@ class ReplyHandler:
             raise NotPermitted(f"Sending message to topic[{request.topic}] is forbidden.")
         topic = known_topic(broker.state, request.topic)
         if not topic.writable:
-            raise NotPermitted(f"topic {request.topic!r} is read only")
+            raise NotPermitted(f"topic {request.topic!r} is read-only")
         if request.queue_id >= topic.queues:
             raise QueueNotFound(topic.name, request.queue_id, topic.queues)
         size, size_max = len(context.frame.body), broker.config.max_message_bytes

@@ -115,7 +115,7 @@ class TopicChecks:
         """Return the requested queue id, or a random one if the client lets the broker choose."""
         if not topic.writable:
             raise NotPermitted(
-                f"topic {topic.name!r} is read only on broker {self.broker.config.broker_name}"
+                f"topic {topic.name!r} is read-only on broker {self.broker.config.broker_name}"
             )
         if queue_id >= topic.queues:
             raise QueueNotFound(topic.name, queue_id, topic.queues)

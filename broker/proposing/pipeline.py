@@ -19,8 +19,8 @@ from attrs import define
 from dledger_py.broker.proposing.proposer import Proposer
 
 ENTRIES_IN_FLIGHT_MAX: Final = 4
-"""One entry for each stage (the leader's write, the followers' writes, and the
-acknowledgement), plus one spare.
+"""The maximum number of entries in flight: one for each stage (the leader's write, the followers'
+writes, and the acknowledgement), plus one spare.
 """
 
 

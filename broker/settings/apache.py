@@ -9,7 +9,7 @@ The keys that describe addresses are translated as follows:
 - `namesrvAddr` becomes `namesrv`, and defaults to the environment variable NAMESRV_ADDR.
 
 `dLegerPeers` does not contain the client addresses of the other members, so `learn_members` is
-enabled. Settings that need slaves, controllers or a broker container are rejected.
+enabled. Settings that require slaves, controllers or a broker container are rejected.
 
 **Source**: RocketMQ 5.3's `BrokerConfig.java`, `MessageStoreConfig.java`, `BrokerStartup.java`.
 """
@@ -358,7 +358,7 @@ def _configure_data_directory(properties: Properties) -> None:
         properties.set_value("data_dir", root, "storePathRootDir")
         if log and not log.startswith(root):
             properties.notes.append(
-                "storePathCommitLog: the log is stored with all other files in "
+                "storePathCommitLog: ignored, because all files are stored in "
                 f"storePathRootDir, {root}"
             )
     elif log:

@@ -42,7 +42,7 @@ from dledger_py.runtime.tls import TlsFiles
 TAIL_BYTES = 2 << 20
 """The size of the in-memory cache of recently synced entries.
 
-It has room for four full entries. A leader keeps two copies of the cached entries.
+The cache has room for four full entries. A leader keeps two copies of each cached entry.
 """
 
 

@@ -1,7 +1,7 @@
 """Derives the addresses of a process and its peers from `members`, and detects conflicts.
 
-Only `members`, the client address of each member, is required. For a node whose entry is
-`10.0.0.1:10911`, the other addresses are derived as follows:
+The only required setting is `members`, which lists each member's client address. For a node whose
+entry is `10.0.0.1:10911`, the other addresses are derived as follows:
 
 - `listen` is this node's entry in `members`: `10.0.0.1:10911`.
 - `ledger.peers` contains each address in `members` with its port increased by 1: `10.0.0.1:10912`.
@@ -27,7 +27,7 @@ from dledger_py.ledger.config import split_address
 
 LISTEN: Final = "127.0.0.1:10911"  # The default for a single member.
 VIP_PORT_DISTANCE: Final = 2
-"""The client port minus this value is the VIP port, which old clients and dashboards use."""
+"""The VIP port, which old clients and dashboards use, is the client port minus this value."""
 PEER_PORT_DISTANCE: Final = 1  # RocketMQ also replicates on 10912 when it serves clients on 10911.
 PORT_MAX: Final = 65535
 ANY_ADDRESS: Final = frozenset({"", "0.0.0.0", "::", "*"})
@@ -95,7 +95,7 @@ def resolve(
         _check_members(node, group)
     own_groups = [group for group in groups if node in group.members or not group.name]
     if not own_groups:
-        raise ValueError(f"groups: this node, {node!r}, is not a member of any group")
+        raise ValueError(f"groups: this node ({node!r}) is not a member of any group")
     listen = {group.name: _client_listen_address(node, group) for group in own_groups}
     if learn_members and node not in peers:
         raise ValueError(f"learn_members: ledger.peers must list every node, including {node!r}")

@@ -21,8 +21,8 @@ FORBIDDEN_IN_NAMES: Final = frozenset("/\\:;,\"'`<>")
 """The characters that a cluster or broker group name must not contain.
 
 Clients, tools and name servers use some of them as separators, and directories are named after
-broker groups. A quotation mark is usually a mistake, made in a file format that does not use
-quotes.
+broker groups. A quotation mark usually means that a value was quoted in a file format that does not
+use quotes.
 """
 
 DAY_MS: Final = 24 * 3_600_000

@@ -15,14 +15,14 @@ def check_stable_address(address: str, member_addresses: Iterable[str]) -> None:
     host, port = parse_address(address, owner="stable_address")
     if host in ANY_ADDRESS or not port:
         raise ValueError(
-            f"stable_address = {address!r}: clients cannot connect to that address; set the host"
+            f"stable_address = {address!r}: clients cannot connect to that address; use the host"
             " and port of the load balancer, such as 10.0.0.100:10901"
         )
     members = [normalise_address(member) for member in member_addresses]
     if len(members) > 1 and normalise_address(address) in members:
         raise ValueError(
             f"stable_address = {address!r} is the address of a member and would be unavailable "
-            "if that member failed; set the address of a load balancer in front of all members"
+            "if that member failed; use the address of a load balancer in front of all members"
         )
 
 

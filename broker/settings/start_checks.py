@@ -126,7 +126,7 @@ def open_metrics_port(config: BrokerConfig) -> socket.socket | None:
 # --- addresses -----------------------------------------------------------------------------------
 
 _NAT_ADVICE = (
-    "if this broker is behind a NAT or in a container, so that clients reach it at a different "
+    "if this broker is behind a NAT or in a container and clients reach it at a different "
     'address, set listen = "0.0.0.0:10911"'
 )
 

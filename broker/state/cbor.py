@@ -103,7 +103,9 @@ def _exact_type(kind: type[T]) -> Converter[T]:
 
     def check(value: Primitives) -> T:
         if type(value) is not kind:
-            raise MalformedCommand(f"expected {kind.__name__}, found {type(value).__name__}")
+            raise MalformedCommand(
+                f"invalid field type: expected {kind.__name__}, found {type(value).__name__}"
+            )
         return value
 
     return Converter(lambda value: value, check)
@@ -118,7 +120,7 @@ def _i64(value: int) -> int:
 
 def _check_i64(value: Primitives) -> int:
     if type(value) is not int or not -(2**63) <= value < 2**63:
-        raise MalformedCommand("expected a 64-bit integer")
+        raise MalformedCommand("invalid field value: expected a 64-bit integer")
     return value
 
 
@@ -179,7 +181,11 @@ def _record(factory: Callable[..., T], fields: dict[str, Converter[Any]]) -> Con
 
 def _array(values: Primitives, length: int | None = None) -> tuple[Primitives, ...]:
     if type(values) is not tuple:
-        raise MalformedCommand(f"expected an array, found {type(values).__name__}")
+        raise MalformedCommand(
+            f"invalid field type: expected an array, found {type(values).__name__}"
+        )
     if length is not None and len(values) != length:
-        raise MalformedCommand(f"expected {length} fields, found {len(values)}")
+        raise MalformedCommand(
+            f"invalid array length: expected {length} fields, found {len(values)}"
+        )
     return values

@@ -126,7 +126,8 @@ def decode_command(payload: bytes | memoryview) -> Command | PutMessages:
     """
     if len(payload) < 2:
         raise MalformedCommand(
-            f"payload is too short for a tag and a version ({len(payload)} bytes)"
+            "malformed command: payload is too short for a tag and a version "
+            f"({len(payload)} bytes)"
         )
     tag, version = payload[0], payload[1]
     if tag == put_messages.TAG:

@@ -13,7 +13,7 @@ from attrs import define, field
 
 @define
 class DeclinedPuts:
-    """The sorted payload positions of the declined commands that are still in the log."""
+    """The positions of the declined commands that remain in the log, in ascending order."""
 
     _positions: list[int] = field(factory=list)
 

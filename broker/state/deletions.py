@@ -7,8 +7,8 @@ for the old topic may still be waiting in other topics. The broker identifies th
 positions, which precede the deletion.
 
 Invariants: A queue starts after the last message of every earlier topic with the same name. The
-table is bounded. When it is full, the oldest deletion is evicted. If the evicted topic is
-re-created later, its queues start at offset 0.
+table is bounded. When it is full, the oldest deletion is evicted. If that topic is re-created
+later, its queues start at offset 0.
 
 See also: `docs/decisions/recreated-topic-offsets.md` explains the reasons.
 """

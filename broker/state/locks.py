@@ -1,10 +1,10 @@
 """Tracks which consumer owns each queue, for consumer groups that consume in order.
 
 Invariants: A queue has at most one owner per group. The first consumer that requests a free queue
-becomes the owner, and remains the owner until it releases the lock or lets `LEASE_MS` pass without
-a renewal. Clients treat a lock as lost after half of `LEASE_MS`, so two consumers never process the
-same queue. Time is measured with command timestamps, so a lease survives a leader change. If the
-new leader's clock is behind, a lock is extended by at most one lease period.
+becomes the owner, and remains the owner until it releases the lock or fails to renew it within
+`LEASE_MS`. Clients treat a lock as lost after half of `LEASE_MS`, so two consumers never process
+the same queue. Time is measured with command timestamps, so a lease survives a leader change. If
+the new leader's clock is behind, a lock is extended by at most one lease period.
 
 **Source**: RocketMQ's `RebalanceLockManager.java`, which loses all locks when its process exits.
 """
@@ -110,7 +110,7 @@ class Locks:
         for name in groups:
             locks = self._groups.get(name, {})
             for lock in locks.values():
-                # Restart the lease if the clock of a new leader is behind.
+                # Restart the lease if a new leader's clock is behind.
                 lock.renewed_ms = min(lock.renewed_ms, stamped_ms)
             expired_queues = [
                 queue for queue, lock in locks.items() if not _is_valid(lock, stamped_ms)

@@ -24,9 +24,9 @@ RECALLS_MAX: Final = 100_000
 """The maximum number of recalls that a broker group stores at feature level 1."""
 
 RECALL_RETENTION_MS: Final = 3_600_000
-"""How long to keep a recall after deliveries pass the message's scheduled time. This period
-allows for clock skew between successive leaders. After this period, no message scheduled for that
-time can still be waiting.
+"""How long to keep a recall once `moved_ms` has passed the message's delivery time. This allows for
+clock skew between successive leaders. Afterwards, no message with that delivery time can still be
+waiting.
 """
 
 

@@ -21,8 +21,8 @@ time changes, the message moves to a separate checkpoint.
 In a group that consumes in order (see `OrderedState`), a queue has one consumer at a time.
 Other pops receive nothing until all in-flight messages are acknowledged or due. An
 unacknowledged message stays at its offset. The next pop returns that message again, with a count of
-failed attempts. Only the first unacknowledged message's count is incremented, because an ordered
-consumer stops at the first failure.
+failed attempts. The count is incremented only for the first unacknowledged message, because an
+ordered consumer stops at the first failure.
 
 Invariants: A message is in flight under one handle at a time. A handle becomes invalid when it is
 replaced or when its message is finished. A pop is declined unless its first offset matches the
@@ -447,7 +447,7 @@ class Pops:
         if needs_split and self.count >= CHECKPOINTS_MAX:
             return Reason.TABLE_FULL
         queue.remove(handle, offset)
-        pop_ms = max(stamped_ms, handle[1] + 1)  # The clock of a new leader may be behind.
+        pop_ms = max(stamped_ms, handle[1] + 1)  # A new leader's clock may be behind.
         new_checkpoint = Checkpoint(
             (offset,), 1, stamped_ms + invisible_ms, changed=True, suspended=suspended
         )

@@ -112,11 +112,11 @@ def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
     records_at = offset + message_count * MESSAGE.size
     if message_count > MESSAGES_MAX or records_at > len(view):
         raise MalformedCommand(
-            f"invalid message count {message_count} for a {len(view)}-byte payload (the limit is "
-            f"{MESSAGES_MAX})"
+            f"malformed PutMessages: invalid message count {message_count} for a "
+            f"{len(view)}-byte payload (the limit is {MESSAGES_MAX})"
         )
     if len(set(queues)) != len(queues):
-        raise MalformedCommand("duplicate queue in the queue table")
+        raise MalformedCommand("malformed PutMessages: duplicate queue in the queue table")
     return PutMessages(
         stamped_ms=stamped_ms,
         queues=tuple(queues),

@@ -139,8 +139,8 @@ class Queues:
         replies, units, stored_bytes, end = _assign_offsets(command.table, first_offsets, start)
         if end != position + command.payload_bytes:
             raise MalformedCommand(
-                f"the records end at byte {end - position}, but the payload has "
-                f"{command.payload_bytes} bytes"
+                f"malformed PutMessages: the records end at byte {end - position}, but the "
+                f"payload has {command.payload_bytes} bytes"
             )
         effects: list[Effect] = []
         stamped_ms = command.stamped_ms
@@ -198,7 +198,9 @@ def _assign_offsets(
                 replies.append(offset)
             position += size
     except IndexError:
-        raise MalformedCommand("invalid queue index in the message table") from None
+        raise MalformedCommand(
+            "malformed PutMessages: invalid queue index in the message table"
+        ) from None
     except struct.error:
-        raise MalformedCommand(f"invalid record size {size}") from None
+        raise MalformedCommand(f"malformed PutMessages: invalid record size {size}") from None
     return replies, [bytes(queue_units) for queue_units in units], stored_bytes, position

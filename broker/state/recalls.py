@@ -5,7 +5,7 @@ the table small even if producers recall most of their messages. The probability
 recalls for the same minute collide is about 1 in 10^19.
 
 Invariants: The same recalls always produce the same table. Recalls are grouped by delivery minute.
-A minute is removed once deliveries are one hour past it.
+A minute's recalls are removed once messages scheduled an hour later have been delivered.
 
 See also: `moves` decides whether to accept a recall, and prevents recalled messages from being
 delivered.
@@ -23,7 +23,7 @@ from dledger_py.broker.state.cbor import Primitives
 MINUTE_MS: Final = 60_000
 
 RETENTION_MS: Final = 3_600_000
-"""How long to keep a recall after deliveries pass the message's scheduled time. This period
+"""How long to keep a recall once `Moves.moved_ms` has passed the message's delivery time. This
 allows for clock skew between successive leaders.
 """
 

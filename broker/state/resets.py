@@ -1,4 +1,4 @@
-"""Tracks pending offset resets, from the operator's request until a consumer picks them up.
+"""Tracks pending offset resets, from the operator's request until a consumer applies them.
 
 Invariants: A reset stays pending until a consumer resumes from the new offset. The consumer either
 commits exactly that offset or pulls from it. After such a pull, the leader proposes `EndResets`.

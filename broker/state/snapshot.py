@@ -127,7 +127,8 @@ def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedSt
         kind, body, crc = _read_section(view, offset, crc)
         if kind is not SectionKind.END and kind < restorer.kind:
             raise SnapshotRefused(
-                f"unexpected {kind.name} section after {restorer.kind.name} at byte {offset}"
+                f"corrupt snapshot: unexpected {kind.name} section after "
+                f"{restorer.kind.name} at byte {offset}"
             )
         try:
             if kind is SectionKind.END:
@@ -138,7 +139,7 @@ def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedSt
             restorer.add(kind, decode(body))
         except MalformedCommand as error:
             raise SnapshotRefused(
-                f"invalid {kind.name} section at byte {offset}: {error}"
+                f"corrupt snapshot: invalid {kind.name} section at byte {offset}: {error}"
             ) from error
         offset += SECTION.size + len(body)
 
@@ -175,20 +176,22 @@ def _read_section(
     number, length, crc = SECTION.unpack_from(view, offset)
     if length > remaining_bytes:
         raise SnapshotRefused(
-            f"truncated or corrupt section at byte {offset}: expected {length} bytes, got "
-            f"{remaining_bytes}"
+            f"truncated or corrupt snapshot: the section at byte {offset} should have "
+            f"{length} bytes, but only {remaining_bytes} remain"
         )
     body = bytes(view[offset + SECTION.size : offset + SECTION.size + length])
     actual_crc = _chained_crc(previous_crc, number, body)
     if actual_crc != crc:
         raise SnapshotRefused(
-            f"corrupt or misplaced section at byte {offset}: CRC is {actual_crc:08x}, expected "
-            f"{crc:08x}"
+            f"snapshot has a corrupt or misplaced section at byte {offset}: CRC is "
+            f"{actual_crc:08x}, expected {crc:08x}"
         )
     try:
         return SectionKind(number), body, crc
     except ValueError:
-        raise SnapshotRefused(f"unknown section kind {number} at byte {offset}") from None
+        raise SnapshotRefused(
+            f"snapshot has an unknown section kind {number} at byte {offset}"
+        ) from None
 
 
 def _check_end(value: Primitives, length: int, end_at: int) -> None:
@@ -215,13 +218,13 @@ class _Restorer:
         if kind is not self.kind:
             self.kind, self._last_key = kind, None
         elif section.key is None:
-            raise MalformedCommand("the section appears more than once")
+            raise MalformedCommand("the section appears more than once in the snapshot")
         for row in section.rows(body):
             if section.key is not None:
                 key = section.key(row)
                 if self._last_key is not None and not self._last_key < key:
                     raise MalformedCommand(
-                        f"the rows are not sorted: {key!r} follows {self._last_key!r}"
+                        f"the snapshot rows are not sorted: {key!r} follows {self._last_key!r}"
                     )
                 self._last_key = key
             section.restore(self.machine, row)

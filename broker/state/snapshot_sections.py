@@ -212,7 +212,9 @@ def _restore_offset(tables: Tables, row: tuple[str, str, int, int]) -> None:
 
 def _restore_lock(tables: Tables, row: LockRow) -> None:
     if row.topic not in tables.topics:
-        raise MalformedCommand(f"lock on unknown topic {row.topic!r}, queue {row.queue_id}")
+        raise MalformedCommand(
+            f"the snapshot has a lock on unknown topic {row.topic!r}, queue {row.queue_id}"
+        )
     tables.locks.restore(row.group, (row.topic, row.queue_id), QueueLock(row.owner, row.renewed_ms))
 
 
@@ -220,7 +222,9 @@ def _restore_cursor(tables: Tables, row: tuple[str, int, int]) -> None:
     topic, queue_id, offset = row
     exists = queue_id in tables.queues.queue_ids(topic)
     if not exists or not 0 <= offset <= tables.queues.next_offset(topic, queue_id):
-        raise MalformedCommand(f"invalid cursor {offset} for topic {topic!r}, queue {queue_id}")
+        raise MalformedCommand(
+            f"invalid cursor {offset} for delay topic {topic!r}, queue {queue_id}"
+        )
     tables.moves.restore_cursor(topic, queue_id, offset)
 
 
@@ -264,7 +268,8 @@ def _restore_pops(tables: Tables, row: PopRow) -> None:
     queue.in_flight += len(queue.order.held)
     if not queue.in_flight or list(queue.order.held) != sorted(queue.order.held):
         raise MalformedCommand(
-            "a queue has no messages in flight, or its ordered messages are not sorted"
+            f"the snapshot's list of in-flight messages for topic {row.topic!r}, queue "
+            f"{row.queue_id} is empty or not sorted by offset"
         )
     if tables.offsets.get(*key) != queue.progress:
         raise MalformedCommand(
@@ -279,11 +284,11 @@ def _restore_checkpoint(queue: PopQueue, row: CheckpointRow) -> None:
     count = count_offsets(row.runs)
     if not 0 < count <= MESSAGES_MAX or any(size < 1 for _first, size in row.runs):
         raise MalformedCommand(
-            f"a checkpoint has invalid offset ranges ({count} messages in total)"
+            f"a pop checkpoint has invalid offset ranges ({count} messages in total)"
         )
     if not 0 < row.pending < 1 << count or handle in queue.checkpoints:
         raise MalformedCommand(
-            f"checkpoint {handle} is a duplicate or has an invalid bit mask {row.pending}"
+            f"pop checkpoint {handle} is a duplicate or has an invalid bit mask {row.pending}"
         )
     queue.add(handle, Checkpoint(runs_to_offsets(row.runs), row.pending, row.until_ms))
 

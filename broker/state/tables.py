@@ -1,9 +1,9 @@
 """The tables of the replicated state. Commands read and change them, and handlers read them.
 
 Invariants: Only the state machine changes the tables, and it never awaits during a change. Handlers
-read them directly, and must not keep a view across an await. The tables contain no files.
-They also exclude transient state, such as connections and long polls, that may be lost when the
-leader changes.
+read them directly, and must not keep a view across an await. The tables do not include files or
+transient state. Transient state, such as connections and long polls, may be lost when the leader
+changes.
 """
 
 import hashlib

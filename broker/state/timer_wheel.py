@@ -14,7 +14,7 @@ long-delayed message is therefore rewritten once or twice, plus once for every 1
 
 Invariants: No message stays in one slot for more than 12 hours, so a delayed message never blocks
 log trimming for longer than that. Some slots of each ring are left unused. Without this gap, a new
-leader with a slow clock could queue messages behind messages that are due in the ring's next
+leader with a slow clock could put a message behind others that are not due until the ring's next
 revolution.
 
 **Source**: RocketMQ's `MessageStoreConfig.java` for the delay levels, and

@@ -217,8 +217,8 @@ def resume(files: QueueFiles, ranges: Mapping[tuple[str, int], OffsetRange], bel
         error = _topic_error(live_path, queues, below)
         if error is None:
             continue
-        # A topic may have been deleted and re-created several times. The snapshot refers to the
-        # most recent version whose messages all precede the snapshot.
+        # A topic may have been deleted and re-created several times. Use the most recent version
+        # whose messages all precede the snapshot.
         candidates = [aside / live_path.name for aside in aside_directories]
         aside_path = next(
             (path for path in candidates if _topic_error(path, queues, below) is None), None

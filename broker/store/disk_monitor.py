@@ -1,4 +1,4 @@
-"""Rejects messages while the disk is nearly full, before a failed write can stop the process.
+"""Rejects messages while the disk is nearly full, because a failed write would stop the process.
 
 There are two thresholds. Both are expressed in bytes of free space, because a fixed percentage
 would reserve too much on a large disk and too little on a small one.

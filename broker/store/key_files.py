@@ -1,4 +1,4 @@
-"""The files of the key index. Each contains the key hashes for consecutive ranges of the log.
+"""The files of the key index. Each file holds the key hashes of consecutive log ranges.
 
     offset  size  field                                    integers are big-endian
     0       8     magic "DLEDGKI\\0"

@@ -1,7 +1,7 @@
 """The key index: a background task that reads applied log entries and records their keys.
 
 Sends do not wait for the index. The task reads the log in a worker thread, one range at a time, and
-each range takes less than a millisecond. It pauses between ranges to limit its load. The task runs
+each range takes less than a millisecond. The task pauses between ranges to limit its load. It runs
 for a quarter of the time when the broker is idle, and for much less while the log is growing. The
 index may therefore fall far behind on a busy broker. Searches compensate by scanning the log from
 `next_index` onward (see `key_search`).
@@ -98,7 +98,9 @@ class KeyIndex(SupervisedTask):
     last_ms: int = field(default=0, init=False)
     """The timestamp of the newest `PutMessages` command that was indexed since startup."""
     _drop_count: int = field(default=0, init=False)
-    """The number of times ranges were dropped. A read that overlaps a drop is discarded."""
+    """The number of times ranges were dropped. If it changes during a read, the read is
+    discarded.
+    """
 
     async def work(self) -> None:
         """Keep the index up to date."""

@@ -30,7 +30,7 @@ RANGE_BYTES: Final = 128 * 1024
 """The size of a range. Indexing or searching one range takes about 0.3 to 0.7 ms."""
 
 TIMESTAMP_TOLERANCE_MS: Final = 5 * 60_000
-"""The maximum difference between a record's timestamp and its command's. A record may wait
+"""The maximum difference between the timestamps of a record and its command. A record may wait
 for its batch to fill, or for earlier entries to be committed.
 """
 

@@ -37,7 +37,7 @@ MESSAGES_MAX: Final = 64  # RocketMQ's maxMsgsNumBatch
 BYTES_MAX: Final = 4 * 1024 * 1024
 
 SLICE_BYTES: Final = 256 * 1024
-"""The number of bytes of log to search per call in a worker thread. A call takes about 0.5 ms."""
+"""How many log bytes a worker thread searches per call. A call takes about 0.5 ms."""
 
 UNINDEXED_BYTES_MAX: Final = 512 * 1024 * 1024
 """The maximum number of unindexed bytes to scan, measured from the end of the log. The scan

@@ -2,7 +2,7 @@
 
 A client can supply any position in the log, including a position inside a message body that looks
 like a record. The record found at that position is therefore only a candidate. It is accepted only
-if its consume queue contains the position.
+if its consume queue has an entry for that position.
 """
 
 from collections.abc import Awaitable, Callable

@@ -238,7 +238,7 @@ class StoredTimes:
 
 @define(eq=False)
 class LogReader:
-    """Reads the log at client-supplied positions. Raises `LookupError` if one is out of range."""
+    """Reads the log at client-supplied positions. An invalid position raises `LookupError`."""
 
     ledger: Ledger
 

@@ -2,7 +2,7 @@
 
 Invariants: Records are located through the message table of their command, so bytes inside a
 message body are never mistaken for a record. Only the consume queues know whether a record was
-assigned an offset (see `message_lookup.confirmed`).
+assigned an offset (see `message_lookup.confirm_record`).
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,8 +1,8 @@
 """The check-back task, which asks producers for the outcome of their unfinished transactions.
 
-On the leader, the task scans once per second for half messages that are due. A half message
-first becomes due when it is older than both `timeout_ms` and any immunity time that its producer
-requested (CHECK_IMMUNITY_TIME_IN_SECONDS). After that, it becomes due at increasing intervals.
+On the leader, the task scans once per second for half messages that are due. A half message is
+first checked when it is older than both `timeout_ms` and any immunity time that its producer
+requested (CHECK_IMMUNITY_TIME_IN_SECONDS). After that, it is checked at increasing intervals.
 Checks are sent round-robin to the producer group's connected clients. If no client is connected,
 the check is postponed and does not count towards the limit.
 

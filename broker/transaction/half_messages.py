@@ -34,7 +34,7 @@ ENDED_MAX: Final = 10_000
 """The number of ended transactions to remember, so that a repeated verdict can succeed."""
 
 Done = Callable[[Exception | None], None]
-"""A callback that receives None once a transaction has ended, or else the error for the client.
+"""A callback that receives None once the transaction has ended, or the error for the client.
 """
 
 

@@ -36,7 +36,7 @@ def _accepts_commit(tables: Tables, group: str, topic: str, queue_id: int, offse
     if tables.feature_level.has(LIFECYCLES) and (
         group not in tables.groups or 0 <= offset < tables.deletions.first_offset(topic, queue_id)
     ):
-        return False  # The group or an earlier topic of this name was deleted.
+        return False  # The group, or an earlier topic with this name, was deleted.
     # Ignore a commit for a deleted topic, so that it cannot affect a later topic with the same
     # name. Accept a commit for a removed queue, because the queue reappears unchanged if the
     # topic's queue count is increased again.
@@ -83,7 +83,7 @@ class ResetOffsets:
                 )
                 return Applied(Declined(reason=Reason.UNKNOWN_QUEUE, detail=detail))
         if not tables.resets.has_room(group, topic, (queue_id for queue_id, _ in self.queues)):
-            detail = f"at most {RESETS_MAX} queues can have a pending offset reset"
+            detail = f"too many resets: at most {RESETS_MAX} queues can have a pending offset reset"
             return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail))
         for queue_id, offset in self.queues:
             tables.offsets.put(group, topic, queue_id, offset)

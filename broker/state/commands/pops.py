@@ -66,7 +66,7 @@ class HandleChange(NamedTuple):
 
 
 class ExpiredPop(NamedTuple):
-    """A handle whose messages become due immediately."""
+    """A handle whose messages become due for redelivery immediately."""
 
     group: str
     topic: str
@@ -238,7 +238,7 @@ class RedeliverMessages:
             if config is None or not 0 <= queue_id < config.queues:
                 return f"queue {queue_id} of topic {topic!r} does not exist"
         if len({checkpoint[:2] for checkpoint in due.checkpoints}) < len(due.checkpoints):
-            return "a checkpoint is listed more than once"
+            return "a checkpoint is listed more than once in the redelivery"
         return None
 
 

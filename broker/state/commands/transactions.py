@@ -1,4 +1,4 @@
-"""Commands that resolve half messages and count the transaction checks sent to their producers.
+"""Commands that resolve half messages and record the transaction checks sent to producers.
 
 `EndTransaction` also stores the message that replaces the half message. It has this layout:
 

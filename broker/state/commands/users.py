@@ -1,7 +1,7 @@
 """Commands that change users and their policies. They require feature level 2.
 
 Only a super user may modify a super user's account. This rule is checked when the command is
-applied, because the target may have become a super user after the command was proposed.
+applied, because the target user may have become a super user after the command was proposed.
 
 Every command is idempotent and succeeds when it is repeated. This matters because mqadmin sends the
 same request to every member, and an error would make the tool skip the remaining broker groups.
