@@ -138,7 +138,7 @@ REFUSED = {
     "no requester": (reply(properties=""), 1, "REPLY_TO_CLIENT"),
     "unknown requester": (reply(properties=properties_text({"REPLY_TO_CLIENT": "c9"})), 1, "c9"),
     "unknown topic": (reply(topic="none"), 17, "none"),
-    "topic that is not written": (reply(topic="readonly"), 16, "read only"),
+    "topic that is not written": (reply(topic="readonly"), 16, "read-only"),
     "topic of the broker's own": (reply(topic="SCHEDULE_TOPIC_XXXX"), 16, "forbidden"),
     "queue behind the last": (reply(queue_id=1), 29, "invalid queue id 1"),
 }

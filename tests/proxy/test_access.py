@@ -83,7 +83,7 @@ async def test_user_cannot_access_another_users_resources_by_reusing_the_client_
         assert pb.UNAUTHORIZED == (await shop.telemetry(settings)).answers[0].status.code
 
     recall.topic.name = "orders"
-    assert "a different topic, 'wages'" in (await shop.call(recall)).status.message
+    assert "a different topic ('wages')" in (await shop.call(recall)).status.message
     assert "cannot found" in (await shop.end(half.transaction_id, pb.ROLLBACK)).message
     await shop.telemetry(publishing("orders"))
     await shop.call(rpc.NotifyClientTerminationRequest())

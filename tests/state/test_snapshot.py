@@ -419,7 +419,7 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         (with_header(0), "unsupported snapshot version 0 with flags 0"),
         (with_header(1, 1), "unsupported snapshot version 1 with flags 1"),
         (GOOD[: HEADER.size], "truncated snapshot: missing section at byte 40"),
-        (GOOD[:-1], "truncated or corrupt section .* got 3$"),
+        (GOOD[:-1], "corrupt snapshot: the section at .* only 3 remain$"),
         (
             damaged(HEADER.size + SECTION.size),
             "corrupt or misplaced section at byte 40: CRC",
@@ -437,11 +437,11 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         (snapshot_of(COUNTERS, (99, [])), "unknown section kind 99"),
         (
             snapshot_of(COUNTERS, (SectionKind.CURSORS, [["a", 0, 1]])),
-            "invalid cursor 1 for topic 'a', queue 0",
+            "invalid cursor 1 for delay topic 'a', queue 0",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.RECALLS, [[1, "a", "U1", 5], [1, "a", "U2", 5]])),
-            "RECALLS section at byte .*: the rows are not sorted: 1 follows 1",
+            "RECALLS section at byte .*: the snapshot rows are not sorted: 1 follows 1",
         ),
         (
             snapshot_of((SectionKind.TOPICS, [TOPIC]), COUNTERS),
@@ -497,7 +497,10 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
             snapshot_of(COUNTERS, (SectionKind.POPS, [pops()])),
             "in-flight offset 5 does not match",
         ),
-        (snapshot_of(COUNTERS, (SectionKind.POPS, [pops([])])), "no messages in flight"),
+        (
+            snapshot_of(COUNTERS, (SectionKind.POPS, [pops([])])),
+            "in-flight messages for .* is empty",
+        ),
         (
             snapshot_of(COUNTERS, (SectionKind.POPS, [pops([[5, 1, 9, 0, [[5, 2]]]])])),
             "invalid bit mask 0",
