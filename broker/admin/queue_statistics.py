@@ -149,7 +149,7 @@ class QueueStatisticsHandler:
     ) -> Response[None]:
         """For each queue, return the lowest committed offset across all consumer groups.
 
-        The result for a queue is `INT64_MAX` if `compare_group` is behind all the other groups.
+        The result for a queue is `INT64_MAX` if `compare_group` lags behind all the other groups.
         """
         topic, offsets = request.topic, self.broker.state.offsets
         compared_offsets = dict(offsets.of_topic(request.compare_group, topic))

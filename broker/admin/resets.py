@@ -285,4 +285,4 @@ class ResetHandler:
 
 
 def _no_op() -> None:
-    """Do nothing. The search submits this as a dummy read in order to yield to other requests."""
+    """Do nothing. The search submits this function as a dummy read, to let other requests run."""

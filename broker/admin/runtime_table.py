@@ -95,7 +95,7 @@ class RuntimeTable:
         )
 
     def _levels(self) -> dict[str, str]:
-        """Return the delivered offset and the end offset of each delay level that has been used."""
+        """Return the delivery offset and the end offset of each delay level that has been used."""
         state, topic = self.broker.state, SCHEDULE_TOPIC
         return {
             f"scheduleMessageOffset_{queue_id + 1}": (

@@ -195,7 +195,7 @@ class UserHandler:
     ) -> commands.UpdateUser:
         try:
             info = decode_body(UserInfo, context.frame.body)
-        except MalformedBody:  # The error message might quote the password.
+        except MalformedBody:  # Hide the original error, which might quote the password.
             raise ValueError("the request body must be a JSON object describing a user") from None
         secret = is_super = enabled = None
         if info.password:

@@ -1,7 +1,7 @@
-"""Extends admin responses to cover the whole broker group when the group is behind a load balancer.
+"""Makes admin responses cover the whole broker group when the group is behind a load balancer.
 
-Admin tools assume that the address with broker id 0 belongs to the leader. They expect a changed
-setting to be visible immediately, and they expect the statistics from that address to include all
+Admin tools assume that the address with broker id 0 belongs to the leader. They expect changes to
+be visible there immediately, and they expect the statistics from that address to include all
 messages. However, a request to a stable address can reach any member. A follower therefore forwards
 reads to the leader, and every member adds the other members' statistics to its own.
 

@@ -2,9 +2,9 @@
 
 Only the member that holds a client's connection can send requests to that client. Consumers send
 heartbeats to every member. However, a producer waiting for a reply sends heartbeats only to the
-leader in its route, and that route may be stale. If a member does not know a client, it therefore
-forwards the request to all other members concurrently. It uses the first response from a member
-that does know the client. A forwarded request is never forwarded again.
+leader in its route, and that route may be stale. A member that does not know the client therefore
+forwards the request to all other members concurrently, and uses the first response from a member
+that does. A forwarded request is never forwarded again.
 
 Invariants:
 

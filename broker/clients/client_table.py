@@ -14,7 +14,7 @@ Two clients can have the same id, for example in containers with the same addres
 Both are then assigned the same queues, and their messages are consumed twice. A client that has
 reconnected also appears on two connections, but it sends no further heartbeats on the old one. The
 table therefore reports a duplicate id only if both connections have carried a heartbeat since the
-later one was opened.
+newer connection was opened.
 
 Source: docs/development/protocol/consuming.md; ConsumerManager.java, ProducerManager.java.
 """
@@ -46,7 +46,7 @@ HEARTBEAT_TIMEOUT_MS: Final = 120_000  # As in RocketMQ. This is four heartbeat 
 RECONNECT_GRACE_MS: Final = 40_000
 """How long to wait for a client that lost its connection. Its next heartbeat is due within 30 s."""
 CLIENTS_MAX: Final = 100_000
-"""The maximum number of clients per member. It bounds memory use if a client invents many ids."""
+"""The maximum number of clients per member. It bounds memory use if a client uses many ids."""
 SUBSCRIPTION_BYTES_MAX: Final = 64 * 1024 * 1024
 """The memory limit for subscriptions. It is enough for 100,000 groups with one topic each."""
 DISCONNECTED_BYTES_MAX: Final = SUBSCRIPTION_BYTES_MAX // 4
@@ -56,9 +56,9 @@ DISCONNECTED_BYTES_MAX: Final = SUBSCRIPTION_BYTES_MAX // 4
 OVERLAP_MS: Final = 1_000
 """Two connections with the same client id must overlap this long to count as a conflict.
 
-Each connection must carry a heartbeat at least this long after the other was opened. The margin is
-needed because the broker may still read a last heartbeat shortly after the client has abandoned the
-connection.
+A heartbeat must arrive on each connection at least this long after the other one was opened. The
+margin is needed because the broker may still read a last heartbeat shortly after the client has
+abandoned the connection.
 """
 
 CLOSE_CALLBACK_KEY: Final = "client table watches"
@@ -518,7 +518,7 @@ class ClientTable:
     def subscriber(self, name: str) -> ConsumerGroup | None:
         """Return a group with its subscriptions, even if its consumers have just disconnected.
 
-        Most clients pull on a new connection long before they send their next heartbeat.
+        This is needed because most clients resume pulling long before their next heartbeat.
         """
         group = self._consumers.get(name)
         if group is None and (disconnected := self._disconnected.get(name)) is not None:

@@ -255,7 +255,7 @@ class ClientSharing(SupervisedTask):
         polled_members.discard(member)
 
     async def _poll(self, member: str) -> None:
-        """Copy a member's clients until the connection fails, and let that error propagate."""
+        """Copy a member's clients until the connection fails. The error is not caught."""
         address = self.broker.client_address_of(member)
         if address is None:
             return

@@ -97,7 +97,7 @@ class PeerClock:
         frame = await self._stream.receive()
         received_ns = self.clock.host.uptime_ns()
         if frame is None:
-            raise PeerFrameError("the connection was closed")
+            raise PeerFrameError("the peer closed the connection before reporting its clock")
         wall_ns, now_ns, agreed = _decode_response(*frame)
         self.unsupported = False
         return ClockReading(

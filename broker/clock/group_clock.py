@@ -130,7 +130,7 @@ class GroupClock:
         return limit_ms
 
     def clamp_timestamp(self, timestamp_ms: int) -> int:
-        """Return `timestamp_ms`, or the time of the last clock correction if it is in the future.
+        """Return `timestamp_ms`. If it is in the future, return the time of the last correction.
 
         A timestamp can be in the future only if it was taken before the clock was corrected. A task
         scheduled from such a timestamp would be delayed by the full size of the correction, and

@@ -2,7 +2,7 @@
 
 The clocks are compared once per second. A member with a wrong wall clock still stands for election,
 because it may have the only complete log. Such a member can safely be the leader, because it uses
-the group time. Even so, it transfers leadership to a member with a correct clock when it can.
+the group time. Even so, it transfers leadership to a member with a correct clock if possible.
 """
 
 from collections.abc import Callable

@@ -40,6 +40,7 @@ class SavedTime:
     uptime_ms: int
     boot_id: str = ""
     agreed: bool = False
+    """Whether the time had been synchronised with the wall clocks of a majority."""
     steps: tuple[ClockStep, ...] = ()
 
 

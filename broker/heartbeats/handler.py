@@ -225,7 +225,7 @@ class HeartbeatHandler:
     def role_changed(self) -> None:
         """Create any missing consumer groups after this member has become the leader.
 
-        It could not create them earlier, because it received the heartbeats as a follower.
+        The member could not create them when the heartbeats arrived, because it was a follower.
         """
         consumers = self.broker.client_table.consumer_groups()
         ensure_groups(self.broker, (group.name for group in consumers))

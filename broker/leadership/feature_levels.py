@@ -1,9 +1,9 @@
 """Raises the broker group's feature level once every member supports a higher one.
 
-If this release supports a higher level than the group uses, the leader asks the other members which
-levels they support. A release that predates feature levels rejects the query, and is assumed to
-support only the initial level. The level is not raised while any member is unresponsive. That
-member might be running an old release, and would then stop at the first unknown entry.
+If this release supports a higher level than the group's current one, the leader asks the other
+members which levels they support. A release that predates feature levels rejects the query, and is
+assumed to support only the initial level. The level is not raised while any member is unresponsive.
+That member might be running an old release, and would then stop at the first unknown entry.
 
 See also: `state.feature_level` lists the features of each level.
 """

@@ -5,8 +5,8 @@ Invariants:
 - A write is sent to the leader only after all earlier writes on its connection have been sent or
   have completed.
 - Once a write has waited for a leader, writes on that connection are sent one at a time until one
-  of them completes. A new leader rejects writes until it is ready, so a later write could otherwise
-  overtake a rejected one.
+  of them completes. Otherwise, a later write could overtake one that the new leader rejected before
+  it was ready.
 """
 
 from bisect import insort

@@ -13,8 +13,8 @@ Invariants:
 - A request is sent a second time only if the first leader definitely did not execute it. Either the
   request was never written to the connection, or the leader responded with SERVICE_NOT_AVAILABLE.
   Members use that code only for definite rejections. As an exception, a send request is also
-  repeated if the next leader would deduplicate it. This helps where clients do not retry
-  automatically: in the Go client, and for ordered sends.
+  repeated if the next leader would deduplicate it. This exception helps the Go client and ordered
+  producers, which do not retry automatically.
 - During a handover, writes wait for the next leader, as they do during an election.
 - The writes on one connection keep their order (`forwarding_order`).
 - If the outcome of a request is unknown, the client is told so promptly. A deposed leader has
@@ -64,7 +64,7 @@ from dledger_py.remoting.wire.frame import Frame, render_fields
 PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
 # This equals the server's memory limit for incomplete frames.
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
-RESPONSE_TIMEOUT_S: Final = 3.0  # Measured from arrival. It equals the clients' send timeout.
+RESPONSE_TIMEOUT_S: Final = 3.0  # The clients' send timeout, measured from a request's arrival.
 # How long to wait for a deposed leader. It normally responds to all pending requests immediately.
 DEPOSED_GRACE_S: Final = 0.05
 DIAL_TIMEOUT_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
@@ -269,7 +269,7 @@ class Leadership:
             nursery.cancel_scope.cancel()
 
     async def _forward_next(self) -> None:
-        """Forward the oldest write that has no task yet.
+        """Forward the oldest write that no other task is forwarding.
 
         The write is not passed as an argument, because Trio may start tasks in any order.
         """
@@ -369,7 +369,7 @@ class Leadership:
                 reply = await connection.call_frame(
                     self._forwarded_frame(write.context), timeout_s=remaining_s
                 )
-        except (Indefinite, ClientClosed):  # The request may have been written before the close.
+        except (Indefinite, ClientClosed):  # The request may already have been written.
             pass
         if reply is None:
             connection.abort(lambda: ConnectionLost(f"{leader} did not respond"))
@@ -386,7 +386,7 @@ class Leadership:
         )
 
     def _forwarded_frame(self, context: RequestContext) -> Frame:
-        """Return the request with this member's name and the client's address added."""
+        """Copy the request, adding this member's name and the client's address."""
         host, port = context.connection.remote[:2]
         fields = forwarded_fields(
             context.frame.fields, member=self.node, client=f"{host}:{port}", keys=self.dialer.keys

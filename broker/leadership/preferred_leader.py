@@ -116,7 +116,7 @@ class HandoverPolicy:
 
     def _track_leader(self, leader: str | None, now_s: float) -> None:
         if leader is None or leader == self._leader:
-            return  # Leadership counts as lost only once another member has it.
+            return  # Leadership counts as lost only once another member is elected.
         if self._leader == self.preferred:
             if now_s - self._leader_since >= BACKOFF_RESET_S:
                 self.failures = 0
@@ -144,7 +144,7 @@ def can_take_over(statistics: LedgerStatistics, preferred: str, *, silence_ticks
 
 @define(eq=False)
 class PreferredLeader(SupervisedTask):
-    """Transfers leadership to the preferred member. This task runs on every other member."""
+    """Transfers leadership to the preferred member. This task runs on all the other members."""
 
     broker: BrokerContext
     clocks: ClockMonitor

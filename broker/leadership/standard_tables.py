@@ -31,7 +31,7 @@ def create_standard_tables(broker: BrokerContext) -> None:
     timer_topic = state.topics.get(TIMER_TOPIC)
     if (
         timer_topic is not None and timer_topic.queues < WHEEL_QUEUES
-    ):  # Created by an earlier release.
+    ):  # An earlier release created the topic with fewer queues.
         broker.proposer.propose(
             PutTopic(
                 stamped_ms=broker.now_ms(),

@@ -16,7 +16,7 @@ from dledger_py.ledger.machine import RoleView
 
 @define(eq=False)
 class GroupEvents:
-    """Detects events by comparing the state of the broker group with its previous state."""
+    """Detects events by comparing the broker group's current and previous states."""
 
     events: Events
     _view: RoleView = RoleView(role="follower", term=0, leader=None, ready=False)

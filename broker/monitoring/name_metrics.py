@@ -121,7 +121,7 @@ class NameMetrics:
             await self._pacer.step(4 * SERIES_STEPS)
 
     async def add_ages(self, lags: Sequence[Lag]) -> None:
-        """Add the age of the oldest unconsumed messages. **Blocks** on disk reads."""
+        """Add the age of the oldest unconsumed messages. This may read from disk."""
         queues_per_group = max(
             1, QUEUES_PER_SCRAPE_MAX // max(1, sum(bool(lag.queues) for lag in lags))
         )

@@ -49,7 +49,7 @@ log = structlog.get_logger()
 
 LEADER_ID: Final = 0
 RECONNECT_DELAY_S: Final = 0.2  # Five connection attempts per second while a name server is down.
-# Requests are made on behalf of a consumer, which times out after three seconds.
+# Requests are made on behalf of a consumer, whose own timeout is three seconds.
 REQUEST_TIMEOUT_S: Final = 1.0
 PROPAGATION_TIMEOUT_S: Final = 1.0
 """How long a topic creation request waits for the name servers to learn about the topic.
@@ -95,7 +95,7 @@ class Registrar:
     _changed: trio.Event = field(factory=trio.Event)
     _active_servers: set[NameServerAddress] = field(
         factory=set
-    )  # The name servers that have a task.
+    )  # The name servers for which a task is running.
     # The latest change that each name server has accepted.
     _accepted_changes: dict[NameServerAddress, int] = field(factory=dict)
     # The name servers whose failure has been logged.
@@ -150,7 +150,7 @@ class Registrar:
 
         **Raises** ClientError if no name server is reachable or the request is rejected.
         """
-        failure: ClientError = Unreachable("name servers", "none of them is connected")
+        failure: ClientError = Unreachable("name servers", "no connection is open")
         for connection in tuple(self._connections.values()):
             try:
                 return (await connection.call(request, timeout_s=REQUEST_TIMEOUT_S)).body
@@ -226,7 +226,7 @@ class Registrar:
                 self._run_waiters()
 
     async def _track_addresses(self, name: NameServerName, nursery: trio.Nursery) -> None:
-        """Keep a task running for each address of this name."""
+        """Keep a task running for each address that the name resolves to."""
         while True:
             await name.resolve()
             for name_server in name.addresses:

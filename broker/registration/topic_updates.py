@@ -3,9 +3,8 @@
 If the whole table were sent after each change, creating n topics would take O(n²) time. This
 project's name servers therefore confirm in their response that they have the complete table, and
 the next registration on that connection is partial. Apache's name servers and earlier releases
-never confirm this, so they always receive the whole table. With
-`deleteTopicWithBrokerRegistration`, they would delete every topic missing from a partial
-registration.
+never confirm this, so they always receive the whole table. With `deleteTopicWithBrokerRegistration`
+enabled, they would delete every topic missing from a partial registration.
 
 Invariant: a full registration is sent if the last full one is at least one period old. This ensures
 that a name server recovers a lost route, no matter how often topics change.

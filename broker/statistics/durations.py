@@ -81,7 +81,7 @@ class Durations:
         return 0
 
     def _recent_counts(self) -> dict[int, int]:
-        """Return the last full minute's counts, or the current minute's if there are none."""
+        """Return the last full minute's counts. If that minute had none, use the current minute."""
         self._rotate(self.monotonic_ms())
         return self._previous or self._current
 
