@@ -11,7 +11,7 @@ from dledger_py.client.transport.connection import parse_address
 RESOLVE_TIMEOUT_S = 2.0
 """The timeout for resolving a name.
 
-After a timeout, the name is used unchanged, and the connection attempt reports the problem.
+After a timeout, the name is used unresolved, so any error is reported when connecting.
 """
 
 

@@ -222,7 +222,7 @@ class Admin(MemberAdmin):
         cluster: str | None = None,
         broker_address: str | None = None,
     ) -> tuple[str, ...]:
-        """Change only the permission of a topic, and return the addresses of the brokers.
+        """Change only the permission of a topic, and return the contacted brokers' addresses.
 
         *perm* is 0 for no access, 2 for write, 4 for read, or 6 for read and write. *cluster* and
         *broker_address* have the same meaning as in `update_topic`.

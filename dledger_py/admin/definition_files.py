@@ -222,7 +222,7 @@ class _Reader:
                     yield key
             elif key in _UNSUPPORTED_KEYS:
                 if value:
-                    note = f"line {line}: {key} is not imported, since this broker does not use it"
+                    note = f"line {line}: {key} is ignored, because this broker does not use it"
                     self._notes.setdefault(key, note)
             elif key not in _IGNORED_KEYS and not _COMMENT_KEY.match(key):
                 suggestion = _suggest_key(key, valid_keys)

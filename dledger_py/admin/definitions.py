@@ -269,7 +269,7 @@ def _merge_settings(kind: DefinitionKind, old: Settings, updates: Settings) -> S
 
 
 def _deep_merge(old: Settings, updates: Settings) -> Settings:
-    """Return the old settings updated with the given ones, merging nested objects."""
+    """Return the result of applying *updates* to *old*. Nested objects are merged."""
     merged = dict(old)
     for key, value in updates.items():
         is_nested = isinstance(value, Mapping) and isinstance(old.get(key), Mapping)

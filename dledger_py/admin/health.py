@@ -237,8 +237,8 @@ def _route(name_server: NameServerState, broker_name: str) -> Mapping[int, str]:
 
 def _name_server_finding(name_server: NameServerState, others_respond: bool) -> Finding:
     reason = str(name_server.error)
-    # If the error does not start with the address, the server rejected the request. It is probably
-    # a broker.
+    # If the error does not start with the address, the server rejected the request. Such a server
+    # is probably a broker.
     if not reason.startswith(name_server.address):
         rejection = name_server.error.args[0] if name_server.error else reason
         reason = f"{name_server.address} {rejection}; check that this is a name server"

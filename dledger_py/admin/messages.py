@@ -193,14 +193,14 @@ async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...
     """Return the messages that have this offset message id or unique id.
 
     The result is empty if there is no match. It can contain several messages if a producer retried,
-    or if several broker groups have the id.
+    or if the id occurs in several broker groups.
     """
     group, position = await locate_message(admin, message_id)
     if group is None:
         return (await search(admin, topic, message_id, unique=True)).messages
     failure: ClientError | None = None
     missing = False
-    # Try the leader first, because it stores the message first.
+    # Try the leader first, because followers may not have the message yet.
     for _, address in sorted(group.broker_addrs.items()):
         try:
             reply = await admin.ask(address, ViewMessage(offset=position, topic=topic))
@@ -317,7 +317,7 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
         status = ConsumeStatus.NOT_CONSUME_YET
     offset = progress.consumer_offset if progress is not None else 0
     backlog = message.queue_offset - offset
-    return Track(group=group, status=status, detail=f"{backlog} messages before it in its queue")
+    return Track(group=group, status=status, detail=f"{backlog} messages ahead of it in the queue")
 
 
 async def _connected_consumers(

@@ -230,7 +230,8 @@ class _Reader:
         if permission.strip() not in ACTIONS:
             self._note(
                 node,
-                "this is not PUB, SUB, PUB|SUB or DENY, so it is treated as DENY, as in ACL 1.0",
+                "unknown permission (expected PUB, SUB, PUB|SUB or DENY); treating it as DENY, "
+                "as ACL 1.0 does",
             )
         return ACTIONS.get(permission.strip(), ())
 

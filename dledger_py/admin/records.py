@@ -158,7 +158,7 @@ class RaftState:
     snapshot_index: int | None
     """The index of the last entry in the member's newest snapshot, or 0 if it has none."""
     lag: int | None
-    """How many entries the member's log is behind the leader's log."""
+    """The number of entries by which the member's log lags behind the leader's."""
     failure: str | None = None
     """The reason why the member did not respond, or None if it did."""
 

@@ -151,12 +151,12 @@ def _mismatch_finding(
     if advertised:
         text = (
             f"gives clients the stable address {advertised} for {broker_name}, but the members "
-            f"that respond have {configured or 'none'}"
+            f"that responded are configured with {configured or 'none'}"
         )
     else:
         text = (
             f"does not give clients the stable address {configured} of {broker_name}, so they are"
-            " slow to find a new leader. It must run dledger-py 0.4 or later"
+            " slow to find a new leader. The name server must run dledger-py 0.4 or later"
         )
     return Finding(
         severity=Severity.DEGRADED,

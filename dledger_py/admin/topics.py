@@ -44,7 +44,7 @@ class UnreadQueues:
 
 
 async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
-    """Return the unread queues in each broker group, if they contain or still receive messages.
+    """Return each broker group's unread queues that contain or still receive messages.
 
     A message is counted if at least one of the topic's consumer groups has not consumed it, or if
     the topic has no consumer group.
