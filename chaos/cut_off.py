@@ -6,7 +6,7 @@ on its own that the leader cannot commit.
 
 With `one_way`, two kinds of partition alternate. In the first, the leader's messages are blocked,
 and the other members elect a new leader. In the second, the followers' messages are blocked, so the
-followers stay with a leader that cannot commit.
+followers keep following a leader that cannot commit.
 """
 
 from pathlib import Path

@@ -196,7 +196,7 @@ class _Scenario:
             self.disks[node].free_space()
         await self._eventually(self._restart_and_check, "not all members recovered")
         await self.load.wait_for_sends()
-        summary = f"{', '.join(exited)} exited with code 70" if exited else "no member wrote"
+        summary = f"{', '.join(exited)} exited with code 70" if exited else "no member exited"
         self.load.say(f"{case}: disk full, {summary}; all members recovered")
 
     async def _restart_and_check(self) -> bool:

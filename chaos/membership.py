@@ -72,7 +72,7 @@ async def _remove(cluster: LocalCluster, admin: Admin, load: Load) -> None:
     await _wait_membership(admin, node, "")
     await cluster.stop(node)
     await load.wait_for_sends()
-    load.say(f"{node} was removed as leader; {successor} is the new leader")
+    load.say(f"{node} (the leader) was removed; {successor} is the new leader")
 
 
 async def _replace(cluster: LocalCluster, admin: Admin, load: Load) -> None:

@@ -42,7 +42,7 @@ def check_load(load: Load, limit_of: Callable[[Stream], Limit]) -> Report:
     measurements = [(stream, effects(stream, faults_s)) for stream in load.streams if faults_s]
     lines = [_row(COLUMNS), "|---" + "|---:" * (len(COLUMNS) - 1) + "|"]
     lines += [_row(_cells(stream, stream_effects)) for stream, stream_effects in measurements]
-    lines += ["", "Each fault, as send pause/consumer pause in seconds:"]
+    lines += ["", "Pauses after each fault, in seconds (send/consume):"]
     for stream, stream_effects in measurements:
         pauses = (
             f"{effect.send_pause_s:.2f}/{effect.consumer_pause_s:.2f}" for effect in stream_effects
@@ -73,7 +73,7 @@ def _cells(stream: Stream, stream_effects: Sequence[Effect]) -> list[object]:
             for aggregate in (statistics.median, max)
         ),
         len(stream.undelivered),
-        stream.duplicated,
+        stream.duplicate_count,
         len(stream.out_of_order) if stream.ordered else "",
     ]
 

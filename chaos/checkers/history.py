@@ -103,7 +103,7 @@ class Stored:
 
 @frozen(kw_only=True)
 class Fault:
-    """A fault on these nodes started or ended.
+    """The start or end of a fault on the given nodes.
 
     Everything that happens between this fault and the next is attributed to this fault.
     """

@@ -67,7 +67,7 @@ def keys_reordered(history: History) -> tuple[str, ...]:
         previous = last.setdefault(event.key, -1)
         if event.number > previous + 1:
             findings.append(
-                f"{value_of(event.key, event.number)} was handled after number {previous}"
+                f"{value_of(event.key, event.number)} was handled before message {previous + 1}"
             )
         last[event.key] = max(previous, event.number)
     return tuple(findings)
@@ -86,7 +86,7 @@ def stored_reordered(history: History) -> tuple[str, ...]:
         key, _, number = value.rpartition("-")
         previous = last.setdefault(key, -1)
         if int(number) > previous + 1:
-            findings.append(f"{value} is stored after number {previous}")
+            findings.append(f"{value} is stored after message {previous}")
         last[key] = max(previous, int(number))
     return tuple(findings)
 

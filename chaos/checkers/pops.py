@@ -60,8 +60,8 @@ def popped_by_two(history: History) -> tuple[str, ...]:
     for popped in history.of(Popped):
         by_value[popped.value].append(popped)
     return tuple(
-        f"{value} was popped at {earlier.popped_ms} until {earlier.until_ms}, and again at"
-        f" {later.popped_ms}"
+        f"{value} was popped at {earlier.popped_ms}, hidden until {earlier.until_ms}, and"
+        f" popped again at {later.popped_ms}"
         for value, pops in by_value.items()
         for earlier, later in pairwise(sorted(pops, key=_popped_ms))
         if later.popped_ms < earlier.until_ms

@@ -1,4 +1,4 @@
-"""Checkers for all topics: messages keep their positions, and only sent messages are stored.
+"""Checkers that verify that messages keep their positions and only sent messages are stored.
 
 Other checkers use `copies`, which returns the positions of each value in a topic. Each position
 counts only once, even if it was read several times.

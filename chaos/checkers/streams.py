@@ -53,13 +53,13 @@ class Stream:
         return [key for key in self.acknowledged if key not in self.delivered]
 
     @property
-    def duplicated(self) -> int:
+    def duplicate_count(self) -> int:
         """The number of messages that were delivered more than once."""
         return sum(count > 1 for count in self.deliveries.values())
 
     @property
     def out_of_order(self) -> list[str]:
-        """The acknowledged messages that were overtaken by a later message of their message group.
+        """The acknowledged messages that were overtaken by a later message in their message group.
 
         Only first deliveries count. Failed sends are ignored, because the producer sent the next
         message without knowing their outcome.
@@ -127,14 +127,14 @@ class Limit:
     failed_sends: int | None = None
     """The number of sends that may fail, or None if failed sends are only reported."""
 
-    def exceeded(self, *, send_pause_s: float, consumer_pause_s: float) -> list[str]:
+    def violations(self, *, send_pause_s: float, consumer_pause_s: float) -> list[str]:
         """Return a finding for each pause that is too long."""
         pauses = [
             ("sends", send_pause_s, self.send_s),
             ("deliveries", consumer_pause_s, self.consumer_s),
         ]
         return [
-            f"{operation} paused for {pause_s:.2f} s, and the limit is {limit_s:g} s"
+            f"{operation} paused for {pause_s:.2f} s; the limit is {limit_s:g} s"
             for operation, pause_s, limit_s in pauses
             if pause_s > limit_s
         ]
@@ -146,16 +146,20 @@ def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[st
     if not stream.acknowledged:
         problems.append("no send was acknowledged")
     if lost := stream.undelivered:
-        problems.append(f"{len(lost)} acknowledged messages were not delivered, first {lost[0]}")
+        problems.append(
+            f"{len(lost)} acknowledged messages were not delivered (the first was {lost[0]})"
+        )
     if late := stream.out_of_order:
-        problems.append(f"{len(late)} messages were delivered out of order, first {late[0]}")
+        problems.append(
+            f"{len(late)} messages were delivered out of order (the first was {late[0]})"
+        )
     for number, effect in enumerate(effects(stream, faults_s), 1):
-        exceeded = limit.exceeded(
+        violations = limit.violations(
             send_pause_s=effect.send_pause_s, consumer_pause_s=effect.consumer_pause_s
         )
         if limit.failed_sends is not None and effect.failed_sends > limit.failed_sends:
-            exceeded.append(
-                f"{effect.failed_sends} sends failed, and the limit is {limit.failed_sends}"
+            violations.append(
+                f"{effect.failed_sends} sends failed; the limit is {limit.failed_sends}"
             )
-        problems += [f"fault {number}: {finding}" for finding in exceeded]
+        problems += [f"fault {number}: {finding}" for finding in violations]
     return [f"{stream.name}: {finding}" for finding in problems]

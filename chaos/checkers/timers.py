@@ -137,7 +137,7 @@ def figures(history: History) -> str:
     return (
         f"delayed: {len(lateness_ms)} delivered, at most {max(lateness_ms, default=0)} ms "
         f"late; {recalled} of "
-        f"{len(recalls)} recalls were in time"
+        f"{len(recalls)} recalls succeeded"
     )
 
 

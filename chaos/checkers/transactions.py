@@ -28,7 +28,7 @@ def committed_missing(history: History) -> tuple[str, ...]:
 
 
 def committed_twice(history: History) -> tuple[str, ...]:
-    """Check that each half message is stored at most once, either as committed or as expired."""
+    """Check that each half message produces at most one committed or expired message."""
     return tuple(
         f"{value} is stored {len(positions)} times: {_describe_locations(positions)}"
         for value, positions in copies(history, [TOPIC, EXPIRED_TOPIC]).items()
@@ -153,7 +153,9 @@ def _decisions(
 
 
 def _describe_locations(positions: list[Found]) -> str:
-    return ", ".join(f"{found.topic} queue {found.queue_id} {found.offset}" for found in positions)
+    return ", ".join(
+        f"{found.topic} queue {found.queue_id} offset {found.offset}" for found in positions
+    )
 
 
 CHECKERS = (

@@ -47,8 +47,9 @@ class Site:
                 return nodes[health.groups[0].leader], holders[0]
             if trio.current_time() > deadline:
                 raise TimeoutError(
-                    f"the machines did not become healthy: {len(holders)} have the virtual address,"
-                    f" and the findings are {[finding.text for finding in health.findings]}"
+                    f"the machines did not become healthy: {len(holders)} of them have the"
+                    " virtual address, and the findings are"
+                    f" {[finding.text for finding in health.findings]}"
                 )
             await trio.sleep(POLL_INTERVAL_S)
 
@@ -56,8 +57,8 @@ class Site:
         """Return a machine with the given roles. None means that a role does not matter.
 
         `is_leader` specifies whether the machine must run the leader, and `has_address` whether it
-        must hold the virtual address. If no machine matches, leadership is transferred to create a
-        match.
+        must hold the virtual address. If no machine matches, leadership is transferred so that one
+        does.
         """
         leader, holder = await self.wait_healthy()
         if is_leader is None or has_address is None:
@@ -164,7 +165,7 @@ FAULTS: Final[Mapping[str, Fault]] = {
         is_leader=True,
     ),
     "silent-leader": Fault(
-        description="the leader's machine goes silent while another has the virtual address",
+        description="the leader's machine goes silent while another one has the virtual address",
         action=_disconnect,
         limit_kind="silent",
         is_leader=True,

@@ -134,7 +134,7 @@ class Network:
                     async with await trio.open_tcp_stream(host, int(port)) as server:
                         await self._forward_both_directions(client, server, dialler, owner, scope)
             except OSError:
-                pass  # No process listens on that port, so the dialler sees its connection close.
+                pass  # No process listens on that port, so the connection is closed.
             finally:
                 del self._connections[scope]
 

@@ -22,7 +22,7 @@ from dledger_py.raft.types import Entry, HardState, Index, Kind, NodeId, Persist
 
 @frozen(kw_only=True)
 class State:
-    """A durable state of the state machine, with all entries up to `index` applied."""
+    """A durable state machine snapshot, with all entries up to `index` applied."""
 
     index: Index
     state: int

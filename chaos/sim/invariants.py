@@ -149,7 +149,7 @@ class Checker:
     def check_persist(self, node: Node, persist: Persist) -> None:
         """Check a write request. Call this before updating the record of the member's log."""
         if persist.first is None:
-            self._require(not persist.entries, "form", node, "entries without an index")
+            self._require(not persist.entries, "form", node, "writes entries without an index")
             return
         log = node.log
         first = persist.first
@@ -221,7 +221,7 @@ class Checker:
             self._notices.clear()
         self._sent += sends
         if self._sent > self._sends_max:
-            raise Violation(f"I17: {self._sent} messages in one second")
+            raise Violation(f"I17: {self._sent} messages were sent in one second")
 
     def check_step(self, node: Node, sends: int) -> None:
         """Check a member after it has handled an event and the effects have been recorded."""
@@ -279,7 +279,7 @@ class Checker:
     def check_pending_events(self, pending: int) -> None:
         """Check the number of pending events."""
         if pending > PENDING_EVENTS_MAX:
-            raise Violation(f"I17: {pending} events pending")
+            raise Violation(f"I17: too many pending events ({pending})")
 
     def _check_commit(self, node: Node) -> None:
         core = node.core

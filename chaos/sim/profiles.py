@@ -1,7 +1,7 @@
 """The settings (knobs) that control the faults of a run, and the profiles that choose them.
 
-- *swarm* chooses every knob at random for each seed and turns many of them off, because a fault
-  that is always enabled masks the bugs that occur only in its absence.
+- *swarm* chooses every knob at random for each seed and turns many of them off, because some bugs
+  appear only when a particular fault is absent.
 - *hell* uses targeted faults: tiny windows, leaders killed within a few round trips of their
   election, messages delayed by several election timeouts, and slow disks. Within minutes, these
   faults find many bugs that random faults miss.

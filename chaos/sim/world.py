@@ -4,8 +4,8 @@ Invariants:
 - A run is fully determined by its seed. Every source of randomness is a `Random` derived from the
   seed and a name. Simultaneous events run in the order in which they were scheduled, and no loop
   iterates over a set. `trace` is a checksum of everything that happened.
-- The world performs effects as a driver would, but delays, repeats, reorders or drops them where
-  that is allowed.
+- The simulation performs effects as the real driver would, but delays, repeats, reorders or drops
+  them where that is allowed.
 - After `faulty_us`, everything is healed. The members must then elect a leader, converge, and
   respond to all requests.
 
@@ -333,8 +333,8 @@ class World:
                 self.reads_passed += 1
                 if outcome.index < floor:
                     raise Violation(
-                        f"I18: {node.name} served a read at index {outcome.index}, but {floor} "
-                        "was acknowledged before the read started"
+                        f"I18: {node.name} served a read at index {outcome.index}, but index "
+                        f"{floor} was acknowledged before the read started"
                     )
         elif type(outcome) is Lost:
             if node.waiting.pop(outcome.index) != (ticket, outcome.term):
@@ -479,7 +479,9 @@ class World:
         final = self._final_configuration()
         for node in self.nodes.values():
             if node.applied != len(committed) and node.name in final.members:
-                raise Violation(f"I20: {node.name} applied {node.applied} of {len(committed)}")
+                raise Violation(
+                    f"I20: {node.name} applied only {node.applied} of {len(committed)} entries"
+                )
             if node.waiting or node.reads or node.transfers or node.changes:
                 pending_requests = [
                     *node.waiting.values(),

@@ -104,7 +104,7 @@ class OrderWorkload:
         await self.attempts.call(TOPIC, broker, UnlockQueues(), _lock_body(owner, queue))
 
     async def _consume_queue(self, owner: str, queue: Queue, hold_s: float) -> None:
-        """Handle and commit messages. The next owner repeats anything that was not committed."""
+        """Handle and commit messages. The next owner repeats any uncommitted messages."""
         deadline = trio.current_time() + hold_s
         offset: int | None = None
         with trio.move_on_after(LOCK_VALID_S):

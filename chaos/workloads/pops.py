@@ -35,7 +35,7 @@ POLL_TIMEOUT_MS = 500
 POP_BATCH_SIZE = 4
 
 MESSAGE_KINDS = ("taken", "taken", "silent", "taken")
-"""The ways in which messages are handled, in rotation. A `silent` message is not acknowledged on
+"""The message kinds, which are used in rotation. A `silent` message is not acknowledged on
 its first delivery.
 """
 

@@ -24,7 +24,7 @@ REDELIVERIES_MAX = 2
 """The number of redeliveries after which a failing message becomes a dead letter."""
 
 MESSAGE_KINDS = ("handled", "once", "twice", "dropped", "hopeless", "handled")
-"""The ways in which messages are handled, in rotation. A `dropped` message is rejected immediately,
+"""The message kinds, which are used in rotation. A `dropped` message is rejected immediately,
 and a `hopeless` message fails until it exceeds the retry limit.
 """
 

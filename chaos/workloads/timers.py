@@ -17,8 +17,8 @@ SEND_INTERVAL_S = 0.02
 LEVELS_MS = {1: 1_000, 2: 5_000}
 SHORT_DELAY_RANGE_MS = (200, 4_000)
 LONG_DELAY_RANGE_MS = (21_000, 26_000)
-"""A message that is due in more than 20 s waits in an outer ring of the timer wheel, and is moved
-inwards once.
+"""A message that is due in more than 20 s waits in an outer ring of the timer wheel, and is later
+moved to the inner ring.
 """
 ATTEMPTS_MAX = 100  # Enough to outlast any election.
 RECALL_FRACTION = 0.25  # The fraction of recallable messages to recall.

@@ -37,7 +37,7 @@ MESSAGE_KINDS = (
     *("rollback", "rollback-twice"),
     *("checked-commit", "checked-rollback", "checked-late", "mute"),
 )
-"""The ways in which transactions are resolved, in rotation.
+"""The transaction kinds, which are used in rotation.
 
 - `-twice`: the producer repeats its decision and then sends the opposite one. Neither request may
   have any effect.

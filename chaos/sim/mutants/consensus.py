@@ -94,7 +94,7 @@ def count_old_vote(raft: Raft, sender: NodeId, message: VoteGranted) -> None:
 
 
 def truncate_nothing(self: Writes, first: int) -> None:
-    """Cause an ABA race, in which a late write completion marks newer entries as durable."""
+    """Cause an ABA race, in which the late completion of a write marks newer entries as durable."""
 
 
 def read_unconfirmed(raft: Raft, leader: Leader, ticket: int) -> None:

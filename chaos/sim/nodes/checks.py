@@ -259,7 +259,9 @@ class Checks:
         # If the members' clocks disagree at startup, the members resume from the saved group time.
         behind_max_ms = 0 if context.clock.agreed else trio.current_time() * 1000
         if not -behind_max_ms - SKEW_MAX_MS <= error_ms <= SKEW_MAX_MS:
-            raise Violation(f"W12: the leader {member.name} is off by {error_ms:.0f} ms")
+            raise Violation(
+                f"W12: the time on the leader {member.name} is off by {error_ms:.0f} ms"
+            )
 
     # ---- states
 

@@ -1,4 +1,4 @@
-"""A process's handle on its machine's disk. The handle stops working when the process dies."""
+"""Gives a process access to its machine's disk, until the process dies."""
 
 from __future__ import annotations
 

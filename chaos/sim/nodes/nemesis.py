@@ -231,8 +231,8 @@ async def _slow_disk(world: World, fault: Fault, member: Member, other: Member) 
 async def _corrupt(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Flip a bit in the log of one member.
 
-    Only a minority of the members may be corrupt. Each run corrupts at most one member, because it
-    would take the rest of the run to confirm the repair.
+    Only a minority of the members may be corrupt. Each run corrupts at most one member, because
+    confirming the repair would take the rest of the run.
     """
     assert member.process is not None
     world.damaged = member

@@ -75,7 +75,7 @@ class Network:
         self._connected: dict[SimSocket, None] = {}
         self._held: dict[SimSocket, None] = {}
         self._awaiting_reset: dict[SimSocket, tuple[SimSocket, Link]] = {}
-        # The sockets that are waiting for a reset from a closed peer while the link is blocked.
+        # The sockets whose peer has closed, but whose reset is held up by a blocked link.
         # Each socket maps to its peer and the blocked link.
         self._ports: dict[str, int] = {}
         self._descriptor = 1000

@@ -1,7 +1,7 @@
 """Simulated pop consumers that acknowledge, fail or suspend each message.
 
-The consumers check invariant W13: the broker never counts more failed attempts for a message than
-the consumer caused. If a pop's response is lost, the pop may count as a failed attempt. Each lost
+The consumers check invariant W13: a message's count of failed attempts never exceeds the number of
+actual failures. If a pop's response is lost, the pop may count as a failed attempt. Each lost
 response therefore raises the bound by one.
 """
 
@@ -36,9 +36,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import Record, decode_records
 
 INVISIBLE_MS = 3_000
-REDELIVERY_DELAY_MS = (
-    1_000  # This delay is long enough for snapshots and restarts to occur during it.
-)
+REDELIVERY_DELAY_MS = 1_000  # Long enough for snapshots and restarts to occur in the meantime.
 ACCEPTED_CODES = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT)
 
 

@@ -53,8 +53,8 @@ REJOIN_TIMEOUT_S = 20.0 + RESPONSE_TIMEOUT_S
 CONVERGENCE_TIMEOUT_S = 10.0 + RESPONSE_TIMEOUT_S
 """Once clients stop writing, all members must catch up with the leader within this time.
 
-A member that is repairing its log may first have to wait for a request to a powered-off peer to
-time out.
+The time includes one response timeout, because a member that is repairing its log may first contact
+a peer that is powered off.
 """
 
 DELIVERY_TIMEOUT_S = 90.0
@@ -279,7 +279,7 @@ class World:
     async def _keep_running(self, member: Member) -> None:
         """Restart the member whenever it exits, as a service manager would.
 
-        If the member is already shutting down, it is restarted too.
+        This also applies to a member that is already shutting down.
         """
         while True:
             await self.restart(member)
