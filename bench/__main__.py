@@ -92,7 +92,7 @@ async def _run_round(cluster: LocalCluster, policy: str, plan: Options) -> list[
         rows.append(await _load(cluster, leader, address, args))
         rows[-1] |= {"flush": policy, "load": f"send, {in_flight} in flight"}
     rows.append(await _load(cluster, leader, address, ["drain", "--topic", "Bench"]))
-    rows[-1] |= {"flush": policy, "load": "consume what is stored"}
+    rows[-1] |= {"flush": policy, "load": "consume the backlog"}
     return rows
 
 

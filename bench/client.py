@@ -25,7 +25,7 @@ from dledger_py.runtime import logs
 
 IN_FLIGHT: Final = (1, 64, 256)
 SLICE_MESSAGES: Final = 4096
-"""The number of messages per slice. Slices are an eighth of this size with one send in flight."""
+"""The number of messages per slice. It is divided by 8 when only one send is in flight."""
 
 TOPIC: Final = "Bench"
 

@@ -76,7 +76,7 @@ async def _run(cluster: LocalCluster, options: argparse.Namespace) -> None:
             address = (await console.stdout.receive_some()).decode().split("/")[2]
             states = read_state(cluster.directory).servers
             servers = [state.process.pid for state in states if state.process]
-            print(f"the first page: {_get(address, '/')[0]:.0f} ms")
+            print(f"first page load: {_get(address, '/')[0]:.0f} ms")
             rows = [_measure(address, page, [console.pid, *servers]) for page in PAGES]
             cores = await _compare_rates(bench, console, address, options.rounds)
             for text, used_cores in rows:

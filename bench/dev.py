@@ -39,7 +39,7 @@ def start(nodes: int) -> tuple[float, float, float, float]:
 
 def main() -> None:
     print(f"medians of {RUNS} starts; {describe_interpreter()}")
-    row = "{:<12} ready {:.2f} s (CPU {:.2f} s, {:.0f} MB); first message stored {:.2f} s"
+    row = "{:<12} ready {:.2f} s (CPU {:.2f} s, {:.0f} MB); first message stored after {:.2f} s"
     for name, nodes in (("1 node", 1), ("3 nodes", 3)):
         runs = [start(nodes) for _ in range(RUNS)]
         print(row.format(name, *map(median, zip(*runs, strict=True))), flush=True)

@@ -11,8 +11,8 @@ adjacent bursts. An idle cluster uses a few per cent of a core.
 
 To change broker settings, append them to the directory after a colon. Each checkout must have its
 virtual environment in `.venv`. The loads use unbatched sends over one connection unless their
-titles say otherwise, and the first round is discarded. The report shows the CPU time per message
-for the leader, and the mean for the two followers.
+titles say otherwise. The first round is discarded. The report shows the CPU time per message for
+the leader, and the mean for the two followers.
 
 With `--signed`, all clusters except the first enforce access control, and the generator
 authenticates as a normal user. The generator signs its requests before the measurement starts, so

@@ -165,13 +165,14 @@ def _machine() -> dict[str, object]:
         platform.machine(),
     )
     memory = int(Path("/proc/meminfo").read_text().split()[1])
+    extension = "with the C extension" if native.compiled else "without the C extension"
     return {
         "at": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "cpu": model,
         "cores": os.cpu_count(),
         "memory_gb": round(memory / 1e6),
         "kernel": platform.release(),
-        "python": f"{describe_interpreter()}, hot path: {native.description}",
+        "python": f"{describe_interpreter()}, {extension}",
     }
 
 

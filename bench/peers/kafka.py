@@ -45,7 +45,7 @@ CLUSTER_ID = "ZGxlZGdlci1weS1iZW5jaA"
 """An arbitrary cluster id, which must be 16 bytes in Base64."""
 
 SESSION_TIMEOUT_S = 9.0
-"""The default for broker.session.timeout.ms. A broker is fenced after this much silence."""
+"""The default for broker.session.timeout.ms. A broker that is silent this long is fenced."""
 
 SEQUENTIAL_WARM_UP_SENDS = 12_000
 """The number of sequential warm-up sends.

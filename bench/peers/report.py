@@ -71,7 +71,7 @@ def measurement_rows(rows: Iterable[Row]) -> list[Row]:
 
 
 def at_defaults(rows: Iterable[Row]) -> list[Row]:
-    """Return the rows for systems with default settings, marked for comparison with our default."""
+    """Return the rows of systems with default settings, each paired with our default policy."""
     return [row | {"like": OUR_DEFAULT} for row in rows if row.get("at_defaults")]
 
 
@@ -154,8 +154,8 @@ def markdown(rows: Sequence[Row]) -> str:
         "acknowledge a message before syncing it.",
         _summary_table(at_defaults(rows)),
         "### At equal durability",
-        "From here on, each system is compared with the flush policy that the first table lists "
-        "for it.",
+        "From here on, each system is compared with `ours-sync` or `ours-async`, as shown in "
+        'the "Compared with" column of the first table.',
         _summary_table(rows),
     ]
     results, workloads = medians(rows), _workload_titles(rows)
@@ -288,9 +288,9 @@ def _summary_table(rows: Sequence[Row]) -> str:
         for number, (peer, cells) in enumerate(lines):
             table.append("| " + " | ".join((title if not number else "", peer, *cells)) + " |")
     legend = (
-        "Each cell is our result divided by the other system's. It is **bold** if ours is "
-        f"better by more than {TIE_MARGIN:.0%}, and *italic* if it is worse. Higher is better for "
-        "throughput, and lower for everything else."
+        "Each cell is our result divided by the other system's. A ratio is **bold** if ours is "
+        f"better by more than {TIE_MARGIN:.0%}, and *italic* if ours is worse. Higher is better "
+        "for throughput, and lower for everything else."
     )
     return legend + "\n\n" + "\n".join(table)
 

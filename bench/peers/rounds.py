@@ -5,8 +5,8 @@ cent of a core for each Erlang node or JVM). The machine's speed drifts from min
 affects all systems in a round about equally, so ratios are computed within a round.
 
 Each cluster is warmed up first, so that a JVM can compile its hot code. Each measurement also
-starts with 10% extra messages that are not counted. A short trial run in the first round determines
-the number of messages, and later rounds use the same number.
+starts with an extra 10% of messages, which are not counted. A short trial run in the first round
+determines the number of messages, and later rounds use the same number.
 """
 
 import json
@@ -245,7 +245,7 @@ class _Cluster:
                     await self.running.kill(leader)
                 row = _parse_result(await _read_all(load), stderr)
                 return row | {"gap_ended": row["gap_ms"] < (seconds - 1) * 1_000}
-            raise LoadFailed(f"timed out after {LOAD_TIMEOUT_S:g} s")
+            raise LoadFailed(f"the load generator timed out after {LOAD_TIMEOUT_S:g} s")
         finally:
             # The wait is bounded, because the process is killed first.
             with trio.CancelScope(shield=True):
@@ -291,7 +291,7 @@ class _Cluster:
                 command, capture_stdout=True, capture_stderr=True, check=False
             )
             return _parse_result(process.stdout, process.stderr)
-        raise LoadFailed(f"timed out after {LOAD_TIMEOUT_S:g} s")
+        raise LoadFailed(f"the load generator timed out after {LOAD_TIMEOUT_S:g} s")
 
     def _command(self, args: list[str], addresses: str) -> list[str]:
         named_addresses = ",".join(
