@@ -90,8 +90,8 @@ async def test_a_malformed_message_in_a_response_is_an_error(tmp_path: Path) -> 
     "offset, status, detail",
     [
         (6, ConsumeStatus.CONSUMED, "offset 7 in its queue"),
-        (7, ConsumeStatus.NOT_CONSUME_YET, "0 messages before it in its queue"),
-        (9, ConsumeStatus.NOT_CONSUME_YET, "2 messages before it in its queue"),
+        (7, ConsumeStatus.NOT_CONSUME_YET, "0 messages ahead of it in the queue"),
+        (9, ConsumeStatus.NOT_CONSUME_YET, "2 messages ahead of it in the queue"),
     ],
 )
 async def test_the_consumer_groups_that_consumed_a_message_are_reported(

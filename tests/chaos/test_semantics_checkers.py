@@ -403,7 +403,7 @@ def test_transaction_checks_must_not_be_too_early_or_too_frequent(
 def test_the_summary_lines_are_reported() -> None:
     history = History(GOOD)
 
-    assert "delayed: 3 delivered, at most 5 ms late; 1 of 3 recalls were in time" == timers.figures(
+    assert "delayed: 3 delivered, at most 5 ms late; 1 of 3 recalls succeeded" == timers.figures(
         history
     )
     assert (

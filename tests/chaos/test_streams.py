@@ -25,10 +25,10 @@ def stream_of(events: str, *, ordered: bool = False) -> Stream:
     "events, finding",
     [
         ("f0@1", "no send was acknowledged"),
-        ("a0@1 a1@2 r0@2", "1 acknowledged messages were not delivered, first p-1"),
-        ("a0@1 a4@2 r4@2 r0@2", "1 messages were delivered out of order, first p-0"),
-        ("a0@1 r0@1 a1@3.5 r1@3.5", "fault 1: sends paused for 2.50 s, and the limit is 2 s"),
-        ("a0@1 r0@1 a1@2 r1@4.5", "fault 1: deliveries paused for 3.50 s, and the limit is 3 s"),
+        ("a0@1 a1@2 r0@2", "1 acknowledged messages were not delivered (the first was p-1)"),
+        ("a0@1 a4@2 r4@2 r0@2", "1 messages were delivered out of order (the first was p-0)"),
+        ("a0@1 r0@1 a1@3.5 r1@3.5", "fault 1: sends paused for 2.50 s; the limit is 2 s"),
+        ("a0@1 r0@1 a1@2 r1@4.5", "fault 1: deliveries paused for 3.50 s; the limit is 3 s"),
     ],
 )
 def test_each_kind_of_failure_is_found(events, finding):
@@ -39,7 +39,7 @@ def test_failed_sends_fail_a_run_if_the_client_should_retry_them():
     stream = stream_of("f0@1 a1@1 r1@1", ordered=False)
 
     assert findings(stream, [0], limit("java", "kill", Setup())) == [
-        "java: fault 1: 1 sends failed, and the limit is 0"
+        "java: fault 1: 1 sends failed; the limit is 0"
     ]
     assert findings(stream, [0], limit("node", "kill", Setup())) == []
 

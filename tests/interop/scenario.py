@@ -145,7 +145,7 @@ class Scenario:
         found += self._problems(failures_allowed=self.disturb is not None)
         consumer_pause_s = self._consumer_pause_s()
         if self.pause_limit is not None:
-            found += self.pause_limit.exceeded(
+            found += self.pause_limit.violations(
                 send_pause_s=self.history.longest_pause_s, consumer_pause_s=consumer_pause_s or 0.0
             )
         return Result(
