@@ -33,9 +33,9 @@ from typing import Final
 
 from attrs import frozen
 
-from dledger_py.ledger.details import Details
-from dledger_py.ledger.details import decode as decode_details
-from dledger_py.ledger.details import encode as encode_details
+from dledger_py.ledger.member_info import Details
+from dledger_py.ledger.member_info import decode as decode_details
+from dledger_py.ledger.member_info import encode as encode_details
 from dledger_py.raft.membership import Configuration, decode, encode
 from dledger_py.raft.types import NodeId
 

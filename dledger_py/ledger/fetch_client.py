@@ -20,7 +20,6 @@ from attrs import define, field, frozen
 from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.ledger.configured_peers import addresses_of, has_moved
 from dledger_py.ledger.credentials import PeerCredentials
-from dledger_py.ledger.details import decode as decode_details
 from dledger_py.ledger.fetch_frames import (
     CHUNK_MAX_BYTES,
     DescribeLog,
@@ -36,6 +35,7 @@ from dledger_py.ledger.fetch_frames import (
     encode_request,
 )
 from dledger_py.ledger.frame_stream import FrameStream
+from dledger_py.ledger.member_info import decode as decode_details
 from dledger_py.ledger.peer_frames import (
     CHANNEL_FETCH,
     FrameReader,

@@ -27,9 +27,9 @@ from collections.abc import Callable, Sequence
 
 from attrs import evolve, frozen
 
-from dledger_py.ledger.details import Details
-from dledger_py.ledger.details import decode as decode_details
-from dledger_py.ledger.details import encode as encode_details
+from dledger_py.ledger.member_info import Details
+from dledger_py.ledger.member_info import decode as decode_details
+from dledger_py.ledger.member_info import encode as encode_details
 from dledger_py.raft.membership import Configuration, decode, encode
 from dledger_py.raft.types import Entry, Kind, NodeId
 from dledger_py.runtime.progress import SILENT, ProgressReporter

@@ -27,7 +27,6 @@ from attrs import evolve, frozen
 from dledger_py.actors import FailStop, Inbox, RestartsExhausted, Supervisor, TreeNode
 from dledger_py.ledger.assembly import Parts, assemble, essential
 from dledger_py.ledger.config import LedgerConfig, split_address
-from dledger_py.ledger.details import Details, encode
 from dledger_py.ledger.errors import (
     ChangeRefused,
     FellBehind,
@@ -42,6 +41,7 @@ from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.log_opener import LogOpener
 from dledger_py.ledger.log_writer import WriterStatistics
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView
+from dledger_py.ledger.member_info import Details, encode
 from dledger_py.ledger.members import Members
 from dledger_py.ledger.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peer_frames import Hello

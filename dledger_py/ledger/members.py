@@ -48,7 +48,7 @@ from dledger_py.ledger.configured_peers import (
     has_moved,
     other_addresses,
 )
-from dledger_py.ledger.details import Details, decode
+from dledger_py.ledger.member_info import Details, decode
 from dledger_py.ledger.peer_frames import HELLO_LIMIT_BYTES, Hello, PeerFrameError, encode_hello
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import decode as decode_configuration

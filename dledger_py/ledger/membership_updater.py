@@ -15,9 +15,9 @@ import trio
 from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
-from dledger_py.ledger.details import decode, encode
 from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.errors import LedgerError
+from dledger_py.ledger.member_info import decode, encode
 from dledger_py.ledger.members import Members
 from dledger_py.raft.types import Describe, NodeId, Promote
 

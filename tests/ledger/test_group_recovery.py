@@ -5,9 +5,6 @@ import shutil
 import pytest
 from attrs import evolve
 
-from dledger_py.ledger.details import Details
-from dledger_py.ledger.details import decode as decode_details
-from dledger_py.ledger.details import encode as encode_details
 from dledger_py.ledger.group_recovery import (
     InvalidMembers,
     log_extent,
@@ -15,6 +12,9 @@ from dledger_py.ledger.group_recovery import (
     rescue_member,
     restore_member,
 )
+from dledger_py.ledger.member_info import Details
+from dledger_py.ledger.member_info import decode as decode_details
+from dledger_py.ledger.member_info import encode as encode_details
 from dledger_py.raft.membership import Configuration, decode, encode
 from dledger_py.raft.types import Entry, Kind
 from dledger_py.storage import Corrupt, Identity, RealFiles, recover

@@ -4,7 +4,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.ledger.config import LedgerConfig
-from dledger_py.ledger.details import Details, encode
+from dledger_py.ledger.member_info import Details, encode
 from dledger_py.ledger.members import LOCATION_HASH_BIT, Members
 from dledger_py.ledger.peer_frames import Hello, PeerFrameError
 from dledger_py.raft.membership import Configuration
