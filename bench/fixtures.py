@@ -34,7 +34,7 @@ def nothing_is_left():
     yield
     assert before == held()
     assert not any(folder.exists() for folder in folders)
-    Path("start").write_text("%.1f ms (%.1f of CPU)" % (median(starts), median(used)))
+    Path("start").write_text("%.1f ms (%.1f ms of CPU time)" % (median(starts), median(used)))
 
 @pytest.mark.parametrize("number", range(200))
 def test_send(request, number):

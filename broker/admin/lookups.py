@@ -46,7 +46,7 @@ class LookupHandler:
             raise InvalidParameter(f"maxNum must be at least 1, got {request.max_num}")
         if not is_key(request.key):
             raise InvalidParameter(
-                "the key must not be empty or contain the control characters 0, 1 or 2"
+                "the key must not be empty or contain the bytes 0x00, 0x01 or 0x02"
             )
         if request.index_type == BY_TAG:
             raise NotSupported("querying messages by tag (QUERY_MESSAGE with indexType T)")

@@ -68,7 +68,11 @@ def collect_consensus(out: Samples, broker: BrokerContext, ledger: LedgerStatist
 
 def collect_clock(out: Samples, clock: GroupClock) -> None:
     skew_s = clock.skew_ms() / 1000
-    out.gauge("dledger_clock_skew_seconds", "The wall clock minus the group time.", skew_s)
+    out.gauge(
+        "dledger_clock_skew_seconds",
+        "This member's wall clock minus the broker group's clock.",
+        skew_s,
+    )
     out.gauge("dledger_clock_wrong", "1 if the clock skew is too large.", clock.is_wrong())
 
 

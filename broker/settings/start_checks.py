@@ -180,8 +180,9 @@ def _check_node(config: BrokerConfig) -> None:
     """Detect a configuration file that was copied from another member without changing `node`."""
     if node := _other_node_here(config):
         raise WrongSettings(
-            f"node = {config.node!r} has the address {config.advertised} in members, but this "
-            f'machine has the address of {node}, {config.members[node]}; set node = "{node}" here'
+            f"node is set to {config.node!r} ({config.advertised} in the members setting), but "
+            f"this machine's address, {config.members[node]}, belongs to {node}; "
+            f'set node = "{node}"'
         )
 
 

@@ -2,7 +2,7 @@
 
     kind            body (one canonical CBOR array)
     COUNTERS        [topic data version, group data version, total messages, total bytes]
-    MOVES           [latest delivery time that was moved, number of recalls]
+    MOVES           [latest delivery time of any delivered delayed message, number of recalls]
     FEATURE_LEVEL   [feature level, number of recalls at the last topic deletion]
     all others      the sorted rows of one table; a large table uses several sections
 
@@ -155,7 +155,7 @@ class CheckpointRow(NamedTuple):
     pop_ms: int
     """The timestamp of the handle."""
     until_ms: int
-    """The time at which the messages are due."""
+    """The time at which the messages become visible again."""
     pending: int
     """The bit mask of the messages that are still in flight."""
     runs: tuple[Run, ...]
@@ -344,7 +344,7 @@ def _table_section(
     key: Callable[[Any], Any],
     bodies: Callable[[Sequence[Any]], Iterator[bytes]] = _bodies,
 ) -> Section:
-    """Define a section that contains rows of this type."""
+    """Define a section whose rows have the type `row`."""
     rows = converter(tuple[row, ...]).from_primitives
     return Section(capture=capture, bodies=bodies, rows=rows, key=key, restore=restore)
 

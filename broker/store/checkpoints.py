@@ -2,11 +2,13 @@
 
     work = queues.checkpoint()                 on the event loop, when the snapshot is captured
     while create := work.creation(): create()  optional; creates new files in a worker thread
-    while work.write_some(): ...               on the event loop; writes the tails in slices
+    while work.write_some(): ...               on the event loop; writes a few tails per call
     work.sync()                                in a worker thread; syncs files, then directories
     ... the caller makes its snapshot durable ...
     work.release()                             in a worker thread; removes obsolete files
     queues.end_checkpoint()                    on the event loop
+
+A queue's *tail* consists of its buffered entries, which have not been written to a file yet.
 
 Invariants: When `sync` returns, everything that the queues contained at the start of the checkpoint
 is on disk. The files may also contain later index entries (*units*), which are overwritten in place
@@ -274,7 +276,8 @@ def _topic_error(
 def _queue_error(directory: str, offsets: OffsetRange, snapshot_position: int) -> str | None:
     """Return the reason why a queue's files do not match the checkpoint, or None.
 
-    Log positions increase with offsets, so only the last one is compared with the snapshot's.
+    Log positions increase with offsets, so only the last unit's position is compared with
+    `snapshot_position`.
     """
     last = offsets.next_offset - 1
     try:

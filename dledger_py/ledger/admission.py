@@ -125,8 +125,8 @@ def settings_conflict_error(
     `alone` means that this member has already started a single-member group.
     """
     message = (
-        f"{detail}. All members must be configured with the same member list (members, "
-        "ledger.peers)"
+        f"{detail}. All members must have the same member list (the members or "
+        "ledger.peers setting)"
     )
     if alone:
         message += (

@@ -124,8 +124,9 @@ class TlsFiles:
         names = self.do_tls_handshake(dialling, listening)
         if name not in names:
             raise ValueError(
-                f"{self._label('certificate')} is for {format_names(names)}; add {name!r} as a DNS "
-                "entry to its subjectAltName"
+                f"{self._label('certificate')} is not valid for {name!r} "
+                f"(DNS names: {format_names(names) if names else 'none'}); "
+                f"add {name!r} as a DNS entry to its subjectAltName"
             )
         return Contexts(dialling, listening, first_expiry(self.certificate, self.ca))
 
@@ -270,7 +271,10 @@ class TlsSocket:
     # ---- the interface of a socket
 
     def recv_into(self, buffer: memoryview, /) -> int:
-        """Receive like a socket, but also raise BlockingIOError while a record is incomplete."""
+        """Read decrypted data into `buffer`, like `socket.recv_into`.
+
+        **Raises** BlockingIOError if no data, or only part of a record, has arrived.
+        """
         # Data is decrypted in place. An earlier read may have received part of a record, and the
         # gap at the start of the buffer leaves room for that record's plaintext.
         ciphertext = buffer[RECORD_MAX_BYTES:]

@@ -158,7 +158,9 @@ def test_certificates_are_passed_to_the_ledger_and_checked_before_startup(tmp_pa
     config = BrokerConfig(ledger=LedgerSettings(**files)).ledger_config()
 
     assert files == {name: getattr(config, name) for name in files}
-    with pytest.raises(ValueError, match="is for 'n0'; add 'n1' as a DNS entry"):
+    with pytest.raises(
+        ValueError, match=r"not valid for 'n1' \(DNS names: 'n0'\); add 'n1' as a DNS entry"
+    ):
         BrokerConfig(node="n1", members=MEMBERS, ledger=LedgerSettings(peers=PEERS, **files))
 
 

@@ -90,7 +90,7 @@ def test_a_config_copied_from_another_member_with_the_wrong_node_is_detected(
 ) -> None:
     members = {"n0": f"{NOT_HERE}:10911", "n1": "127.0.0.1:10911"}
 
-    with pytest.raises(FailStop, match=r'has the address of n1, .*; set node = "n1" here'):
+    with pytest.raises(FailStop, match=r'address, .*, belongs to n1; set node = "n1"'):
         check_start(BrokerConfig(members=members, listen="0.0.0.0:10911", data_dir=tmp_path))
 
 

@@ -358,11 +358,12 @@ def encrypted(folder):
         ),
         (
             lambda folder: write_files(folder, "n1"),
-            "tls_certificate = .* is for 'n1'; add 'n0' as a DNS entry to its subjectAltName",
+            r"tls_certificate = .* is not valid for 'n0' \(DNS names: 'n1'\); "
+            "add 'n0' as a DNS entry to its subjectAltName",
         ),
         (
             lambda folder: write_files(folder, "n7", common_name="n0"),
-            "is for 'n7'; add 'n0' as a DNS entry",
+            r"is not valid for 'n0' \(DNS names: 'n7'\); add 'n0' as a DNS entry",
         ),
     ],
 )

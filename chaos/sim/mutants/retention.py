@@ -151,7 +151,7 @@ RETENTION: tuple[Mutant, ...] = (
         patches=((SimDisk, "trim_before", trim_and_keep_the_old_state),),
     ),
     Mutant(
-        name="configuration before the log start forgotten when trimming",
+        name="trimming the log discards the last configuration entry",
         profile="retain",
         seeds=40,
         patches=((SimDisk, "trim_before", trim_and_forget_configurations),),
@@ -171,7 +171,7 @@ RETENTION: tuple[Mutant, ...] = (
         "the usual way; only acknowledged or committed entries must be kept",
     ),
     Mutant(
-        name="uncommitted entries in a copy treated as committed",
+        name="uncommitted entries in a copied log are treated as committed",
         profile="retain",
         seeds=40,
         patches=(
@@ -186,7 +186,7 @@ RETENTION: tuple[Mutant, ...] = (
         patches=((Retention, "may_install", always_fits),),
     ),
     Mutant(
-        name="vote forgotten with the old log",
+        name="vote lost when the log is replaced",
         profile="retain",
         seeds=40,
         patches=((disks, "hard_state_with", forget_the_vote),),

@@ -49,7 +49,7 @@ def decode(header: memoryview) -> Frame:
 def encode(code: int, flag: int, opaque: int, fields: bytes, remark: str | None) -> bytes:
     """Encode the header of an outgoing frame.
 
-    `fields` is a rendered JSON object, as for the JSON header templates.
+    `fields` is a serialised JSON object, in the format that the JSON header encoder accepts.
     """
     entries: dict[str, str] = json_decode(fields, type=dict[str, str]) if fields else {}
     return _encode(code, LanguageCode.PYTHON, OUR_VERSION, opaque, flag, remark, entries)
