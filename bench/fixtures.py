@@ -22,26 +22,27 @@ from statistics import median
 import pytest
 from dledger_py.client.sync import connect
 
-starts, used, folders = [], [], []
+starts, startup_cpu_ms, folders = [], [], []
 
-def held():
+def open_resources():
     children = [Path(path).read_text() for path in glob.glob("/proc/self/task/*/children")]
     return threading.active_count(), len(os.listdir("/proc/self/fd")), "".join(children)
 
 @pytest.fixture(scope="module", autouse=True)
 def nothing_is_left():
-    before = held()
+    before = open_resources()
     yield
-    assert before == held()
+    assert before == open_resources()
     assert not any(folder.exists() for folder in folders)
-    Path("start").write_text("%.1f ms (%.1f ms of CPU time)" % (median(starts), median(used)))
+    medians = (median(starts), median(startup_cpu_ms))
+    Path("start").write_text("%.1f ms (%.1f ms of CPU time)" % medians)
 
 @pytest.mark.parametrize("number", range(200))
 def test_send(request, number):
     began, before = time.perf_counter(), time.process_time()
     rocketmq = request.getfixturevalue("rocketmq")
     starts.append(1000 * (time.perf_counter() - began))
-    used.append(1000 * (time.process_time() - before))
+    startup_cpu_ms.append(1000 * (time.process_time() - before))
     folders.append(rocketmq._bound("name_server").config.data_dir.parent)
     with connect(rocketmq.address) as mq:
         mq.send("Orders", b"%d" % number)
@@ -49,7 +50,7 @@ def test_send(request, number):
 """
 
 
-def manual_tests() -> list[str]:
+def example_tests_from_docs() -> list[str]:
     """Return the manual's five example tests, in their synchronous and asynchronous versions."""
     return re.findall(r"```python\n(.*?)```", MANUAL.read_text(), re.DOTALL)
 
@@ -72,7 +73,7 @@ def run(python: str, title: str, tests: str, *arguments: str) -> None:
 
 def main(python: str = sys.executable) -> None:
     python = os.path.abspath(python)
-    plain, with_async = manual_tests()
+    plain, with_async = example_tests_from_docs()
     run(python, "five tests, plain", plain)
     run(python, "five tests, Trio", with_async, "-o", "trio_mode=true")
     run(python, "five tests, asyncio", with_async, "-o", "asyncio_mode=auto")

@@ -23,9 +23,9 @@ from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.original_topics import (
     UNKNOWN,
     OriginalTopics,
-    holds_other_topics,
     is_retry_topic_of,
     is_trace_topic,
+    may_hold_messages_from_other_topics,
 )
 from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.router import RequestContext
@@ -70,7 +70,7 @@ class MessageAccess:
 
         **Raises** the same errors as `Guard.admit`.
         """
-        if not (broker.guard.checks and holds_other_topics(topic)):
+        if not (broker.guard.checks and may_hold_messages_from_other_topics(topic)):
             return None
         requester = broker.guard.restricted_requester(context)
         return None if requester is None else cls(broker, context, requester, actions)

@@ -41,7 +41,7 @@ _TRACES_WITH_TOPIC: Final = frozenset({"Pub", "EndTransaction", "Recall"})
 _TOPIC_FIELD: Final = 4
 
 
-def holds_other_topics(topic: str) -> bool:
+def may_hold_messages_from_other_topics(topic: str) -> bool:
     """Check whether a topic may contain messages that were originally sent to another topic."""
     return topic.startswith(_COPY_PREFIXES) or topic in _STAGING_TOPICS or is_trace_topic(topic)
 
@@ -95,7 +95,7 @@ class OriginalTopics:
         """Return the topics whose permissions apply in addition to those of `record.topic`."""
         if is_trace_topic(record.topic):
             return set(self._trace_topics(record))
-        if not holds_other_topics(record.topic):
+        if not may_hold_messages_from_other_topics(record.topic):
             return set()
         properties = props.decode(record.properties)
         if (
@@ -151,10 +151,10 @@ class OriginalTopics:
 
     def _trace_topics(self, record: Record) -> Iterator[str]:
         for line in _trace_text(record).rstrip("\x02").split("\x02"):
-            for topic in self._traced_topics(line) or (UNKNOWN,):
-                yield UNKNOWN if holds_other_topics(topic) else topic
+            for topic in self._topics_in_trace_line(line) or (UNKNOWN,):
+                yield UNKNOWN if may_hold_messages_from_other_topics(topic) else topic
 
-    def _traced_topics(self, line: str) -> list[str]:
+    def _topics_in_trace_line(self, line: str) -> list[str]:
         """Return the topics that one trace record may describe.
 
         Clients write topic names without their namespace. A trace record for a delivery names only

@@ -127,7 +127,7 @@ class _Scenario:
             self.load.say(f"{case}: {leader} handed over to {successor}, and sends continue")
         self.load.fault("given space", *victims)
         for node in victims:
-            self.disks[node].free_space()
+            self.disks[node].remove_ballast()
         for node in victims:
             await self._wait_status(node, "diskRefusesSends", "false", logged="disk.recovered")
         await self.cluster.wait_leader()
@@ -193,7 +193,7 @@ class _Scenario:
         ]
         self.load.fault("given space", *victims)
         for node in victims:
-            self.disks[node].free_space()
+            self.disks[node].remove_ballast()
         await self._eventually(self._restart_and_check, "not all members recovered")
         await self.load.wait_for_sends()
         summary = f"{', '.join(exited)} exited with code 70" if exited else "no member exited"

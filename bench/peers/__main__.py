@@ -23,7 +23,7 @@ import trio
 from bench.peers import report
 from bench.peers.kafka import Kafka
 from bench.peers.nats import Nats
-from bench.peers.ours import Ours
+from bench.peers.ours import DledgerPeer
 from bench.peers.peer import Peer, PeerMissing
 from bench.peers.rabbitmq import RabbitMQ
 from bench.peers.relay import Relay
@@ -113,12 +113,12 @@ def _peers(cache: Path) -> Sequence[Peer]:
     return (
         Kafka(sync="always", cache=cache),
         RabbitMQ(),
-        Ours(flush="sync"),
+        DledgerPeer(flush="sync"),
         Relay(flush="sync"),
         Nats(sync="always", cache=cache),
         Relay(flush="async"),
         Nats(sync="default", cache=cache),
-        Ours(flush="async"),
+        DledgerPeer(flush="async"),
         Kafka(sync="default", cache=cache),
         RocketMQ(cache=cache),
     )

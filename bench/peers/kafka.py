@@ -84,11 +84,11 @@ class Kafka:
         return "kafka" if self.sync == "default" else "kafka-sync"
 
     @property
-    def compared_with(self) -> str:
+    def baseline_name(self) -> str:
         return "ours-async" if self.sync == "default" else "ours-sync"
 
     @property
-    def at_defaults(self) -> bool:
+    def uses_default_settings(self) -> bool:
         return self.sync == "default"
 
     @property

@@ -60,11 +60,11 @@ class Nats:
         return "nats" if self.sync == "default" else "nats-sync"
 
     @property
-    def compared_with(self) -> str:
+    def baseline_name(self) -> str:
         return "ours-async" if self.sync == "default" else "ours-sync"
 
     @property
-    def at_defaults(self) -> bool:
+    def uses_default_settings(self) -> bool:
         return self.sync == "default"
 
     @property

@@ -19,7 +19,7 @@ DURABILITY_GUARANTEES = {
 
 
 @frozen(kw_only=True)
-class Ours:
+class DledgerPeer:
     """Our cluster with one flush policy."""
 
     flush: Literal["sync", "async"]
@@ -32,11 +32,11 @@ class Ours:
         return f"ours-{self.flush}"
 
     @property
-    def compared_with(self) -> str:
+    def baseline_name(self) -> str:
         return self.name
 
     @property
-    def at_defaults(self) -> bool:
+    def uses_default_settings(self) -> bool:
         return self.flush == "sync"
 
     @property

@@ -70,7 +70,7 @@ class Peer(Protocol):
         """The name used in `--peers` and in the report."""
 
     @property
-    def at_defaults(self) -> bool:
+    def uses_default_settings(self) -> bool:
         """Whether this configuration uses the system's default sync policy."""
 
     @property
@@ -86,7 +86,7 @@ class Peer(Protocol):
         """Whether one request can carry several messages. If not, a batch is one large message."""
 
     @property
-    def compared_with(self) -> str:
+    def baseline_name(self) -> str:
         """The name of our configuration with the closest durability guarantee."""
 
     @property

@@ -43,8 +43,8 @@ class RabbitMQ:
     durability: str = "written and fdatasync'ed to the write-ahead log on two of three nodes"
     dialect: str = "amqp"
     batches: bool = False
-    compared_with: str = "ours-sync"
-    at_defaults: bool = True
+    baseline_name: str = "ours-sync"
+    uses_default_settings: bool = True
     topics_max: int = 100
 
     async def prepare(self) -> None:

@@ -25,14 +25,14 @@ class Relay:
     dialect: str = "remoting"
     batches: bool = True
     topics_max: int = 1_000
-    at_defaults: bool = False
+    uses_default_settings: bool = False
 
     @property
     def name(self) -> str:
         return f"relay-{self.flush}"
 
     @property
-    def compared_with(self) -> str:
+    def baseline_name(self) -> str:
         return f"ours-{self.flush}"
 
     @property

@@ -302,9 +302,9 @@ def _durability_table(rows: Sequence[Row]) -> str:
     for row in measurement_rows(rows):
         if row["peer"] not in seen_peers:
             seen_peers.add(row["peer"])
-            compared_with = "" if row["like"] == row["peer"] else row["like"]
+            baseline_name = "" if row["like"] == row["peer"] else row["like"]
             lines.append(
-                f"| {row['peer']} | {row['version']} | {row['promise']} | {compared_with} |"
+                f"| {row['peer']} | {row['version']} | {row['promise']} | {baseline_name} |"
             )
     return "\n".join(lines)
 

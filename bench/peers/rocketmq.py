@@ -50,8 +50,8 @@ class RocketMQ:
     )
     dialect: str = "remoting"
     batches: bool = True
-    compared_with: str = "ours-async"
-    at_defaults: bool = True
+    baseline_name: str = "ours-async"
+    uses_default_settings: bool = True
     topics_max: int = 1_000
 
     @property

@@ -125,8 +125,8 @@ class Rounds:
             common_fields = {
                 "round": number,
                 "peer": peer.name,
-                "like": peer.compared_with,
-                "at_defaults": peer.at_defaults,
+                "like": peer.baseline_name,
+                "at_defaults": peer.uses_default_settings,
                 "promise": peer.durability,
                 "version": running.version,
                 "settings": dict(running.settings),

@@ -145,7 +145,7 @@ class RuntimeTable:
         return {
             "diskFreeBytes": str(disk.free_bytes),
             "diskFloorBytes": str(disk.floor_bytes),
-            "diskRefusesSends": str(disk.refusing).lower(),
+            "diskRefusesSends": str(disk.low_on_space).lower(),
             "diskLetsLead": str(disk.electable).lower(),
         }
 

@@ -17,7 +17,7 @@ from dledger_py.broker.errors import GroupNotFound, InvalidParameter
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands import locks as commands
 from dledger_py.broker.state.locks import Queue
-from dledger_py.broker.state.replies import Owned, Reply
+from dledger_py.broker.state.replies import LocksGranted, Reply
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.locks import LockedQueues, LockQueues, QueueLockBody, UnlockQueues
 from dledger_py.remoting.commands.statistics import MessageQueue
@@ -53,7 +53,7 @@ class LockHandler:
         deferred = context.deferred()
 
         def on_reply(reply: Reply) -> None:
-            assert isinstance(reply, Owned)
+            assert isinstance(reply, LocksGranted)
             owned_queues = tuple(
                 MessageQueue(topic=topic, broker_name=broker.config.broker_name, queue_id=queue_id)
                 for topic, queue_id in reply.queues

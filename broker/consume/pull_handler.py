@@ -54,7 +54,7 @@ from dledger_py.broker.errors import (
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_access import MessageAccess, RetryWithheld, matches
-from dledger_py.broker.original_topics import holds_other_topics, is_retry_topic_of
+from dledger_py.broker.original_topics import is_retry_topic_of, may_hold_messages_from_other_topics
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.names import RETRY_PREFIX
 from dledger_py.broker.state.resets import Reset
@@ -170,7 +170,7 @@ class PullHandler:
     def _start(
         self, request: PullMessage, message_filter: MessageFilter, context: RequestContext
     ) -> _Pull:
-        is_checked = self.broker.guard.checks and holds_other_topics(request.topic)
+        is_checked = self.broker.guard.checks and may_hold_messages_from_other_topics(request.topic)
         return _Pull(
             request,
             message_filter,

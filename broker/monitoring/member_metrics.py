@@ -117,13 +117,13 @@ def collect_storage(
         "dledger_disk_floor_bytes", "The value of the disk_floor_bytes setting.", disk.floor_bytes
     )
     out.gauge(
-        "dledger_disk_low", "1 if sends are rejected because disk space is low.", disk.refusing
+        "dledger_disk_low", "1 if sends are rejected because disk space is low.", disk.low_on_space
     )
 
 
 def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatistics) -> None:
     gauge, counter, rates = out.gauge, out.counter, broker.rates
-    permission = PERM_READ if broker.disk.refusing else PERM_READ | PERM_WRITE
+    permission = PERM_READ if broker.disk.low_on_space else PERM_READ | PERM_WRITE
     gauge(
         "rocketmq_broker_permission",
         "4 if the broker is read-only, 6 if it also accepts writes.",
@@ -181,7 +181,7 @@ def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatisti
     gauge(
         "dledger_name_servers_registered",
         "The number of name servers with which this member is registered.",
-        registrar.with_routes,
+        registrar.registered_count,
     )
 
 

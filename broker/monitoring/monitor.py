@@ -155,11 +155,11 @@ class BrokerMonitor(SupervisedTask):
 
     def _check_disk(self) -> None:
         disk, node = self._broker.disk.statistics(), self._broker.config.node
-        if disk.refusing != self._disk_low:
-            self._disk_low = disk.refusing
+        if disk.low_on_space != self._disk_low:
+            self._disk_low = disk.low_on_space
             free, floor = disk.free_bytes >> 20, disk.floor_bytes >> 20
             text = f"{node} has {free} MiB of free disk space; the required minimum is {floor} MiB"
-            self.events.keep("disk.ran_low" if disk.refusing else "disk.recovered", node, text)
+            self.events.keep("disk.ran_low" if disk.low_on_space else "disk.recovered", node, text)
 
     def _check_certificates(self) -> None:
         warn_before_s = self._broker.now_ms() / 1000 + WARNING_DAYS * DAY_S

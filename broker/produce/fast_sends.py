@@ -154,7 +154,12 @@ class FastSends:
     ) -> tuple[int, int]:
         """Handle as many of the received sends as possible. See `router.BulkHandler`."""
         compiled, born_host, batch = native.compiled, connection.packed_remote, self._batch
-        if not compiled or len(born_host) != 8 or self._disk.refusing or not self._leadership.leads:
+        if (
+            not compiled
+            or len(born_host) != 8
+            or self._disk.low_on_space
+            or not self._leadership.leads
+        ):
             return 0, 0
         if self._settings.config is not self._config:
             self._reload_settings()
@@ -213,7 +218,7 @@ class FastSends:
             or frame.serialization != JSON
             or len(born_host) != 8
             or not 0 < len(body) <= config.max_message_bytes
-            or self._disk.refusing
+            or self._disk.low_on_space
             or not self._leadership.leads
         ):
             return False

@@ -67,7 +67,7 @@ class RegistrarStatistics:
 
     name_servers: int
     registered: int
-    with_routes: int
+    registered_count: int
     """The number of name servers with a route to this member, including outdated routes."""
     known_by: tuple[str, ...]
     """The `namesrv` entries for which at least one name server has a route to this member."""
@@ -168,7 +168,7 @@ class Registrar:
         return RegistrarStatistics(
             name_servers=count_servers(self._active_servers) + len(unresolved),
             registered=count_servers(current),
-            with_routes=count_servers(self._accepted_changes),
+            registered_count=count_servers(self._accepted_changes),
             known_by=tuple(dict.fromkeys(server.entry for server in self._accepted_changes)),
         )
 

@@ -24,9 +24,9 @@ RECALLS_MAX: Final = 100_000
 """The maximum number of recalls that a broker group stores at feature level 1."""
 
 RECALL_RETENTION_MS: Final = 3_600_000
-"""How long to keep a recall once `moved_ms` has passed the message's delivery time. This allows for
-clock skew between successive leaders. Afterwards, no message with that delivery time can still be
-waiting.
+"""How long to keep a recall once `delivered_up_to_ms` has passed the message's delivery time. This
+allows for clock skew between successive leaders. Afterwards, no message with that delivery time can
+still be waiting.
 """
 
 
@@ -63,16 +63,16 @@ class Recall:
 class Moves:
     """The cursors of the delay queues, and the recalls."""
 
-    moved_ms: int = 0
+    delivered_up_to_ms: int = 0
     """The latest delivery time among the messages that have reached their target topics."""
     recalls_count: int = 0
     """The total number of recalls and topic deletions that have been applied."""
-    last_deletion: int = 0
+    recall_count_at_last_deletion: int = 0
     """The value of `recalls_count` at the last topic deletion. Moves proposed before that deletion
     are declined, because they could deliver the deleted topic's messages to a new topic with the
     same name.
     """
-    condensed: Recalls = field(factory=Recalls)
+    recall_hashes_by_minute: Recalls = field(factory=Recalls)
     _cursors: dict[tuple[str, int], int] = field(factory=dict)
     _recalls: dict[tuple[str, str, int], Recall] = field(factory=dict)
     """The recalls in sequence order, keyed by (topic, unique id, delivery time in ms). The time is
@@ -87,16 +87,16 @@ class Moves:
     def recalled(self, topic: str, unique_id: str, deliver_ms: int) -> bool:
         """Check whether the message with this id and delivery time was recalled."""
         message = (topic, unique_id, deliver_ms)
-        return message in self.condensed or message in self._recalls
+        return message in self.recall_hashes_by_minute or message in self._recalls
 
     def admits(self, move: Move) -> bool:
         """Check that the move starts at the cursor and was proposed after all relevant recalls."""
         if self.cursor(move.topic, move.queue_id) != move.first_offset:
             return False
-        if move.recalls_seen < self.last_deletion:
+        if move.recalls_seen < self.recall_count_at_last_deletion:
             return False
         if move.latest_ms:
-            newest = self.condensed.latest_between(move.soonest_ms, move.latest_ms)
+            newest = self.recall_hashes_by_minute.latest_between(move.soonest_ms, move.latest_ms)
             if newest > move.recalls_seen:
                 return False
         for recall in reversed(self._recalls.values()):
@@ -109,9 +109,12 @@ class Moves:
     def advance(self, move: Move) -> None:
         """Advance the cursor past the messages of an accepted move."""
         self._cursors[move.topic, move.queue_id] = move.next_offset
-        before_ms, self.moved_ms = self.moved_ms, max(self.moved_ms, move.latest_ms)
-        if self.moved_ms // MINUTE_MS > before_ms // MINUTE_MS:
-            self.condensed.forget(self.moved_ms)
+        before_ms, self.delivered_up_to_ms = (
+            self.delivered_up_to_ms,
+            max(self.delivered_up_to_ms, move.latest_ms),
+        )
+        if self.delivered_up_to_ms // MINUTE_MS > before_ms // MINUTE_MS:
+            self.recall_hashes_by_minute.forget(self.delivered_up_to_ms)
 
     def recall(self, topic: str, unique_id: str, deliver_ms: int) -> str | None:
         """Recall a message.
@@ -119,26 +122,28 @@ class Moves:
         Return an error string if the message may already have been delivered, or if the table is
         full.
         """
-        if deliver_ms <= self.moved_ms:
+        if deliver_ms <= self.delivered_up_to_ms:
             return f"messages scheduled for {deliver_ms} have already been delivered"
-        error = self.condensed.add(topic, unique_id, deliver_ms, self.recalls_count + 1)
+        error = self.recall_hashes_by_minute.add(
+            topic, unique_id, deliver_ms, self.recalls_count + 1
+        )
         self.recalls_count += error is None
         return error
 
     def compact_recalls(self) -> None:
         """Convert the recalls of feature level 1 to the compact form, which uses 8 bytes each."""
         for (topic, unique_id, deliver_ms), recall in self._recalls.items():
-            self.condensed.add(topic, unique_id, deliver_ms, recall.number)
+            self.recall_hashes_by_minute.add(topic, unique_id, deliver_ms, recall.number)
         self._recalls.clear()
 
     def topic_deleted(self) -> None:
         """Invalidate earlier moves, which may contain messages for the deleted topic."""
         self.recalls_count += 1
-        self.last_deletion = self.recalls_count
+        self.recall_count_at_last_deletion = self.recalls_count
 
     def recall_at_level_1(self, topic: str, unique_id: str, deliver_ms: int) -> str | None:
         """Recall a message like `recall`, but by the rules of feature level 1."""
-        if deliver_ms <= self.moved_ms:
+        if deliver_ms <= self.delivered_up_to_ms:
             return f"messages scheduled for {deliver_ms} have already been delivered"
         key = (topic, unique_id, deliver_ms)
         if key not in self._recalls and len(self._recalls) >= RECALLS_MAX:
@@ -153,15 +158,15 @@ class Moves:
     def state(self) -> Primitives:
         """Return all rows as sorted primitives."""
         return [
-            *(self.moved_ms, self.recalls_count, self.last_deletion),
-            *(self.cursors(), self.first_level_recalls(), self.condensed.state()),
+            *(self.delivered_up_to_ms, self.recalls_count, self.recall_count_at_last_deletion),
+            *(self.cursors(), self.legacy_recalls(), self.recall_hashes_by_minute.state()),
         ]
 
     def cursors(self) -> Primitives:
         """Return sorted rows of (topic, queue id, offset)."""
         return [[*queue, offset] for queue, offset in sorted(self._cursors.items())]
 
-    def first_level_recalls(self) -> Primitives:
+    def legacy_recalls(self) -> Primitives:
         """Return sorted rows of (sequence number, topic, unique id, delivery time in ms)."""
         return [
             [recall.number, topic, unique_id, recall.deliver_ms]
@@ -185,5 +190,5 @@ class Moves:
         self._recalls = {
             key: recall
             for key, recall in self._recalls.items()
-            if recall.deliver_ms > self.moved_ms - RECALL_RETENTION_MS
+            if recall.deliver_ms > self.delivered_up_to_ms - RECALL_RETENTION_MS
         }

@@ -23,8 +23,8 @@ from dledger_py.broker.state.cbor import Primitives
 MINUTE_MS: Final = 60_000
 
 RETENTION_MS: Final = 3_600_000
-"""How long to keep a recall once `Moves.moved_ms` has passed the message's delivery time. This
-allows for clock skew between successive leaders.
+"""How long to keep a recall once `Moves.delivered_up_to_ms` has passed the message's delivery time.
+This allows for clock skew between successive leaders.
 """
 
 RECALLS_MAX: Final = 4_000_000
@@ -99,9 +99,11 @@ class Recalls:
         self._minutes[minute_number] = minute
         return None
 
-    def forget(self, moved_ms: int) -> None:
-        """Remove obsolete recalls. `moved_ms` is the latest delivery time reached so far."""
-        cutoff = (moved_ms - RETENTION_MS) // MINUTE_MS
+    def forget(self, delivered_up_to_ms: int) -> None:
+        """Remove obsolete recalls. `delivered_up_to_ms` is the latest delivery time reached so
+        far.
+        """
+        cutoff = (delivered_up_to_ms - RETENTION_MS) // MINUTE_MS
         for number in [minute for minute in self._minutes if minute < cutoff]:
             self.count -= len(self._minutes.pop(number).keys)
             self._cached_minute = -1, set()

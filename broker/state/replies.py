@@ -53,7 +53,7 @@ class Declined:
 
 
 @frozen(kw_only=True)
-class Owned:
+class LocksGranted:
     """The requested queues that the consumer owns after the command, as (topic, queue id)."""
 
     queues: tuple[tuple[str, int], ...]
@@ -79,4 +79,4 @@ class Completed:
     """For each change, the timestamp of the new handle, or the reason why the change failed."""
 
 
-Reply = list[MessageReply] | Done | Declined | Owned | Popped | Completed
+Reply = list[MessageReply] | Done | Declined | LocksGranted | Popped | Completed

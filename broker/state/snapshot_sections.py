@@ -68,7 +68,7 @@ class SectionKind(IntEnum):
     POPS = 13
     REQUEST_MODES = 14
     FEATURE_LEVEL = 15
-    MINUTES = 16
+    RECALL_BUCKETS = 16
     DELETIONS = 17
     USERS = 18
     SUSPENSIONS = 19
@@ -254,7 +254,7 @@ def _restore_reset(tables: Tables, row: ResetRow) -> None:
 
 
 def _restore_moves(tables: Tables, row: tuple[int, int]) -> None:
-    tables.moves.moved_ms, tables.moves.recalls_count = row
+    tables.moves.delivered_up_to_ms, tables.moves.recalls_count = row
 
 
 def _restore_pops(tables: Tables, row: PopRow) -> None:
@@ -309,7 +309,7 @@ def _restore_request_mode(tables: Tables, row: tuple[str, str, str, int]) -> Non
 
 
 def _restore_feature_level(tables: Tables, row: tuple[int, int]) -> None:
-    tables.feature_level.number, tables.moves.last_deletion = row
+    tables.feature_level.number, tables.moves.recall_count_at_last_deletion = row
     if not FIRST < tables.feature_level.number <= HIGHEST:
         raise MalformedCommand(f"unsupported feature level {tables.feature_level.number}")
 
@@ -350,24 +350,26 @@ def _table_section(
 
 
 def _config_section(
-    kind: Any, capture: Callable[[Tables], Sequence[Any]], restore: Callable[[Tables, Any], None]
+    value_type: Any,
+    capture: Callable[[Tables], Sequence[Any]],
+    restore: Callable[[Tables, Any], None],
 ) -> Section:
     """Define a section of configurations. They are sorted and converted during encoding."""
-    to_primitives, name = converter(kind).to_primitives, attrgetter("name")
+    to_primitives, name = converter(value_type).to_primitives, attrgetter("name")
 
     def bodies(configs: Sequence[Any]) -> Iterator[bytes]:
         configs = sorted(configs, key=name)
         for first in range(0, len(configs), ROWS_MAX):
             yield from _encode_in_halves([*map(to_primitives, configs[first : first + ROWS_MAX])])
 
-    return _table_section(kind, capture, restore, key=name, bodies=bodies)
+    return _table_section(value_type, capture, restore, key=name, bodies=bodies)
 
 
 def _single_value_section(
-    kind: Any, capture: Callable[[Tables], Any], restore: Callable[[Tables, Any], None]
+    value_type: Any, capture: Callable[[Tables], Any], restore: Callable[[Tables, Any], None]
 ) -> Section:
     """Define a section that occurs once and contains a single value."""
-    value = converter(kind)
+    value = converter(value_type)
     return Section(
         capture=capture,
         bodies=lambda captured: iter([encode(value.to_primitives(captured))]),
@@ -415,7 +417,7 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
     ),
     SectionKind.RECALLS: _table_section(
         tuple[int, str, str, int],  # number, topic, unique id, deliver ms
-        lambda tables: tables.moves.first_level_recalls(),
+        lambda tables: tables.moves.legacy_recalls(),
         _restore_recall,
         key=itemgetter(0),
     ),
@@ -433,7 +435,7 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
     ),
     SectionKind.MOVES: _single_value_section(
         tuple[int, int],
-        lambda tables: (tables.moves.moved_ms, tables.moves.recalls_count),
+        lambda tables: (tables.moves.delivered_up_to_ms, tables.moves.recalls_count),
         _restore_moves,
     ),
     SectionKind.DECLINED_PUTS: _table_section(
@@ -453,13 +455,13 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
     ),
     SectionKind.FEATURE_LEVEL: _single_value_section(
         tuple[int, int],
-        lambda tables: (tables.feature_level.number, tables.moves.last_deletion),
+        lambda tables: (tables.feature_level.number, tables.moves.recall_count_at_last_deletion),
         _restore_feature_level,
     ),
-    SectionKind.MINUTES: _table_section(
+    SectionKind.RECALL_BUCKETS: _table_section(
         tuple[int, int, tuple[int, ...]],  # minute, latest sequence number, recall hashes
-        lambda tables: tables.moves.condensed.rows(),
-        lambda tables, row: tables.moves.condensed.restore(*row),
+        lambda tables: tables.moves.recall_hashes_by_minute.rows(),
+        lambda tables, row: tables.moves.recall_hashes_by_minute.restore(*row),
         key=itemgetter(0),
         bodies=lambda rows: map(encode, split_into_sections(rows)),
     ),

@@ -1,7 +1,8 @@
 """Checkpoints the consume queue files, so that a member can resume from them after a crash.
 
     work = queues.checkpoint()                 on the event loop, when the snapshot is captured
-    while create := work.creation(): create()  optional; creates new files in a worker thread
+    while create := work.next_file_creation_job():
+        create()                               optional; creates new files in a worker thread
     while work.write_some(): ...               on the event loop; writes a few tails per call
     work.sync()                                in a worker thread; syncs files, then directories
     ... the caller makes its snapshot durable ...
@@ -45,7 +46,7 @@ from dledger_py.runtime import system
 # Writing a tail takes 0.1 to 0.4 ms in a new directory, and far less in an existing one.
 TAILS_PER_SLICE: Final = 2
 
-FILES_PER_CREATION: Final = 32  # Creating this many files takes about 5 ms.
+FILE_CREATION_BATCH_SIZE: Final = 32  # Creating this many files takes about 5 ms.
 
 
 class CannotResume(Exception):
@@ -75,19 +76,19 @@ class QueueCheckpoint:
     _tails_written: bool = field(default=False, init=False)
     released: bool = field(default=False, init=False)
     """Whether `release` has been called. If so, a restart never uses an older checkpoint."""
-    _aside_number_at_start: int = field(init=False)
+    _set_aside_number_at_start: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._tails.reverse()  # The oldest tails are written first.
-        self._aside_number_at_start = self._files.aside_number
+        self._set_aside_number_at_start = self._files.next_set_aside_number
 
-    def creation(self) -> Callable[[], None] | None:
+    def next_file_creation_job(self) -> Callable[[], None] | None:
         """Return a function that creates the next batch of new files in a worker thread.
 
         Return None if there are no more files to create.
         """
-        batch = self._new_files[:FILES_PER_CREATION]
-        del self._new_files[:FILES_PER_CREATION]
+        batch = self._new_files[:FILE_CREATION_BATCH_SIZE]
+        del self._new_files[:FILE_CREATION_BATCH_SIZE]
         keys = [(topic, queue_id, queue_file_name(offset)) for topic, queue_id, offset in batch]
         return partial(self._files.create, keys) if keys else None
 
@@ -102,7 +103,7 @@ class QueueCheckpoint:
             self._flush_tail(*self._tails.pop())
         if not self._tails and not self._tails_written:
             self._tails_written = True
-            self._files.prepare_aside()
+            self._files.create_set_aside_directory()
             # These files belong to topics that were set aside during the checkpoint.
             self._files.mark_unsynced(self._unsynced)
             self._unsynced = self._files.take_unsynced()
@@ -145,7 +146,7 @@ class QueueCheckpoint:
         """
         assert self._synced
         for number, directory in _aside_directories(self._files.directory):
-            if number < self._aside_number_at_start:
+            if number < self._set_aside_number_at_start:
                 remove(directory)
         self.released = True
 
@@ -198,7 +199,9 @@ class QueueCheckpoint:
             raise FailStop(f"cannot sync consume queue {live_path}: no such file or directory")
 
 
-def resume(files: QueueFiles, ranges: Mapping[tuple[str, int], OffsetRange], below: int) -> None:
+def resume(
+    files: QueueFiles, ranges: Mapping[tuple[str, int], OffsetRange], snapshot_position: int
+) -> None:
     """Restore the files to their state at a checkpoint.
 
     This function first checks all files. It then restores topics deleted since the checkpoint, and
@@ -216,14 +219,15 @@ def resume(files: QueueFiles, ranges: Mapping[tuple[str, int], OffsetRange], bel
     to_restore: list[tuple[Path, Path]] = []
     for topic, queues in topics.items():
         live_path = files.topic_directory(topic)
-        error = _topic_error(live_path, queues, below)
+        error = _topic_error(live_path, queues, snapshot_position)
         if error is None:
             continue
         # A topic may have been deleted and re-created several times. Use the most recent version
         # whose messages all precede the snapshot.
         candidates = [aside / live_path.name for aside in aside_directories]
         aside_path = next(
-            (path for path in candidates if _topic_error(path, queues, below) is None), None
+            (path for path in candidates if _topic_error(path, queues, snapshot_position) is None),
+            None,
         )
         if aside_path is None:
             raise CannotResume(error)

@@ -112,19 +112,25 @@ class ConsumeQueues:
 
     @classmethod
     def open(
-        cls, directory: Path, ranges: Mapping[tuple[str, int], OffsetRange], *, below: int
+        cls,
+        directory: Path,
+        ranges: Mapping[tuple[str, int], OffsetRange],
+        *,
+        snapshot_position: int,
     ) -> "ConsumeQueues":
         """Open the queues from a checkpoint. See `resume` for details."""
         queues = cls(QueueFiles(directory))
-        queues.resume(ranges, below=below)
+        queues.resume(ranges, snapshot_position=snapshot_position)
         return queues
 
-    def resume(self, ranges: Mapping[tuple[str, int], OffsetRange], *, below: int) -> None:
+    def resume(
+        self, ranges: Mapping[tuple[str, int], OffsetRange], *, snapshot_position: int
+    ) -> None:
         """Restore the queues from the files of a checkpoint. The queues must be empty.
 
-        `ranges` contains the offset range of each queue at the start of the checkpoint, and `below`
-        is the log position of the checkpoint. The caller then replays the later entries,
-        overwriting any of their units that are already in the files.
+        `ranges` contains the offset range of each queue at the start of the checkpoint, and
+        `snapshot_position` is the log position of the checkpoint. The caller then replays the later
+        entries, overwriting any of their units that are already in the files.
 
         **Blocks** for about 30 µs per queue.
 
@@ -132,7 +138,7 @@ class ConsumeQueues:
         case, call `clear` and index the entire log again.
         """
         assert not self._topics, "units have already been indexed"
-        resume(self._files, ranges, below)
+        resume(self._files, ranges, snapshot_position)
         for (topic, queue_id), offsets in ranges.items():
             queue = ConsumeQueue(offsets.min_offset, offsets.next_offset)
             self._topics.setdefault(topic, {})[queue_id] = queue

@@ -33,7 +33,7 @@ class DiskStatistics:
 
     free_bytes: int
     floor_bytes: int
-    refusing: bool
+    low_on_space: bool
     electable: bool
 
 
@@ -45,7 +45,7 @@ class DiskMonitor:
     files: FileSystem
     ledger: Ledger
     _free_bytes: int = 0
-    refusing: bool = False
+    low_on_space: bool = False
     _electable: bool = True
 
     @property
@@ -55,14 +55,14 @@ class DiskMonitor:
 
     def admit(self) -> None:
         """Check that messages may be stored. **Raises** `DiskLow` if the disk is nearly full."""
-        if self.refusing:
+        if self.low_on_space:
             raise DiskLow(self._free_bytes, self.floor_bytes)
 
     def statistics(self) -> DiskStatistics:
         return DiskStatistics(
             free_bytes=self._free_bytes,
             floor_bytes=self.floor_bytes,
-            refusing=self.refusing,
+            low_on_space=self.low_on_space,
             electable=self._electable,
         )
 
@@ -73,11 +73,11 @@ class DiskMonitor:
         """
         free_bytes = self._free_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
         floor_bytes = self.floor_bytes
-        percent = RECOVERY_PERCENT if self.refusing else 100
-        refusing = free_bytes * 100 < floor_bytes * percent
-        if refusing != self.refusing:
-            self.refusing = refusing
-            if refusing:
+        percent = RECOVERY_PERCENT if self.low_on_space else 100
+        low_on_space = free_bytes * 100 < floor_bytes * percent
+        if low_on_space != self.low_on_space:
+            self.low_on_space = low_on_space
+            if low_on_space:
                 log.warning("disk.ran_low", free_bytes=free_bytes, floor_bytes=floor_bytes)
             else:
                 log.info("disk.recovered", free_bytes=free_bytes, floor_bytes=floor_bytes)

@@ -51,7 +51,7 @@ class QueueFiles:
     _descriptors: OrderedDict[Key, int] = field(factory=OrderedDict, init=False)
     _unsynced: IndexedDict[Key, bool] = field(factory=IndexedDict, init=False)
     """The files written since the last sync. The value is true if the file is new."""
-    _aside_number: int = field(default=0, init=False)
+    _next_set_aside_number: int = field(default=0, init=False)
 
     @property
     def open_files(self) -> int:
@@ -64,9 +64,9 @@ class QueueFiles:
         return len(self._unsynced)
 
     @property
-    def aside_number(self) -> int:
+    def next_set_aside_number(self) -> int:
         """The sequence number for the next topic that is set aside. It is reset at startup."""
-        return self._aside_number
+        return self._next_set_aside_number
 
     def clear(self) -> None:
         """Remove all files. **Raises** `FailStop` if the removal fails."""
@@ -149,7 +149,7 @@ class QueueFiles:
         self._close_files(topic)
         remove(self.topic_directory(topic))
 
-    def prepare_aside(self) -> None:
+    def create_set_aside_directory(self) -> None:
         """Create the directory for set-aside topics. **Raises** `FailStop` if that fails."""
         try:
             (self.directory / ASIDE_DIRECTORY).mkdir(parents=True, exist_ok=True)
@@ -159,7 +159,10 @@ class QueueFiles:
     def next_aside(self, topic: str) -> Path:
         """Return the destination that the next call to `set_aside` would use for a topic."""
         return (
-            self.directory / ASIDE_DIRECTORY / f"{self._aside_number:020d}" / directory_name(topic)
+            self.directory
+            / ASIDE_DIRECTORY
+            / f"{self._next_set_aside_number:020d}"
+            / directory_name(topic)
         )
 
     def set_aside(self, topic: str) -> None:
@@ -169,7 +172,7 @@ class QueueFiles:
         """
         self._close_files(topic)
         aside_path = self.next_aside(topic)
-        self._aside_number += 1
+        self._next_set_aside_number += 1
         try:
             aside_path.parent.mkdir(parents=True, exist_ok=True)
             self.topic_directory(topic).rename(aside_path)

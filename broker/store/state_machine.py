@@ -61,7 +61,7 @@ class BrokerStateMachine:
             for queue_id in restored_state.queues.queue_ids(topic)
         }
         try:
-            self.queues.resume(ranges, below=point.position)
+            self.queues.resume(ranges, snapshot_position=point.position)
         except CannotResume as error:
             log.warning("snapshot.not_used", index=point.index, reason=str(error))
             return False
@@ -110,7 +110,11 @@ class PendingSnapshot:
     _chunks: list[bytes] = field(factory=list, init=False)
 
     def prepare(self) -> bool | Callable[[], None]:
-        return self._encode_some() or self.checkpoint.creation() or self.checkpoint.write_some()
+        return (
+            self._encode_some()
+            or self.checkpoint.next_file_creation_job()
+            or self.checkpoint.write_some()
+        )
 
     def _encode_some(self) -> bool:
         """Encode the next slice of the snapshot. Return False when the encoding is complete.

@@ -55,7 +55,7 @@ class SmallDisk:
             while True:
                 ballast.write(bytes(BLOCK_BYTES))
 
-    def free_space(self) -> None:
+    def remove_ballast(self) -> None:
         """Free the space that `fill_until` and `fill` allocated."""
         (self.directory / BALLAST_FILE).unlink(missing_ok=True)
 

@@ -61,7 +61,7 @@ class Admission:
         reason = members.rejection(hello)
         if reason is None and (reason := members.directory_rejection(hello)):
             self.driver.on_unknown_directory(hello)
-        if reason is None and (reason := members.contradiction(hello)):
+        if reason is None and (reason := members.settings_conflict_reason(hello)):
             self.on_settings_conflict(reason)
         if reason is None and hello.channel == CHANNEL_FETCH and hello.sender not in members.names:
             reason = f"{hello.sender!r} requested the log, but is not a member of the group"
@@ -74,7 +74,7 @@ class Admission:
         unknown_channel_reason = f"{hello.sender!r} {_UNKNOWN_CHANNEL} {hello.channel!r}"
         return self.channels.get(hello.channel, unknown_channel_reason)
 
-    def refused(self, peer: str, reason: str) -> None:
+    def on_rejected_by_peer(self, peer: str, reason: str) -> None:
         """Handle a connection attempt that `peer` has rejected."""
         if is_duplicate_rejection(reason):
             config = self.members.config

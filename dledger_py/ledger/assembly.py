@@ -246,7 +246,9 @@ def _connections(
 ) -> tuple[GroupAcceptor | PeerListener, Links]:
     """Create the acceptor for incoming peer connections and the links for outgoing ones."""
     credentials = PeerCredentials.of(config)
-    links = Links(config, driver.hello_to, driver.lost, admission.refused, host, credentials)
+    links = Links(
+        config, driver.hello_to, driver.lost, admission.on_rejected_by_peer, host, credentials
+    )
     if peer_acceptor is not None:
         return GroupAcceptor(peer_acceptor, config.group, admission.admit), links
     return PeerListener(listener, admission.admit, host, credentials), links

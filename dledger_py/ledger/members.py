@@ -351,7 +351,7 @@ class Members:
     def _initial_members(self) -> dict[str, str]:
         return self._configured_addresses if self.is_new_group else {}
 
-    def contradiction(self, hello: Hello) -> str | None:
+    def settings_conflict_reason(self, hello: Hello) -> str | None:
         """Return the reason why the sender's settings conflict with this member's, or None.
 
         **Raises** PeerFrameError if the configuration in the hello is malformed.

@@ -80,7 +80,9 @@ def may_replace(log: LogView, first_index: Index, previous_term: Term, last_inde
     `previous_term` is the term of the entry before `first_index`. The module docstring explains the
     condition.
     """
-    return last_index >= first_index - 1 and not log.agrees(first_index - 1, previous_term)
+    return last_index >= first_index - 1 and not log.matches_or_is_trimmed(
+        first_index - 1, previous_term
+    )
 
 
 def hard_state_with(hard_state: HardState, commit: Index, last_term: Term) -> HardState:

@@ -15,9 +15,9 @@ from dledger_py.raft.types import (
     AppendEntries,
     AppendRefused,
     Entry,
-    Impossible,
     Index,
     NodeId,
+    ProtocolViolation,
     Round,
     Term,
     TooFarBehind,
@@ -34,7 +34,7 @@ def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) 
     commit index and send an acknowledgement.
     """
     raft.follow(sender)
-    if not raft.log.agrees(message.prev_index, message.prev_term):
+    if not raft.log.matches_or_is_trimmed(message.prev_index, message.prev_term):
         refuse_append(raft, sender, message.prev_index, message.prev_term, message.round)
         return
     entries = message.entries
@@ -66,7 +66,7 @@ def truncate_conflicting_entries(raft: "Raft", conflicting: Entry) -> None:
     too far behind replaces its entire log (ledger/log_installer.py).
     """
     if conflicting.index <= raft.commit:
-        raise Impossible(
+        raise ProtocolViolation(
             f"{conflicting} conflicts with a committed entry (the commit index is {raft.commit})"
         )
     raft.truncate_log(conflicting.index)
@@ -94,7 +94,7 @@ def handle_too_far_behind(raft: "Raft", sender: NodeId, message: TooFarBehind) -
     """
     raft.follow(sender)
     previous_index = message.first_index - 1
-    if raft.log.agrees(previous_index, message.previous_term):
+    if raft.log.matches_or_is_trimmed(previous_index, message.previous_term):
         raft.commit_up_to(previous_index)
         raft.send_once_durable(
             sender, AppendAccepted(term=raft.term, match=raft.commit, round=message.round)

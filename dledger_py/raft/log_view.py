@@ -132,7 +132,7 @@ class LogView:
         stands for election itself.
         """
         self.forget_old_configurations(commit)
-        return any(node in configuration.electors for _, configuration in self._configurations)
+        return any(node in configuration.all_voters for _, configuration in self._configurations)
 
     def _use_latest(self) -> None:
         self.configuration: Configuration | None = None
@@ -156,7 +156,7 @@ class LogView:
         """Check whether the entry at `index` has `term` (the consistency check of §5.3)."""
         return self.first_index - 1 <= index <= self.last_index and self.term_at(index) == term
 
-    def agrees(self, index: Index, term: Term) -> bool:
+    def matches_or_is_trimmed(self, index: Index, term: Term) -> bool:
         """Check whether this log matches the current leader's log up to `index`.
 
         `term` is the term of the leader's entry at `index`. Trimmed entries always match, because

@@ -99,14 +99,14 @@ class Configuration:
         return bool(self.voters_old)
 
     @property
-    def electors(self) -> tuple[NodeId, ...]:
+    def all_voters(self) -> tuple[NodeId, ...]:
         """All members that have a vote in the old or the new set of voters."""
         return tuple(dict.fromkeys(self.voters + self.voters_old))
 
     @property
     def members(self) -> tuple[NodeId, ...]:
         """All members that receive entries, including learners."""
-        return self.electors + self.learners
+        return self.all_voters + self.learners
 
     def is_majority(self, granted: Container[NodeId]) -> bool:
         """Check whether `granted` is a quorum. A joint configuration needs two majorities (§6)."""

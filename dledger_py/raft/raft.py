@@ -49,7 +49,6 @@ from dledger_py.raft.types import (
     Entry,
     Event,
     HardState,
-    Impossible,
     Index,
     Kind,
     Lost,
@@ -62,6 +61,7 @@ from dledger_py.raft.types import (
     PreVote,
     Propose,
     Proposed,
+    ProtocolViolation,
     ReadBarrier,
     Received,
     RequestVote,
@@ -184,8 +184,8 @@ class Raft:
     def step(self, event: Event) -> list[Effect]:
         """Process one event and return the resulting effects in order.
 
-        **Raises** `Impossible` (an AssertionError) if an invariant is violated. The caller must
-        then stop the process.
+        **Raises** `ProtocolViolation` (an AssertionError) if an invariant is violated. The caller
+        must then stop the process.
         """
         self._handlers[type(event)](event)
         effects = self._effects
@@ -303,7 +303,7 @@ class Raft:
 
     def _on_trimmed(self, event: Trimmed) -> None:
         if event.first_index - 1 > self._announced:
-            raise Impossible(
+            raise ProtocolViolation(
                 f"received {event}, but entries have been applied only up to index "
                 f"{self._announced}"
             )
@@ -352,7 +352,7 @@ class Raft:
         configuration = self.log.configuration
         assert configuration is not None, "the log always has an initial configuration"
         self.configuration: Configuration = configuration
-        self.members: tuple[NodeId, ...] = configuration.electors
+        self.members: tuple[NodeId, ...] = configuration.all_voters
         self.peers = tuple(member for member in configuration.members if member != self.node)
         self.log.forget_old_configurations(self.commit)
 
@@ -553,7 +553,9 @@ class Raft:
         """Recognise `leader` as the leader of the current term (§5.2)."""
         if self.leader != leader:
             if self.leader is not None:
-                raise Impossible(f"term {self.term} has two leaders: {self.leader} and {leader}")
+                raise ProtocolViolation(
+                    f"term {self.term} has two leaders: {self.leader} and {leader}"
+                )
             self._become(Follower(), leader)
             self.timer.follow(self._rank(without=leader))
             if self.transfer is not None:

@@ -25,12 +25,12 @@ from dledger_py.raft.types import (
     AppendAccepted,
     AppendEntries,
     AppendRefused,
-    Impossible,
     Message,
     NodeId,
     PreVote,
     PreVoteGranted,
     PreVoteRefused,
+    ProtocolViolation,
     RequestVote,
     RequestVoteNow,
     Round,
@@ -136,7 +136,7 @@ def advance_match(raft: "Raft", sender: NodeId, message: AppendAccepted) -> None
     assert type(leader) is Leader
     match = message.match
     if match > raft.log.last_index:
-        raise Impossible(
+        raise ProtocolViolation(
             f"{sender} acknowledged index {match}, but the leader's log ends at "
             f"{raft.log.last_index}"
         )
@@ -214,7 +214,7 @@ def impossible(raft: "Raft", sender: NodeId, message: Message) -> None:
     Either the term has two leaders, or this member has received an append acknowledgement in a term
     that it never led.
     """
-    raise Impossible(
+    raise ProtocolViolation(
         f"the {raft.role.name} of term {raft.term} received an impossible message from {sender}: "
         f"{message}"
     )

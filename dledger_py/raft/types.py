@@ -49,7 +49,7 @@ A response echoes the round number of the request.
 """
 
 
-class Impossible(AssertionError):
+class ProtocolViolation(AssertionError):
     """An invariant has been violated.
 
     This error is fatal. The process must stop, because continuing could spread the damage.

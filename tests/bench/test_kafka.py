@@ -269,4 +269,4 @@ def test_the_sync_variant_differs_only_in_its_flush_interval():
 
     assert {"default.replication.factor": "3", "min.insync.replicas": "2"} == default.settings
     assert default.settings | {"log.flush.interval.messages": "1"} == synced.settings
-    assert ("ours-async", "ours-sync") == (default.compared_with, synced.compared_with)
+    assert ("ours-async", "ours-sync") == (default.baseline_name, synced.baseline_name)

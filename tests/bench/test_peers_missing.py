@@ -53,9 +53,9 @@ class Absent:
     missing: bool
     durability: str = "nothing"
     dialect: str = "remoting"
-    compared_with: str = "ours-sync"
+    baseline_name: str = "ours-sync"
     batches: bool = False
-    at_defaults: bool = True
+    uses_default_settings: bool = True
     topics_max: int = 1
 
     async def prepare(self) -> None:

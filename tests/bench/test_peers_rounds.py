@@ -31,7 +31,7 @@ async def one_round(folder, workloads, **traits):
         **traits,
     )
     peer = SimpleNamespace(
-        name="a", compared_with="ours-sync", durability="", dialect="", at_defaults=True
+        name="a", baseline_name="ours-sync", durability="", dialect="", uses_default_settings=True
     )
     peer.prepare, peer.running = AsyncMock(), lambda _scratch: nullcontext(running)
     plan = Plan(

@@ -83,4 +83,4 @@ def test_operators_can_see_the_restrictions_caused_by_low_disk_space(
     seen = with_free(harness, free_bytes).disk.statistics()
 
     assert (free_bytes, 100) == (seen.free_bytes, seen.floor_bytes)
-    assert (refuses, leads) == (seen.refusing, seen.electable)
+    assert (refuses, leads) == (seen.low_on_space, seen.electable)

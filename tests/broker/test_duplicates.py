@@ -264,7 +264,7 @@ def test_a_duplicate_of_a_pending_message_waits_for_the_same_response(harness, p
 
 
 @pytest.mark.parametrize("error", [NotLeader(None), Busy("full"), Indefinite("lost")])
-def test_a_duplicate_fails_with_its_pending_original_and_may_be_sent_again(harness, error) -> None:
+def test_duplicate_fails_when_the_original_fails_and_can_be_resent(harness, error) -> None:
     for _ in range(2):
         harness.put(send(), b"body", code=V2)
     harness.batch.propose()

@@ -108,7 +108,7 @@ class Saved:
 
     model: dict[Key, list[int]]
     reached: dict[Key, OffsetRange]
-    below: int
+    snapshot_position: int
     log: int
 
 
@@ -209,7 +209,9 @@ def test_startup_resumes_from_a_checkpoint(
     life.index("orders", 0, 3)
     life.index("refunds", 0, 5)
 
-    again = ConsumeQueues.open(after_a_power_cut(tmp_path, disk), saved.reached, below=saved.below)
+    again = ConsumeQueues.open(
+        after_a_power_cut(tmp_path, disk), saved.reached, snapshot_position=saved.snapshot_position
+    )
 
     after = life.reborn(again, saved)
     after.check()
@@ -252,7 +254,9 @@ def test_a_tail_that_was_written_early_is_also_synced(
     assert 0 == life.queues.statistics().tail_bytes
     finish(life.queues, work)
 
-    again = ConsumeQueues.open(after_a_power_cut(tmp_path, disk), saved.reached, below=saved.below)
+    again = ConsumeQueues.open(
+        after_a_power_cut(tmp_path, disk), saved.reached, snapshot_position=saved.snapshot_position
+    )
     life.reborn(again, saved).check()
 
 
@@ -282,7 +286,9 @@ def test_the_next_checkpoint_syncs_the_files_of_an_aborted_one(
     saved = life.save()
     finish(life.queues, life.queues.checkpoint())
 
-    again = ConsumeQueues.open(after_a_power_cut(tmp_path, disk), saved.reached, below=saved.below)
+    again = ConsumeQueues.open(
+        after_a_power_cut(tmp_path, disk), saved.reached, snapshot_position=saved.snapshot_position
+    )
     life.reborn(again, saved).check()
 
 
@@ -310,7 +316,7 @@ def test_units_after_the_checkpoint_are_overwritten_in_place(
         file.seek(6 * UNIT.size)
         file.write(b"\xee" * 15 * UNIT.size)
 
-    again = ConsumeQueues.open(directory, saved.reached, below=saved.below)
+    again = ConsumeQueues.open(directory, saved.reached, snapshot_position=saved.snapshot_position)
 
     assert 6 == again.next_offset("orders", 0)
     assert units([0, 10, 20, 30, 40, 50]) == again.range("orders", 0, 0, 99)
@@ -333,7 +339,7 @@ def test_files_created_after_the_checkpoint_are_removed(
     life.index("bills", 0, 5)
     directory = tmp_path / "life" / "q"
 
-    again = ConsumeQueues.open(directory, saved.reached, below=saved.below)
+    again = ConsumeQueues.open(directory, saved.reached, snapshot_position=saved.snapshot_position)
 
     left = sorted(path.relative_to(directory) for path in directory.rglob("*") if path.is_file())
     assert [Path("orders", "0", queue_file_name(offset)) for offset in (0, 3)] == left
@@ -351,7 +357,7 @@ def test_a_queue_may_start_at_any_offset(tmp_path: Path, monkeypatch: pytest.Mon
     finish(queues, queues.checkpoint())
     reached = {("orders", 0): OffsetRange(min_offset=7, next_offset=11)}
 
-    again = ConsumeQueues.open(tmp_path / "q", reached, below=110)
+    again = ConsumeQueues.open(tmp_path / "q", reached, snapshot_position=110)
 
     assert (7, 11) == (again.min_offset("orders", 0), again.next_offset("orders", 0))
     assert units([70, 80, 90, 100]) == again.range("orders", 0, 7, 99)
@@ -360,7 +366,7 @@ def test_a_queue_may_start_at_any_offset(tmp_path: Path, monkeypatch: pytest.Mon
 def test_an_empty_queue_needs_no_file(tmp_path: Path) -> None:
     reached = {("orders", 0): OffsetRange(min_offset=7, next_offset=7)}
 
-    again = ConsumeQueues.open(tmp_path / "q", reached, below=110)
+    again = ConsumeQueues.open(tmp_path / "q", reached, snapshot_position=110)
 
     assert 7 == again.next_offset("orders", 0)
     again.index("orders", 0, 7, units([110]))
@@ -405,7 +411,7 @@ def test_files_that_are_too_short_are_rejected_and_left_unchanged(
     before = sorted(directory.rglob("*"))
 
     with pytest.raises(CannotResume, match=rf"bills/0.*{reason}"):
-        ConsumeQueues.open(directory, saved.reached, below=saved.below)
+        ConsumeQueues.open(directory, saved.reached, snapshot_position=saved.snapshot_position)
 
     assert before == sorted(directory.rglob("*"))
     assert b"" == ConsumeQueues.create(directory).range("orders", 0, 0, 1)
@@ -423,7 +429,9 @@ def test_an_earlier_file_that_is_too_short_is_rejected(
     os.truncate(path, 59)
 
     with pytest.raises(CannotResume, match="59 bytes, but the checkpoint requires 60"):
-        ConsumeQueues.open(tmp_path / "life" / "q", saved.reached, below=saved.below)
+        ConsumeQueues.open(
+            tmp_path / "life" / "q", saved.reached, snapshot_position=saved.snapshot_position
+        )
 
 
 def test_a_topic_deleted_after_the_checkpoint_is_restored(
@@ -441,7 +449,10 @@ def test_a_topic_deleted_after_the_checkpoint_is_restored(
     directory = tmp_path / "life" / "q"
     assert not (directory / "bills").exists()
 
-    after = life.reborn(ConsumeQueues.open(directory, saved.reached, below=saved.below), saved)
+    after = life.reborn(
+        ConsumeQueues.open(directory, saved.reached, snapshot_position=saved.snapshot_position),
+        saved,
+    )
 
     after.check()
     assert not (directory / ASIDE_DIRECTORY).exists()
@@ -461,7 +472,9 @@ def test_a_snapshot_restores_the_latest_earlier_incarnation_of_a_topic(
     finish(life.queues, life.queues.checkpoint())
     life.drop("orders")
 
-    again = ConsumeQueues.open(tmp_path / "life" / "q", saved.reached, below=saved.below)
+    again = ConsumeQueues.open(
+        tmp_path / "life" / "q", saved.reached, snapshot_position=saved.snapshot_position
+    )
 
     life.reborn(again, saved).check()
 
@@ -553,7 +566,9 @@ def test_topics_may_be_deleted_at_any_moment_of_a_checkpoint(
     life.queues.end_checkpoint()
     work.release()
 
-    again = ConsumeQueues.open(after_a_power_cut(tmp_path, disk), saved.reached, below=saved.below)
+    again = ConsumeQueues.open(
+        after_a_power_cut(tmp_path, disk), saved.reached, snapshot_position=saved.snapshot_position
+    )
     after = life.reborn(again, saved)
     after.check()
     after.replay(saved)
@@ -583,14 +598,16 @@ def test_preallocated_files_get_durable_names(tmp_path, disk, life) -> None:
     life.index("orders", 0, 2)
     life.index("bills", 0, 2)
     saved, work = life.save(), life.queues.checkpoint()
-    create = work.creation()
+    create = work.next_file_creation_job()
     life.drop("bills")
     create()
     assert (tmp_path / "life" / "q" / "orders" / "0" / queue_file_name(0)).exists()
-    assert work.creation() is None
+    assert work.next_file_creation_job() is None
     finish(life.queues, work)
 
-    again = ConsumeQueues.open(after_a_power_cut(tmp_path, disk), saved.reached, below=saved.below)
+    again = ConsumeQueues.open(
+        after_a_power_cut(tmp_path, disk), saved.reached, snapshot_position=saved.snapshot_position
+    )
     life.reborn(again, saved).check()
 
 
@@ -615,10 +632,10 @@ def test_queues_that_cannot_resume_can_be_rebuilt(tmp_path: Path, life: Modelled
     queues = small_queues(directory)
 
     with pytest.raises(CannotResume):
-        queues.resume(saved.reached, below=saved.below)
+        queues.resume(saved.reached, snapshot_position=saved.snapshot_position)
     queues.index("refunds", 0, 0, units([1]))
     with pytest.raises(AssertionError, match="already been indexed"):
-        queues.resume(saved.reached, below=saved.below)
+        queues.resume(saved.reached, snapshot_position=saved.snapshot_position)
     queues.clear()
 
     assert not directory.exists()
@@ -638,7 +655,9 @@ def test_the_open_file_limit_also_applies_after_a_restart(
     finish(life.queues, life.queues.checkpoint())
     before = len(os.listdir("/proc/self/fd"))
 
-    again = ConsumeQueues.open(tmp_path / "life" / "q", saved.reached, below=saved.below)
+    again = ConsumeQueues.open(
+        tmp_path / "life" / "q", saved.reached, snapshot_position=saved.snapshot_position
+    )
 
     assert before == len(os.listdir("/proc/self/fd"))
     again._files.open_files_max = 3
@@ -690,7 +709,7 @@ def test_after_any_crash_the_last_finished_checkpoint_can_be_resumed(
                 life.drop(topic)
             case ("begin",) if work is None:
                 pending, work = life.save(), life.queues.checkpoint()
-            case ("create",) if work is not None and (create := work.creation()):
+            case ("create",) if work is not None and (create := work.next_file_creation_job()):
                 create()
             case ("write",) if work is not None:
                 work.write_some(1)
@@ -711,7 +730,9 @@ def test_after_any_crash_the_last_finished_checkpoint_can_be_resumed(
                     lives += 1
                     disk.power_cut(directory.parent, root / str(lives))
                     directory = root / str(lives) / "q"
-                queues = ConsumeQueues.open(directory, saved.reached, below=saved.below)
+                queues = ConsumeQueues.open(
+                    directory, saved.reached, snapshot_position=saved.snapshot_position
+                )
                 queues.tail_units_max = 4
                 life = life.reborn(queues, saved)
                 life.check()

@@ -46,7 +46,7 @@ def test_a_small_disk_fills_up_and_releases_its_space(directory: Path) -> None:
         disk.fill()
         with pytest.raises(OSError, match="No space left"):
             (directory / "disk/file").write_bytes(bytes(1))
-        disk.free_space()
+        disk.remove_ballast()
 
         assert (1 << 20, 1 << 18) == (empty, free_before)
         assert disk.free_bytes >= empty - (1 << 13)

@@ -153,7 +153,7 @@ async def test_broker_registers_with_every_address_of_a_host_name_and_follows_ch
                 await until(lambda: knows_a_broker(first) and knows_a_broker(second))
                 assert not knows_a_broker(third)
                 hosts["names.test"] = list(ips[1:])
-                await until(lambda: registrar.statistics().with_routes == 3)
+                await until(lambda: registrar.statistics().registered_count == 3)
             await until(lambda: registrar.statistics().name_servers == 2)
 
             assert knows_a_broker(second)
@@ -177,7 +177,7 @@ async def test_a_name_server_with_both_address_families_counts_once(
 
             assert (1, 1) == (
                 registrar.statistics().name_servers,
-                registrar.statistics().with_routes,
+                registrar.statistics().registered_count,
             )
             assert not logged(logs, "registrar.failed", "warning")
 

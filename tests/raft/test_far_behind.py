@@ -18,9 +18,9 @@ from dledger_py.raft.types import (
     EntriesRead,
     FellBehind,
     HardState,
-    Impossible,
     NodeId,
     PeerUnreachable,
+    ProtocolViolation,
     ReadEntries,
     Received,
     Send,
@@ -67,7 +67,7 @@ def test_only_announced_entries_may_be_trimmed() -> None:
     raft.step(Trimmed(first_index=7))
 
     assert 7 == raft.log.first_index
-    with pytest.raises(Impossible, match="applied only up to index 6"):
+    with pytest.raises(ProtocolViolation, match="applied only up to index 6"):
         raft.step(Trimmed(first_index=8))
 
 
@@ -214,7 +214,7 @@ def test_a_follower_that_reaches_the_start_of_the_leaders_log_acknowledges_it(
         (3, 9, 20, False),
     ),
 )
-def test_copy_may_replace_a_log_that_ends_before_it_or_conflicts_with_it(
+def test_copied_log_replaces_a_shorter_or_conflicting_log(
     first_index: int, previous_term: int, last_index: int, may: bool
 ) -> None:
     assert may == may_replace(trimmed(5, 7), first_index, previous_term, last_index)

@@ -127,8 +127,12 @@ def test_trimmed_log_keeps_the_remaining_terms_and_the_preceding_term(
     )
     for index in range(len(whole)):
         for term in range(7):
-            assert log.agrees(index, term) == recovered.agrees(index, term)
-            assert log.agrees(index, term) == (index < start - 1 or whole[index] == term)
+            assert log.matches_or_is_trimmed(index, term) == recovered.matches_or_is_trimmed(
+                index, term
+            )
+            assert log.matches_or_is_trimmed(index, term) == (
+                index < start - 1 or whole[index] == term
+            )
             if index >= start - 1:
                 assert log.last_index_up_to_term(index, term) == recovered.last_index_up_to_term(
                     index, term

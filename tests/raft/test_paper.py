@@ -25,7 +25,6 @@ from dledger_py.raft.types import (
     EntriesRead,
     Entry,
     HardState,
-    Impossible,
     Lost,
     Message,
     NodeId,
@@ -36,6 +35,7 @@ from dledger_py.raft.types import (
     PreVote,
     Propose,
     Proposed,
+    ProtocolViolation,
     ReadBarrier,
     ReadEntries,
     Received,
@@ -258,11 +258,11 @@ def test_candidates_retry_soon_after_a_split_vote() -> None:
 def test_two_leaders_in_one_term_stop_the_process(led: Build) -> None:
     """See §5.2 on election safety."""
     raft = led().cores["n1"]
-    with pytest.raises(Impossible):
+    with pytest.raises(ProtocolViolation):
         raft.step(Received(sender=N2, message=append(1, (0, 0))))
     follower = core()
     receive(follower, N2, append(1, (0, 0)))
-    with pytest.raises(Impossible, match="two leaders: n2 and n3"):
+    with pytest.raises(ProtocolViolation, match="two leaders: n2 and n3"):
         receive(follower, N3, append(1, (0, 0)))
 
 
@@ -412,7 +412,7 @@ def test_conflict_with_a_committed_entry_stops_the_process() -> None:
     """See state machine safety in figure 3."""
     raft = core()
     receive(raft, N2, append(1, (0, 0), entry(1, 1), commit=1))
-    with pytest.raises(Impossible, match="conflicts with a committed entry"):
+    with pytest.raises(ProtocolViolation, match="conflicts with a committed entry"):
         receive(raft, N3, append(2, (0, 0), entry(1, 2)))
 
 
@@ -450,11 +450,11 @@ def test_a_leader_counts_itself_only_when_durable(led: Build) -> None:
 
 def test_acknowledgement_of_a_nonexistent_entry_stops_the_process(led: Build) -> None:
     raft = led().cores["n1"]
-    with pytest.raises(Impossible, match="the leader's log ends at 1"):
+    with pytest.raises(ProtocolViolation, match="the leader's log ends at 1"):
         raft.step(Received(sender=N2, message=AppendAccepted(term=1, match=2, round=9)))
 
 
-def test_proposal_is_accepted_rejected_as_busy_or_not_leader_or_reported_lost(led: Build) -> None:
+def test_proposal_outcomes(led: Build) -> None:
     harness = led(uncommitted_bytes_max=300)
     raft = harness.cores["n1"]
     follower = harness.cores["n2"]

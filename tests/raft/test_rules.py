@@ -14,7 +14,7 @@ def test_every_role_has_one_rule_for_every_message() -> None:
     assert wanted == set(RULES)
 
 
-def test_every_message_of_an_older_term_has_a_rule() -> None:
+def test_stale_term_is_handled_for_every_message_type() -> None:
     assert set(MESSAGES) == set(STALE)
 
 

@@ -28,7 +28,7 @@ def test_equal_logs_give_equal_states(log: list[bytes]) -> None:
 
 
 @given(logs)
-def test_the_effects_alone_rebuild_every_queue(log: list[bytes]) -> None:
+def test_queues_can_be_rebuilt_from_state_machine_output(log: list[bytes]) -> None:
     """A member's consume queues contain every offset that the state has assigned."""
     machine = ReplicatedState()
     index: dict[str, dict[int, bytes]] = {}

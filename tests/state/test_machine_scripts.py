@@ -72,7 +72,7 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.pops import Claim, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
-from dledger_py.broker.state.replies import Completed, Declined, Done, Owned, Popped, Reason
+from dledger_py.broker.state.replies import Completed, Declined, Done, LocksGranted, Popped, Reason
 from dledger_py.broker.state.topics import TopicConfig, standard_topics
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
@@ -103,7 +103,7 @@ class ScriptRunner:
         if isinstance(reply, Done):
             created = " created " + " ".join(reply.created) if reply.created else ""
             yield ("done" if reply.changed else "unchanged") + created
-        elif isinstance(reply, Owned):
+        elif isinstance(reply, LocksGranted):
             yield "owns " + (" ".join(f"{t}/{q}" for t, q in reply.queues) or "nothing")
         else:
             assert isinstance(reply, Declined)
@@ -266,11 +266,11 @@ class ScriptRunner:
         moves = self.machine.moves
         for topic, queue_id, offset in moves.cursors():
             yield f"{topic}/{queue_id} moved up to {offset}"
-        for number, topic, unique_id, deliver_ms in moves.first_level_recalls():
+        for number, topic, unique_id, deliver_ms in moves.legacy_recalls():
             yield f"recall {number}: {unique_id} of {topic}, which was for {deliver_ms}"
-        for minute, latest, keys in moves.condensed.state():
+        for minute, latest, keys in moves.recall_hashes_by_minute.state():
             yield f"{len(keys)} recalls for minute {minute}, the latest is number {latest}"
-        yield f"delivered up to {moves.moved_ms}"
+        yield f"delivered up to {moves.delivered_up_to_ms}"
         for position in self.machine.declined_puts.state():
             yield f"never put: what came at {position}"
 

@@ -78,7 +78,7 @@ def test_at_feature_level_1_recalls_are_freed_an_hour_after_their_time(table) ->
 
     assert too_early is not None
     assert table.recall_at_level_1("orders", "c", 9 * HOUR_MS) is None
-    assert ["b", "c"] == [name for _number, _topic, name, _ms in table.first_level_recalls()]
+    assert ["b", "c"] == [name for _number, _topic, name, _ms in table.legacy_recalls()]
 
 
 def test_a_delivered_message_cannot_be_recalled(table) -> None:

@@ -268,7 +268,14 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Locks: {"_groups", "_keys"},  # The last is derived from the first.
         QueueLock: {"owner", "renewed_ms"},
         Moves: {
-            *("moved_ms", "recalls_count", "last_deletion", "_cursors", "_recalls", "condensed"),
+            *(
+                "delivered_up_to_ms",
+                "recalls_count",
+                "recall_count_at_last_deletion",
+                "_cursors",
+                "_recalls",
+                "recall_hashes_by_minute",
+            ),
         },
         Recall: {"number", "deliver_ms"},
         DeclinedPuts: {"_positions"},

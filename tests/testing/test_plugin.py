@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from bench.fixtures import manual_tests
+from bench.fixtures import example_tests_from_docs
 
 MISTAKES = """
 import sys
@@ -25,7 +25,7 @@ def test_fails_by_itself(rocketmq):
 
 
 def test_the_example_tests_pass_in_each_style_and_mistakes_are_explained(tmp_path):
-    plain, with_async = manual_tests()
+    plain, with_async = example_tests_from_docs()
     (tmp_path / "pytest.ini").write_text("[pytest]\nrocketmq_timeout = 30\n")
     (tmp_path / "test_0.py").write_text(MISTAKES)
     (tmp_path / "test_plain.py").write_text(plain)

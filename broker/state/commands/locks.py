@@ -3,7 +3,7 @@
 from attrs import frozen
 
 from dledger_py.broker.state.locks import Queue
-from dledger_py.broker.state.replies import Done, Owned
+from dledger_py.broker.state.replies import Done, LocksGranted
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 
@@ -25,7 +25,7 @@ class LockQueues:
             if config is not None and 0 <= queue_id < config.queues:
                 existing.append((topic, queue_id))
         owned = tables.locks.acquire(self.group, self.owner, existing, self.stamped_ms)
-        return Applied(Owned(queues=owned))
+        return Applied(LocksGranted(queues=owned))
 
 
 @frozen(kw_only=True)

@@ -25,7 +25,7 @@ def use_committed_configuration(self: Raft) -> None:
     committed = [candidate for index, candidate in history if index <= self.commit]
     configuration = committed[-1] if committed else history[0][1]
     self.configuration = configuration
-    self.members = configuration.electors
+    self.members = configuration.all_voters
     self.peers = tuple(member for member in configuration.members if member != self.node)
 
 
@@ -65,7 +65,7 @@ def never_joint(self: Configuration, voters: Any, learners: Any) -> Configuratio
 
 def only_voters_campaign(self: LogView, node: NodeId, commit: int) -> bool:
     assert self.configuration is not None
-    return node in self.configuration.electors
+    return node in self.configuration.all_voters
 
 
 original_truncate = LogView.truncate

@@ -208,7 +208,7 @@ RETENTION: tuple[Mutant, ...] = (
         name="append from before the log start rejected",
         profile="retain",
         seeds=40,
-        patches=((LogView, "agrees", reject_trimmed_entries),),
+        patches=((LogView, "matches_or_is_trimmed", reject_trimmed_entries),),
     ),
     Mutant(
         name="follower acknowledges trimmed entries that it never received",

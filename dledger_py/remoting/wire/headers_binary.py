@@ -20,7 +20,7 @@ _FIXED = Layout(">hBhiii")  # code, language, version, opaque, flag, remark leng
 _LENGTH = Layout(">i")
 _KEY_LENGTH = Layout(">h")
 _LANGUAGES = {code.value: code.name for code in LanguageCode}
-_NUMBERS = {code.name: code.value for code in LanguageCode}
+_LANGUAGE_CODES = {code.name: code.value for code in LanguageCode}
 _OTHER = LanguageCode.OTHER
 
 assert _FIXED.size + _LENGTH.size == 21
@@ -57,7 +57,7 @@ def encode(code: int, flag: int, opaque: int, fields: bytes, remark: str | None)
 
 def encode_frame(frame: Frame) -> bytes:
     """Encode the header of `frame`, keeping its language and version."""
-    language = _NUMBERS.get(frame.language, _OTHER)
+    language = _LANGUAGE_CODES.get(frame.language, _OTHER)
     return _encode(
         frame.code, language, frame.version, frame.opaque, frame.flag, frame.remark, frame.fields
     )

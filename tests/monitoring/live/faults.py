@@ -86,7 +86,7 @@ class Faults:
         self.disks[leader].fill_until(FLOOR_BYTES * 3 // 4)
         await self.prometheus.fires("DiskFull", member=leader)
         await self._wait_event("disk.ran_low", leader)
-        self.disks[leader].free_space()
+        self.disks[leader].remove_ballast()
         await self._wait_event("disk.recovered", leader)
 
     async def clock_wrong(self) -> None:
