@@ -374,7 +374,7 @@ def test_error_names_the_unusable_file(tmp_path, make, complaint):
 
 
 def test_certificate_names_must_match_exactly(tmp_path):
-    with pytest.raises(ValueError, match=r"is for '\*\.a\.b'"):
+    with pytest.raises(ValueError, match=r"DNS names: '\*\.a\.b'"):
         TlsFiles(**write_files(tmp_path, "*.a.b")).load("n0.a.b")
 
 

@@ -86,7 +86,7 @@ def test_the_sizes_on_the_page_match_the_code() -> None:
     assert f"at most {put_messages.MESSAGES_MAX:,}" in PAGE
     assert f"{put_messages.MESSAGE.size} *m*" in PAGE
     assert f"after {snapshot_sections.ROWS_MAX:,} rows" in PAGE
-    assert f"larger than {snapshot_sections.BODY_BYTES_MAX // 1024} KiB" in PAGE
+    assert f"would exceed {snapshot_sections.BODY_BYTES_MAX // 1024} KiB" in PAGE
     assert f"{UNITS_PER_FILE:,} units ({UNITS_PER_FILE * UNIT.size:,} bytes)" in " ".join(
         PAGE.split()
     )
