@@ -149,7 +149,7 @@ class Reservations:
     host: str = "127.0.0.1"
     taken: list[int] = field(factory=list)
 
-    def take(self, port: int, *, what: str) -> int:
+    def reserve(self, port: int, *, purpose: str) -> int:
         assert port not in self.taken, f"port {port} for {what}"
         self.taken.append(port)
         return port
