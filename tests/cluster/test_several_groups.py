@@ -150,7 +150,7 @@ class Reservations:
     taken: list[int] = field(factory=list)
 
     def reserve(self, port: int, *, purpose: str) -> int:
-        assert port not in self.taken, f"port {port} for {what}"
+        assert port not in self.taken, f"port {port} for {purpose}"
         self.taken.append(port)
         return port
 
