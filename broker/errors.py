@@ -146,6 +146,18 @@ class NotSupported(Refused):
         super().__init__(f"this broker does not support {feature}{advice and '; '}{advice}")
 
 
+class UpgradeIncomplete(Refused):
+    """The request needs a feature level that some member of the broker group does not support."""
+
+    code = ResponseCode.VERSION_NOT_SUPPORTED
+
+    def __init__(self, feature: str, level: int) -> None:
+        super().__init__(
+            f"{feature} requires feature level {level}; upgrade all members of the broker group, "
+            "and make sure that they are running"
+        )
+
+
 class SubscriptionUnreadable(Refused):
     """The tag expression in the request cannot be parsed."""
 

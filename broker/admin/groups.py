@@ -5,7 +5,7 @@ Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java.
 
 from typing import Any, Final
 
-from attrs import define
+from attrs import define, evolve
 
 from dledger_py.access.permissions import CREATE_GROUP, UPDATE_GROUP, on_group
 from dledger_py.broker.admin.dry_run import dry_run_groups, errors_prefixed_with
@@ -14,9 +14,12 @@ from dledger_py.broker.clients.offset_restarts import reset_commands_for_deleted
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.consume.retry_policies import policy_of
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import GroupNotFound, InvalidParameter
+from dledger_py.broker.errors import GroupNotFound, InvalidParameter, UpgradeIncomplete
 from dledger_py.broker.state import names
+from dledger_py.broker.state.attributes import Attributes, InvalidAttributes, apply_changes
 from dledger_py.broker.state.commands import topics_and_groups as commands
+from dledger_py.broker.state.feature_level import LITE_TOPICS
+from dledger_py.broker.state.group_attributes import GROUP_ATTRIBUTES
 from dledger_py.broker.wire_records import group_from_wire, group_on_wire, group_table_on_wire
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
@@ -87,13 +90,33 @@ class GroupHandler:
         existing = self.broker.state.groups.get(config.name)
         actions = CREATE_GROUP if existing is None else UPDATE_GROUP
         self.broker.guard.require(context, on_group(config.name, actions))
-        # RocketMQ does not define any group attributes.
-        if config.attributes and (existing is None or config.attributes != existing.attributes):
-            keys = ", ".join(sorted(key.lstrip("+-") for key, _value in config.attributes))
-            raise Refused(
-                f"group {config.name!r}: group attributes are not supported, got {keys:.200}"
-            )
-        return commands.PutGroup(stamped_ms=self.broker.now_ms(), config=config)
+        attributes = self._updated_attributes(
+            existing.attributes if existing else (), config.attributes
+        )
+        return commands.PutGroup(
+            stamped_ms=self.broker.now_ms(), config=evolve(config, attributes=attributes)
+        )
+
+    def _updated_attributes(self, current: Attributes, requested: Attributes) -> Attributes:
+        """Apply the requested changes to a group's attributes. Other attributes are kept.
+
+        A key starts with `+` to set the attribute, or with `-` to remove it. A key without a sign
+        also sets the attribute, because tools send back the settings that they have read.
+
+        **Raises** Refused if a change is invalid.
+        """
+        changes = [
+            (key[1:], None) if key.startswith("-") else (key.removeprefix("+"), value)
+            for key, value in requested
+            if (key, value) not in current
+        ]
+        try:
+            attributes = apply_changes(current, changes, GROUP_ATTRIBUTES)
+        except InvalidAttributes as error:
+            raise Refused(str(error)) from error  # RocketMQ also uses SYSTEM_ERROR.
+        if changes and not self.broker.state.feature_level.has(LITE_TOPICS):
+            raise UpgradeIncomplete("setting the attributes of a consumer group", LITE_TOPICS)
+        return attributes
 
     @handles(DeleteGroup)
     def delete(

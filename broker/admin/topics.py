@@ -11,12 +11,14 @@ from attrs import define
 from dledger_py.broker.admin.dry_run import dry_run_topics, errors_prefixed_with
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, NotSupported
+from dledger_py.broker.errors import InvalidParameter, NotSupported, UpgradeIncomplete
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import Change, InvalidAttributes, parse_changes
 from dledger_py.broker.state.commands import topics_and_groups as commands
+from dledger_py.broker.state.feature_level import LITE_TOPICS
 from dledger_py.broker.wire_records import topic_on_wire, topic_table_on_wire
+from dledger_py.remoting.commands.attribute_names import LITE_EXPIRATION, MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.operations import GetSystemTopics
 from dledger_py.remoting.commands.routes import TopicList
@@ -170,6 +172,8 @@ class TopicHandler:
                     "message.type=MIXED is not allowed because mixed topics are not enabled; "
                     "set mixed_topics = true"
                 )
+            if _needs_lite_level(change) and not self.broker.state.feature_level.has(LITE_TOPICS):
+                raise UpgradeIncomplete(f"the attribute {change[0]}={change[1]}", LITE_TOPICS)
             if change in UNSUPPORTED_ATTRIBUTES:
                 raise NotSupported(f"{UNSUPPORTED_ATTRIBUTES[change]} ({change[0]}={change[1]})")
             if change[0] == "reserve.time" and change[1] not in (None, "-1"):
@@ -185,3 +189,8 @@ def _format_attributes(attributes: Mapping[str, str]) -> str:
     return ",".join(
         key if key.startswith("-") else f"{key}={value}" for key, value in attributes.items()
     )
+
+
+def _needs_lite_level(change: Change) -> bool:
+    key, value = change
+    return key == LITE_EXPIRATION or (key == MESSAGE_TYPE and value in ("LITE", "PRIORITY"))

@@ -4,13 +4,18 @@ A change is written as `+key=value` to add or modify an attribute, or as `-key` 
 Several changes are separated by commas. Handlers parse the changes with `parse_changes`. When the
 command is applied, `apply_changes` validates them against the topic's current attributes.
 
+See also: `group_attributes` defines the attributes of consumer groups.
+
 **Source**: RocketMQ's `TopicAttributes.java` and `AttributeUtil.java`.
 """
 
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from attrs import frozen
+from attrs import evolve, frozen
+
+from dledger_py.broker.state.feature_level import LITE_TOPICS, FeatureLevel
+from dledger_py.remoting.commands.attribute_names import LITE_EXPIRATION, MESSAGE_TYPE
 
 Attributes = tuple[tuple[str, str], ...]
 """(key, value) pairs, sorted by key so that equal sets of attributes compare equal."""
@@ -18,7 +23,7 @@ Attributes = tuple[tuple[str, str], ...]
 Change = tuple[str, str | None]
 """(key, new value) to set an attribute, or (key, None) to remove it."""
 
-CHANGES_MAX: Final = 16  # There are only four keys, so a longer list must be a mistake.
+CHANGES_MAX: Final = 16  # There are fewer keys than this, so a longer list must be a mistake.
 
 
 class InvalidAttributes(ValueError):
@@ -31,27 +36,57 @@ class Attribute:
 
     default: str
     values: frozenset[str] = frozenset()
-    """The legal values. The set is empty if the attribute is an integer."""
-    changeable: bool
+    """The legal values, if the attribute is an enumeration."""
+    length_max: int = 0
+    """The maximum length, if the attribute is free text."""
+    minimum: int = -1
+    maximum: int = 2**63 - 1
+    changeable: bool = True
+
+    def expectation(self, value: str) -> str | None:
+        """Return None if the value is legal, and otherwise a description of the legal values."""
+        if self.values:
+            return None if value in self.values else f"one of {', '.join(sorted(self.values))}"
+        if self.length_max:
+            is_legal = 0 < len(value) <= self.length_max
+            return None if is_legal else f"1 to {self.length_max} characters"
+        try:
+            number = int(value)
+        except ValueError:
+            return "a number"
+        if self.minimum <= number <= self.maximum:
+            return None
+        is_bounded = self.maximum < 2**63 - 1
+        return f"{self.minimum} to {self.maximum}" if is_bounded else f"{self.minimum} or more"
 
 
-SUPPORTED_ATTRIBUTES: Mapping[str, Attribute] = {
+_MESSAGE_TYPE: Final = Attribute(
+    default="NORMAL",
+    values=frozenset({"NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED", "UNSPECIFIED"}),
+)
+
+_EARLY_ATTRIBUTES: Final[Mapping[str, Attribute]] = {
     "queue.type": Attribute(
         default="SimpleCQ", values=frozenset({"SimpleCQ", "BatchCQ"}), changeable=False
     ),
     "cleanup.policy": Attribute(
         default="DELETE", values=frozenset({"DELETE", "COMPACTION"}), changeable=False
     ),
-    "message.type": Attribute(
-        default="NORMAL",
-        values=frozenset({"NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED", "UNSPECIFIED"}),
-        changeable=True,
-    ),
-    "reserve.time": Attribute(default="-1", changeable=True),
+    MESSAGE_TYPE: _MESSAGE_TYPE,
+    "reserve.time": Attribute(default="-1"),
+}
+"""The topic attributes at feature levels 1 to 3."""
+
+SUPPORTED_ATTRIBUTES: Final[Mapping[str, Attribute]] = {
+    **_EARLY_ATTRIBUTES,
+    MESSAGE_TYPE: evolve(_MESSAGE_TYPE, values=_MESSAGE_TYPE.values | {"PRIORITY", "LITE"}),
+    LITE_EXPIRATION: Attribute(default="-1", maximum=30 * 24 * 60),
 }
 
-_RESERVE_TIME_MIN = -1
-_RESERVE_TIME_MAX = 2**63 - 1
+
+def topic_attributes(level: FeatureLevel) -> Mapping[str, Attribute]:
+    """Return the definitions of the attributes that a topic may have at this feature level."""
+    return SUPPORTED_ATTRIBUTES if level.has(LITE_TOPICS) else _EARLY_ATTRIBUTES
 
 
 def parse_changes(text: str) -> tuple[Change, ...]:
@@ -74,7 +109,9 @@ def parse_changes(text: str) -> tuple[Change, ...]:
     return tuple(changes.items())
 
 
-def apply_changes(current: Attributes | None, changes: Sequence[Change]) -> Attributes:
+def apply_changes(
+    current: Attributes | None, changes: Sequence[Change], definitions: Mapping[str, Attribute]
+) -> Attributes:
     """Return the attributes with the changes applied. `current` is None for a new topic.
 
     **Raises** `InvalidAttributes` if a change has an unknown key or an illegal value, modifies an
@@ -86,7 +123,7 @@ def apply_changes(current: Attributes | None, changes: Sequence[Change]) -> Attr
             f"too many attribute changes: {len(changes)} (at most {CHANGES_MAX} are allowed)"
         )
     for key, value in changes:
-        attribute = SUPPORTED_ATTRIBUTES.get(key)
+        attribute = definitions.get(key)
         if attribute is None:
             raise InvalidAttributes(f"unknown attribute {key!r}")
         if value is None:
@@ -94,31 +131,14 @@ def apply_changes(current: Attributes | None, changes: Sequence[Change]) -> Attr
                 raise InvalidAttributes(f"cannot remove attribute {key!r}: not set")
             _check_change(attribute, key, attributes.pop(key), attribute.default)
             continue
-        _check_value(attribute, key, value)
+        if expected := attribute.expectation(value):
+            raise InvalidAttributes(
+                f"invalid value {value[:200]!r} for attribute {key!r}: expected {expected}"
+            )
         if current is not None:
             _check_change(attribute, key, attributes.get(key, attribute.default), value)
         attributes[key] = value
     return tuple(sorted(attributes.items()))
-
-
-def _check_value(attribute: Attribute, key: str, value: str) -> None:
-    if attribute.values:
-        if value not in attribute.values:
-            expected = ", ".join(sorted(attribute.values))
-            raise InvalidAttributes(
-                f"invalid value {value!r} for attribute {key!r}: expected one of {expected}"
-            )
-        return
-    try:
-        number = int(value)
-    except ValueError:
-        raise InvalidAttributes(
-            f"invalid value {value!r} for attribute {key!r}: expected a number"
-        ) from None
-    if not _RESERVE_TIME_MIN <= number <= _RESERVE_TIME_MAX:
-        raise InvalidAttributes(
-            f"invalid value {value!r} for attribute {key!r}: expected -1 or more"
-        )
 
 
 def _check_change(attribute: Attribute, key: str, old_value: str, new_value: str) -> None:

@@ -10,6 +10,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 1 | 0.1.0 | |
 | 2 | 0.2.0 | re-created topics continue at their old offsets; 8-byte recalls; users |
 | 3 | 0.3.0 | pop retry topics `%RETRY%group+topic`; deliveries that do not count as attempts |
+| 4 | 0.5.0 | order per message group; priority topics; lite topics |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
 it does not support its group's level.
@@ -38,7 +39,13 @@ ordered pop, only the first unacknowledged message uses up an attempt.
 PACKED_PROPERTIES: Final = 3
 """A delayed message may store its properties in its body (see `delayed_record_content`)."""
 
-HIGHEST: Final = 3
+KEYED_POPS: Final = 4
+"""Pops can keep order per message group (`PopKeyedMessages`)."""
+
+LITE_TOPICS: Final = 4
+"""Topics can have the message types `LITE` and `PRIORITY`, and groups can have attributes."""
+
+HIGHEST: Final = 4
 """The highest level that this build supports."""
 
 

@@ -10,6 +10,7 @@ from attrs import frozen
 
 from dledger_py.broker.state import names
 from dledger_py.broker.state.config_tables import ConfigTable
+from dledger_py.broker.state.group_attributes import GroupOptions, group_options
 
 # This is half of TOPICS_MAX, because each group may have a retry topic. The limit affects the
 # results of commands, so all members must use the same value.
@@ -39,9 +40,19 @@ class GroupConfig:
     consume_timeout_minutes: int = 15
     attributes: tuple[tuple[str, str], ...] = ()
 
+    @property
+    def options(self) -> GroupOptions:
+        """The parsed attributes."""
+        return group_options(self.attributes)
+
 
 class Groups(ConfigTable[GroupConfig]):
     """The table of all consumer groups, including the predefined ones."""
+
+    def options(self, name: str) -> GroupOptions:
+        """Return a group's parsed attributes, or the defaults if the group does not exist."""
+        config = self.by_name.get(name)
+        return group_options(() if config is None else config.attributes)
 
 
 def settings_error(config: GroupConfig) -> str | None:

@@ -41,6 +41,7 @@ _FORMAT_BY_FEATURE_LEVEL: Final = {
     1: (4, SectionKind.REQUEST_MODES),
     2: (5, SectionKind.USERS),
     3: (6, SectionKind.SUSPENSIONS),
+    4: (6, SectionKind.SUSPENSIONS),
 }
 """The snapshot version and last section kind to write at each feature level."""
 

@@ -7,7 +7,12 @@ from attrs import frozen
 from dledger_py.broker.state import groups as group_settings
 from dledger_py.broker.state import names
 from dledger_py.broker.state import topics as topic_settings
-from dledger_py.broker.state.attributes import Change, InvalidAttributes, apply_changes
+from dledger_py.broker.state.attributes import (
+    Change,
+    InvalidAttributes,
+    apply_changes,
+    topic_attributes,
+)
 from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.effects import (
     BeginQueues,
@@ -70,7 +75,9 @@ class PutTopic:
         existing = tables.topics.get(self.name)
         try:
             attributes = apply_changes(
-                existing.attributes if existing else None, self.attribute_changes
+                existing.attributes if existing else None,
+                self.attribute_changes,
+                topic_attributes(tables.feature_level),
             )
         except InvalidAttributes as error:
             return Applied(Declined(reason=Reason.INVALID_ATTRIBUTE, detail=str(error)))

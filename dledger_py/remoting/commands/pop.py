@@ -263,6 +263,11 @@ class PopMessage(Request[PopReply]):
     order: bool = False
     attempt_id: str | None = None  # An ordered pop reuses this id if the response was lost.
     one_queue: bool | None = None  # Extension: pop all messages from a single queue.
+    by_message_group: bool | None = None
+    """Whether an ordered pop keeps order per message group instead of per queue. If this extension
+    is absent, the consumer group's attribute `order.scope` decides. Together with `one_queue`, it
+    limits the response to a single message group.
+    """
 
 
 @frozen(kw_only=True)
@@ -278,6 +283,7 @@ class AckMessage(Request[None]):
     queue_id: Int32
     extra_info: str  # the handle
     offset: int
+    lite_topic: str | None = None
 
 
 @frozen(kw_only=True)
@@ -370,6 +376,7 @@ class ChangeInvisibleTime(Request[InvisibleTimeReply]):
     offset: int
     invisible_time: int  # ms
     suspend: bool = False  # The message was not processed, so do not increase its retry count.
+    lite_topic: str | None = None
 
 
 @frozen(kw_only=True)
@@ -403,6 +410,8 @@ class Notification(Request[NotificationReply]):
     born_time: int = 0  # ms, on the client's clock (used only by RocketMQ's brokers)
     order: bool = False
     attempt_id: str | None = None
+    lite_client_id: str | None = None
+    """Wait for the lite topics that this client subscribes to. This field is an extension."""
 
 
 @frozen(kw_only=True)

@@ -49,6 +49,10 @@ PUSH_REPLY_TIME: Final = "PUSH_REPLY_TIME"
 POP_CK: Final = "POP_CK"
 FIRST_POP_TIME: Final = "1ST_POP_TIME"
 SHARDING_KEY: Final = "__SHARDINGKEY"
+PRIORITY: Final = "_SYS_MSG_PRIORITY_"
+LITE_TOPIC: Final = "__LITE_TOPIC"
+MULTI_DISPATCH: Final = "INNER_MULTI_DISPATCH"
+MULTI_QUEUE_OFFSET: Final = "INNER_MULTI_QUEUE_OFFSET"
 
 # A record stores the length of its properties as a signed 16-bit number.
 PROPERTIES_SIZE_MAX: Final = 32767

@@ -1,0 +1,28 @@
+"""The names of the topic and consumer group attributes that clients and brokers both use.
+
+Source: RocketMQ's `TopicAttributes.java` and `SubscriptionGroupAttributes.java`.
+"""
+
+from typing import Final
+
+# Topic attributes
+
+MESSAGE_TYPE: Final = "message.type"
+LITE_EXPIRATION: Final = "lite.topic.expiration"
+"""The number of minutes after its last message at which a lite topic is deleted."""
+
+# Consumer group attributes
+
+ORDER_SCOPE: Final = "order.scope"
+"""What ordered pops keep in order: `queue` or `message_group`. This is an extension to RocketMQ."""
+PRIORITY_FACTOR: Final = "priority.factor"
+"""The percentage of pops that search the queues of a priority topic in order of priority."""
+LITE_PARENT: Final = "lite.bind.topic"
+LITE_MODEL: Final = "lite.sub.model"
+LITE_RESET_ON_EVICTION: Final = "lite.sub.reset.offset.exclusive"
+LITE_RESET_ON_UNSUBSCRIBE: Final = "lite.sub.reset.offset.unsubscribe"
+LITE_CLIENT_QUOTA: Final = "lite.sub.client.quota"
+LITE_CLIENT_EVENTS_MAX: Final = "lite.sub.client.max.event.cnt"
+LITE_WILDCARD: Final = "lite.sub.wildcard"
+
+LITE_CLIENT_QUOTA_DEFAULT: Final = 2_000
