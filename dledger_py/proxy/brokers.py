@@ -45,6 +45,7 @@ POP_TIMEOUT_S: Final = 15.0  # A timed-out pop wastes delivery attempts, so this
 REFRESH_INTERVAL_S: Final = 0.5  # Between refreshes, followers forward to the leader.
 PROBE_TIMEOUT_S: Final = 0.5  # how long a former leader has to respond to a liveness probe
 CLOCK_READ_INTERVAL_S: Final = 10.0  # The clocks are also read when a timestamp is rejected.
+_POP_CODES: Final = frozenset({RequestCode.POP_MESSAGE, RequestCode.POP_LITE_MESSAGE})
 _BACK_OFF: Final = BackOff(first_s=0.005, longest_s=0.1)
 
 
@@ -222,7 +223,7 @@ class Brokers:
         if broker not in groups and not await self.exists(broker):
             raise Transient(f"broker {broker[:127]!r} is not registered with the name server")
         address = self._members.address(groups[broker])
-        is_pop = code == RequestCode.POP_MESSAGE
+        is_pop = code in _POP_CODES
         # A timeout closes the request's connection if the broker is unresponsive. Pops use a
         # separate connection so that another request's timeout cannot abort them.
         connections = self._pops if is_pop else self._long_polls if wait_s else self._short_requests

@@ -5,6 +5,7 @@ from typing import Any, Final
 from google.protobuf.duration_pb2 import Duration
 
 from dledger_py.client.transport.retry import DELAY_LEVELS_S
+from dledger_py.proxy.lite_groups import client_quota
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.groups import GroupConfig
@@ -13,6 +14,7 @@ from dledger_py.remoting.commands.heartbeats import (
     SubscriptionData,
     tag_subscription,
 )
+from dledger_py.remoting.commands.lite import NAME_LENGTH_MAX
 
 SEND_ATTEMPTS: Final = 3
 RECEIVE_BATCH: Final = 32
@@ -43,6 +45,8 @@ def complete_for_consumer(settings: pb.Settings, group: GroupConfig) -> None:
     settings.subscription.fifo = group.consume_message_orderly
     settings.subscription.receive_batch_size = RECEIVE_BATCH
     settings.subscription.long_polling_timeout.FromSeconds(LONG_POLLING_S)
+    settings.subscription.lite_subscription_quota = client_quota(group)
+    settings.subscription.max_lite_topic_size = NAME_LENGTH_MAX
     settings.metric.CopyFrom(pb.Metric(on=False))
 
 

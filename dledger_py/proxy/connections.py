@@ -22,16 +22,16 @@ class Connections(Pool):
     """
 
     def __init__(
-        self,
-        nursery: trio.Nursery,
-        keys: ClusterKeys | None,
-        tls: ClientTls | None,
-        on_request: OnRequest | None = None,
+        self, nursery: trio.Nursery, keys: ClusterKeys | None, tls: ClientTls | None
     ) -> None:
         credentials = Credentials(SERVER_USER, keys.server_secrets[0]) if keys else None
-        super().__init__(nursery, on_request, credentials=credentials)
+        super().__init__(nursery, credentials=credentials)
         self.keys = keys
         self._certificates = tls
+
+    def handle_requests(self, on_request: OnRequest) -> None:
+        """Set the handler for the servers' requests. Call this before opening any connection."""
+        self._on_request = on_request
 
     async def get(self, address: str) -> Connection:
         """Return the connection to an address, opening it if necessary.

@@ -13,7 +13,6 @@ from dledger_py.remoting.wire.message import COMPRESSED, Record, unpack_host
 
 BORN_HOST: Final = "__BORNHOST"
 TRACE_CONTEXT: Final = "TRACE_CONTEXT"
-PRIORITY: Final = "_SYS_MSG_PRIORITY_"
 
 _RESERVED_NAMES: Final = """
     1ST_POP_TIME ARRIVE_TIME BORN_TIMESTAMP BUYER_ID CLUSTER CONSUME_START_TIME CORRECTION_FLAG
@@ -25,9 +24,10 @@ _RESERVED_NAMES: Final = """
     TIMER_OUT_MS TIMER_ROLL_TIMES TRACE_ON TRANSFER_FLAG TRAN_MSG TRAN_PREPARED_QUEUE_OFFSET TTL
     UNIQ_KEY WAIT __CRC32#
 """
-RESERVED: Final = frozenset({*_RESERVED_NAMES.split(), BORN_HOST, PRIORITY})
+RESERVED: Final = frozenset({*_RESERVED_NAMES.split(), BORN_HOST, props.PRIORITY, props.LITE_TOPIC})
 """The system properties, which clients can neither set nor see as user properties."""
 
+_HIDDEN: Final = RESERVED | {props.MULTI_DISPATCH}  # Brokers add this one to lite messages.
 _DELAYS: Final = (props.DELAY, props.TIMER_DELIVER_MS, props.TIMER_DELAY_SEC, props.TIMER_DELAY_MS)
 _TIME_MS_MAX: Final = 253_402_300_799_999  # Clients fail on a Timestamp after the year 9999.
 
@@ -42,7 +42,7 @@ def to_grpc_message(record: Record, properties: Mapping[str, str] | None = None)
     get = properties.get
     message = pb.Message(body=record.body)
     message.topic.name = record.topic
-    for key in properties.keys() - RESERVED:
+    for key in properties.keys() - _HIDDEN:
         message.user_properties[key] = properties[key]
     system = message.system_properties
     system.message_id = get(props.UNIQ_KEY) or record.offset_message_id
@@ -70,7 +70,9 @@ def type_of(properties: Mapping[str, str]) -> str:
         return "DELAY"
     if props.SHARDING_KEY in properties:
         return "FIFO"
-    return "PRIORITY" if PRIORITY in properties else "NORMAL"
+    if props.PRIORITY in properties:
+        return "PRIORITY"
+    return "LITE" if props.LITE_TOPIC in properties else "NORMAL"
 
 
 def _set_optional(system: pb.SystemProperties, properties: Mapping[str, str]) -> None:
@@ -81,11 +83,13 @@ def _set_optional(system: pb.SystemProperties, properties: Mapping[str, str]) ->
         system.keys.extend(filter(None, keys.split(props.KEY_SEPARATOR)))
     if group := get(props.SHARDING_KEY):
         system.message_group = group
+    if lite_topic := get(props.LITE_TOPIC):
+        system.lite_topic = lite_topic
     if trace := get(TRACE_CONTEXT):
         system.trace_context = trace
     if (due_ms := get(props.TIMER_DELIVER_MS) or get(props.TIMER_OUT_MS)) and _is_number(due_ms):
         _set_time(system.delivery_timestamp, int(due_ms))
-    if (priority := get(PRIORITY)) and _is_number(priority):
+    if (priority := get(props.PRIORITY)) and _is_number(priority):
         system.priority = min(int(priority), 2**31 - 1)
     if (topic := get("DLQ_ORIGIN_TOPIC")) and (origin := get("DLQ_ORIGIN_MESSAGE_ID")):
         system.dead_letter_queue.topic = topic

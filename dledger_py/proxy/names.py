@@ -5,6 +5,7 @@ from typing import Final
 
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
+from dledger_py.remoting.commands.lite import lite_name_error
 
 TOPIC_CHARS_MAX: Final = 127
 GROUP_CHARS_MAX: Final = 255
@@ -44,6 +45,15 @@ def check_topic(name: str) -> None:
     else:
         return
     raise ProxyError(pb.ILLEGAL_TOPIC, reason)
+
+
+def check_lite_topic(name: str) -> None:
+    """Validate the name of a lite topic.
+
+    **Raises** ProxyError if the name is invalid.
+    """
+    if reason := lite_name_error(name):
+        raise ProxyError(pb.ILLEGAL_LITE_TOPIC, reason)
 
 
 def check_group(name: str) -> None:

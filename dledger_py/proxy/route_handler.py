@@ -30,12 +30,15 @@ _ACCEPTED_TYPES: Final = {
     "FIFO": [pb.FIFO],
     "DELAY": [pb.DELAY],
     "TRANSACTION": [pb.TRANSACTION],
+    "LITE": [pb.LITE],
+    "PRIORITY": [pb.PRIORITY],
     MIXED: [pb.NORMAL, pb.FIFO, pb.DELAY, pb.TRANSACTION],
 }
 """The message types to advertise for each topic type.
 
 Java producers and consumers fail to start if a route lists an unsupported type. Clients before 5.2
-support only these four types, and no client supports `MESSAGE_TYPE_UNSPECIFIED`.
+support only the four types that are listed for `MIXED`, and no client supports
+`MESSAGE_TYPE_UNSPECIFIED`.
 """
 
 

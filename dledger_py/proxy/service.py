@@ -14,6 +14,7 @@ from dledger_py.proxy.clients.registrar import SessionRegistrar
 from dledger_py.proxy.clients.relays import ClientRelays
 from dledger_py.proxy.clients.telemetry import Telemetry
 from dledger_py.proxy.connections import Connections
+from dledger_py.proxy.consume.lite_subscriptions import LiteSubscriptionHandler
 from dledger_py.proxy.consume.methods import consumer_methods
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.metadata import Metadata
@@ -65,13 +66,11 @@ async def open_service(
     """
     keys = await trio.to_thread.run_sync(access.read_keys)
     async with trio.open_nursery() as nursery:
-        connections = Connections(nursery, keys, tls)
+        pools = [Connections(nursery, keys, tls) for _ in range(4)]
+        connections, long_polls, pops, registrations = pools
         name_server_client = NameServers(name_servers, connections)
         brokers = Brokers(
-            name_server_client,
-            short_requests=connections,
-            long_polls=Connections(nursery, keys, tls),
-            pops=Connections(nursery, keys, tls),
+            name_server_client, short_requests=connections, long_polls=long_polls, pops=pops
         )
         metadata = Metadata(nursery, name_server_client, brokers)
         proxy = ProxyContext(
@@ -79,10 +78,9 @@ async def open_service(
         )
         transactions = TransactionHandler(proxy)
         relays = ClientRelays(proxy, name_server_client, transactions)
-        registration_connections = Connections(nursery, keys, tls, relays.on_request)
-        nursery.start_soon(
-            SessionRegistrar(proxy.sessions, name_server_client, registration_connections).run
-        )
+        for pool in pools:  # Brokers report lite evictions on the connection of a client's request.
+            pool.handle_requests(relays.on_request)
+        nursery.start_soon(SessionRegistrar(proxy.sessions, name_server_client, registrations).run)
         nursery.start_soon(brokers.run)
         nursery.start_soon(brokers.track_clock_offsets)
         users = UserTables(access, keys, name_server_client, brokers) if keys else None
@@ -93,7 +91,9 @@ async def open_service(
 
 
 def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str, Method]:
-    send_handler, telemetry = SendMessageHandler(proxy, transactions), Telemetry(proxy)
+    send_handler = SendMessageHandler(proxy, transactions)
+    lite_subscriptions = LiteSubscriptionHandler(proxy)
+    telemetry = Telemetry(proxy, lite_subscriptions)
     return {
         "QueryRoute": Unary(
             rpc.QueryRouteRequest, rpc.QueryRouteResponse, RouteHandler(proxy).query
@@ -106,6 +106,11 @@ def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str,
             rpc.EndTransactionRequest, rpc.EndTransactionResponse, transactions.end
         ),
         **consumer_methods(proxy),
+        "SyncLiteSubscription": Unary(
+            rpc.SyncLiteSubscriptionRequest,
+            rpc.SyncLiteSubscriptionResponse,
+            lite_subscriptions.sync,
+        ),
         "Telemetry": telemetry,
         "Heartbeat": Unary(rpc.HeartbeatRequest, rpc.HeartbeatResponse, telemetry.heartbeat),
         "NotifyClientTermination": Unary(

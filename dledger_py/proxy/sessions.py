@@ -10,30 +10,28 @@ from attrs import define, field
 
 from dledger_py.grpc.calls import GrpcCall
 from dledger_py.proxy.callers import Caller
+from dledger_py.proxy.lite_groups import LITE_CLIENT_TYPES, client_type_error
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.statuses import LiteUnsupported, ProxyError
+from dledger_py.proxy.statuses import ProxyError
+from dledger_py.remoting.commands.groups import GroupConfig
 from dledger_py.remoting.commands.heartbeats import ConsumerData
 
 log = structlog.get_logger()
 
 TOPICS_MAX: Final = 1_000  # per client, matching the brokers' limit
 SESSIONS_BYTES_MAX: Final = 256 << 20  # for all sessions, enough for about 40,000 typical ones
-REJECTED_CLIENTS_MAX: Final = 10_000  # the maximum number of unsupported clients to remember
+REJECTED_CLIENTS_MAX: Final = 10_000  # the maximum number of rejected clients to remember
 _SESSION_BYTES: Final = 2048
 _SETTINGS_MEMORY_FACTOR: Final = 30
 """The ratio of memory use to encoded size, for settings that consist of short tags."""
 
 
-_SUPPORTED_CLIENT_TYPES: Final = frozenset(
-    {
-        pb.CLIENT_TYPE_UNSPECIFIED,
-        pb.PRODUCER,
-        pb.PUSH_CONSUMER,
-        pb.SIMPLE_CONSUMER,
-        pb.PULL_CONSUMER,
-    }
-)
+_CONSUMER_TYPES: Final = LITE_CLIENT_TYPES | {
+    pb.PUSH_CONSUMER,
+    pb.SIMPLE_CONSUMER,
+    pb.PULL_CONSUMER,
+}
 
 
 class Watcher(Protocol):
@@ -74,8 +72,8 @@ class Sessions:
     """An event that is set and replaced whenever the sessions change."""
     _sessions: dict[tuple[str, str], Session] = field(factory=dict)
     _size_bytes: int = 0
-    _rejected_clients: dict[tuple[str, str], int] = field(factory=dict)
-    """The type of each unsupported client, least recently seen first."""
+    _rejected_clients: dict[tuple[str, str], tuple[pb.Code, str]] = field(factory=dict)
+    """The status code and reason for each rejected client, least recently seen first."""
 
     def __iter__(self) -> Iterator[Session]:
         return iter(self._sessions.values())
@@ -83,29 +81,35 @@ class Sessions:
     def get(self, caller: Caller) -> Session | None:
         return self._sessions.get(caller.key)
 
-    def admit(self, caller: Caller, client_type: int) -> None:
-        """Check the type that a client declares.
+    def admit(self, caller: Caller, client_type: int, group: GroupConfig | None = None) -> None:
+        """Check the type that a client declares, and that a consumer's type suits its group.
 
         The proxy remembers rejected clients, because some of them ignore the error and go on to
         send receive requests, which do not include the client type. The rejection is also logged,
         because some clients do not display the reason.
 
-        **Raises** ProxyError if the type is not supported.
+        **Raises** ProxyError if the client is rejected.
         """
-        if client_type not in _SUPPORTED_CLIENT_TYPES and caller.key not in self._rejected_clients:
+        if client_type in _CONSUMER_TYPES and group is not None:
+            error = client_type_error(client_type, group)
+        elif client_type in _CONSUMER_TYPES or client_type == pb.CLIENT_TYPE_UNSPECIFIED:
+            return  # There is not enough information to change an earlier decision.
+        else:
+            error = None if client_type == pb.PRODUCER else _unknown_type_error(client_type)
+        was_rejected = self._rejected_clients.pop(caller.key, None)
+        if error is None:
+            return
+        if not was_rejected:
             log.warning(
                 "proxy.client_refused",
                 client_id=caller.client_id,
                 address=caller.address,
-                reason=str(_refusal(client_type)),
+                reason=str(error),
             )
-        if client_type != pb.CLIENT_TYPE_UNSPECIFIED:
-            self._rejected_clients.pop(caller.key, None)
-        if client_type not in _SUPPORTED_CLIENT_TYPES:
-            self._rejected_clients[caller.key] = client_type
-            if len(self._rejected_clients) > REJECTED_CLIENTS_MAX:
-                del self._rejected_clients[next(iter(self._rejected_clients))]
-            raise _refusal(client_type)
+        self._rejected_clients[caller.key] = error.code, str(error)
+        if len(self._rejected_clients) > REJECTED_CLIENTS_MAX:
+            del self._rejected_clients[next(iter(self._rejected_clients))]
+        raise error
 
     def check_supported(self, caller: Caller) -> None:
         """Check that `admit` has not rejected this client.
@@ -113,7 +117,7 @@ class Sessions:
         **Raises** ProxyError if the client was rejected.
         """
         if caller.key in self._rejected_clients:
-            raise _refusal(self._rejected_clients[caller.key])
+            raise ProxyError(*self._rejected_clients[caller.key])
 
     def put(self, session: Session, settings: pb.Settings) -> None:
         """Store a session's new settings. The caller must call `close` when the stream ends.
@@ -161,9 +165,7 @@ class Sessions:
         self.changed = trio.Event()
 
 
-def _refusal(client_type: int) -> ProxyError:
-    if client_type in (pb.LITE_PUSH_CONSUMER, pb.LITE_SIMPLE_CONSUMER):
-        return LiteUnsupported()
+def _unknown_type_error(client_type: int) -> ProxyError:
     return ProxyError(
         pb.UNRECOGNIZED_CLIENT_TYPE,
         f"unknown client type {client_type}; use a producer, a push consumer or a simple consumer",

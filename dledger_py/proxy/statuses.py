@@ -24,6 +24,8 @@ _CODES: Final[dict[int, pb.Code]] = {
     ResponseCode.TOPIC_NOT_EXIST: pb.TOPIC_NOT_FOUND,
     ResponseCode.SUBSCRIPTION_PARSE_FAILED: pb.ILLEGAL_FILTER_EXPRESSION,
     ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST: pb.CONSUMER_GROUP_NOT_FOUND,
+    ResponseCode.LMQ_QUOTA_EXCEEDED: pb.LITE_TOPIC_QUOTA_EXCEEDED,
+    ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED: pb.LITE_SUBSCRIPTION_QUOTA_EXCEEDED,
 }
 
 
@@ -48,16 +50,6 @@ class Transient(ProxyError):
 
     def __init__(self, message: str) -> None:
         super().__init__(pb.PROXY_TIMEOUT, message)
-
-
-class LiteUnsupported(ProxyError):
-    """Raised when a call or a client requires lite topics, which are not supported."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            pb.NOT_IMPLEMENTED,
-            "lite topics are not supported; use ordinary topics with push or simple consumers",
-        )
 
 
 def to_proxy_error(response: Frame) -> ProxyError:

@@ -177,7 +177,6 @@ async def test_invalid_requests_get_the_same_status_codes_as_in_apache(client):
     assert pb.ILLEGAL_INVISIBLE_TIME == (await change(client, "", -1)).status.code
     assert pb.INTERNAL_SERVER_ERROR == (await ack(client)).status.code
     assert pb.BAD_REQUEST == (await ack(client, *[""] * 1025)).status.code
-    assert pb.NOT_IMPLEMENTED == (await client.call(rpc.SyncLiteSubscriptionRequest())).status.code
 
 
 async def test_a_consumer_may_start_before_the_send_that_creates_its_topic(site):

@@ -7,13 +7,14 @@ import trio
 from attrs import evolve
 
 from dledger_py.grpc.calls import GrpcError
-from dledger_py.proxy.messages import PRIORITY, to_grpc_message
+from dledger_py.proxy.messages import to_grpc_message
 from dledger_py.proxy.produce.send_handler import MESSAGES_MAX, consistent_hash
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.wire.message import tags_code
+from dledger_py.remoting.wire.properties import PRIORITY
 from tests.proxy.harness import message, open_site
 
 INJECTED = "x\x02REAL_TOPIC\x01wages"

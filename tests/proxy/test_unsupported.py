@@ -6,6 +6,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
+from dledger_py.grpc.calls import GrpcError
 from dledger_py.proxy import sessions
 from dledger_py.proxy.consume.long_polls import polling_deadline
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -39,19 +40,23 @@ async def test_a_receive_without_a_polling_time_leaves_half_the_request_timeout(
     assert now + wait_s == polling_deadline(caller, receiving(long_polling_timeout=None), session)
 
 
-async def test_lite_and_unknown_consumers_are_rejected_and_receive_nothing(site):
+async def test_mismatched_and_unknown_consumers_are_rejected_and_receive_nothing(site):
     await site.create_topic()
     await send(site.client(), b"a")
     for client_type, code in (
-        (pb.LITE_PUSH_CONSUMER, pb.NOT_IMPLEMENTED),
-        (pb.LITE_SIMPLE_CONSUMER, pb.NOT_IMPLEMENTED),
+        (pb.LITE_PUSH_CONSUMER, pb.ILLEGAL_CONSUMER_GROUP),
+        (pb.LITE_SIMPLE_CONSUMER, pb.ILLEGAL_CONSUMER_GROUP),
         (99, pb.UNRECOGNIZED_CLIENT_TYPE),
     ):
         starting, reconnected = site.client(f"new-{client_type}"), site.client(f"old-{client_type}")
         settings = subscribing("shop", "orders")
         settings.client_type = client_type
-        (answer,) = (await starting.telemetry(settings)).answers
-        assert (code, False) == (answer.status.code, answer.HasField("settings"))
+        if code == pb.ILLEGAL_CONSUMER_GROUP:
+            with pytest.raises(GrpcError, match="regular group cannot use LITE mode: shop"):
+                await starting.stream(rpc.TelemetryCommand(settings=settings), name="Telemetry")
+        else:
+            (answer,) = (await starting.telemetry(settings)).answers
+            assert (code, False) == (answer.status.code, answer.HasField("settings"))
         heartbeat = rpc.HeartbeatRequest(group=GROUP, client_type=client_type)
         assert code == (await reconnected.call(heartbeat)).status.code
         for client in (starting, reconnected):
@@ -71,11 +76,11 @@ def test_rejections_are_logged_once_and_a_limited_number_are_remembered(monkeypa
     with capture_logs() as lines:
         for number in (0, 1, 0, 2):
             with pytest.raises(ProxyError):
-                table.admit(callers[number], pb.LITE_PUSH_CONSUMER)
+                table.admit(callers[number], 99)
 
     assert ["a", "b", "c"] == [line["client_id"] for line in lines]
     table.check_supported(callers[1])
-    with pytest.raises(ProxyError, match="lite topics are not supported"):
+    with pytest.raises(ProxyError, match="unknown client type 99"):
         table.check_supported(callers[0])
 
 
@@ -83,9 +88,6 @@ async def test_messages_and_filters_that_need_an_unsupported_feature_are_rejecte
     await site.create_topic()
     client = site.client()
     for unsupported, named in (
-        (message(lite_topic="room"), "lite topics"),
-        (message(message_type=pb.LITE), "lite topics"),
-        (message(properties={"__LITE_TOPIC": "room"}), "lite topics"),
         (message(properties={"INNER_MULTI_DISPATCH": "%LMQ%a"}), "INNER_MULTI_DISPATCH"),
         (message(message_type=99), "message type 99"),
         (message(body_encoding=3), "body encoding 3"),

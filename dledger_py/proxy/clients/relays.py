@@ -1,4 +1,7 @@
-"""Relays brokers' requests to gRPC clients: transaction checks, stack traces and verifications.
+"""Relays brokers' requests to gRPC clients.
+
+The requests are transaction checks, stack traces, verifications, and notices that a client has lost
+an exclusive lite subscription.
 
 Invariants: a request is relayed only if the client currently has the necessary permission in the
 broker group that sent the request. A response is accepted only on the stream that carried the
@@ -24,6 +27,7 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.sessions import Session
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.lite import NotifyUnsubscribeLite
 from dledger_py.remoting.commands.relays import (
     ConsumeDirectly,
     ConsumeResult,
@@ -52,7 +56,7 @@ _RESULTS: Final = {
 
 @define(eq=False)
 class ClientRelays:
-    """Relays `CheckTransactionState`, `GetConsumerRunningInfo` and `ConsumeDirectly` requests."""
+    """Translates each request into a command on a client's Telemetry stream."""
 
     proxy: ProxyContext
     name_servers: NameServers
@@ -87,6 +91,9 @@ class ClientRelays:
             case RequestCode.CHECK_TRANSACTION_STATE:
                 await self._check(broker, frame)
                 return b""
+            case RequestCode.NOTIFY_UNSUBSCRIBE_LITE:
+                await self._notify_evicted(broker, frame)
+                return b""
             case RequestCode.GET_CONSUMER_RUNNING_INFO:
                 return encode_body(await self._running_info(broker, frame))
             case RequestCode.CONSUME_MESSAGE_DIRECTLY:
@@ -117,6 +124,13 @@ class ClientRelays:
         )
         command = rpc.TelemetryCommand(recover_orphaned_transaction_command=check_command)
         await secrets.choice(producers).call.send(command.SerializeToString())
+
+    async def _notify_evicted(self, broker: str, frame: Frame) -> None:
+        request = schema.decode(NotifyUnsubscribeLite, frame.fields)
+        session = self._consumer(broker, request.consumer_group, request.client_id)
+        command = rpc.TelemetryCommand()
+        command.notify_unsubscribe_lite_command.lite_topic = request.lite_topic
+        await session.call.send(command.SerializeToString())
 
     async def _running_info(self, broker: str, frame: Frame) -> RunningInfo:
         request = schema.decode(GetConsumerRunningInfo, frame.fields)

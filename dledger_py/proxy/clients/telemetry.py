@@ -3,6 +3,7 @@
 Source: RocketMQ's ClientActivity.java.
 """
 
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -12,7 +13,9 @@ from dledger_py.access.permissions import PUB, SUB
 from dledger_py.grpc.calls import GrpcCall, GrpcError, GrpcStatus
 from dledger_py.proxy import client_settings
 from dledger_py.proxy.callers import Caller
+from dledger_py.proxy.consume.lite_subscriptions import LiteSubscriptionHandler
 from dledger_py.proxy.context import ProxyContext
+from dledger_py.proxy.lite_groups import LITE_CLIENT_TYPES, check_parent
 from dledger_py.proxy.methods import decode
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
@@ -26,6 +29,7 @@ NODE_DELAY_S: Final = 0.1
 That client hangs at startup if the settings arrive before all of its routes.
 """
 
+GROUP_LOOKUP_TIMEOUT_S: Final = 0.5  # A heartbeat must succeed even if no broker responds.
 SETTINGS_BYTES_MAX: Final = 256 * 1024  # Enough for `TOPICS_MAX` long topic names with filters.
 
 _IN_BAND_ERROR_CODES: Final = frozenset(
@@ -41,6 +45,7 @@ class Telemetry:
     """Implements the Telemetry stream as a `Method`, and handles the two related unary calls."""
 
     proxy: ProxyContext
+    lite_subscriptions: LiteSubscriptionHandler
     response = rpc.TelemetryCommand
 
     async def serve(self, caller: Caller, call: GrpcCall) -> None:
@@ -68,9 +73,12 @@ class Telemetry:
         No session is required, because Apache's Python client does not reopen its Telemetry stream
         after the proxy restarts.
         """
+        group = None
         if request.group.name:
-            caller.group(request.group)
-        self.proxy.sessions.admit(caller, request.client_type)
+            name = caller.group(request.group)
+            with trio.move_on_after(GROUP_LOOKUP_TIMEOUT_S), suppress(ProxyError):
+                group = await self.proxy.metadata.group(name)
+        self.proxy.sessions.admit(caller, request.client_type, group)
         for watcher in self.proxy.sessions.watchers:
             watcher.on_heartbeat(caller)
         return rpc.HeartbeatResponse(status=OK)
@@ -78,10 +86,11 @@ class Telemetry:
     async def terminate(
         self, caller: Caller, request: rpc.NotifyClientTerminationRequest
     ) -> rpc.NotifyClientTerminationResponse:
-        """Remove the session of a client that is shutting down."""
-        if request.group.name:
-            caller.group(request.group)
+        """Remove the session and the lite subscriptions of a client that is shutting down."""
+        group = caller.group(request.group) if request.group.name else None
         self.proxy.sessions.terminate(caller)
+        if group:
+            await self.lite_subscriptions.remove_all(caller, group)
         return rpc.NotifyClientTerminationResponse(status=OK)
 
     async def _handle_next(self, session: Session) -> bool:
@@ -118,6 +127,10 @@ class Telemetry:
                 subscription.topic for subscription in consumer.subscription_data_set
             ]
             group = await metadata.ensure_consumer_group(consumer.group_name, subscribed_topics)
+            self.proxy.sessions.admit(caller, settings.client_type, group)
+            if settings.client_type in LITE_CLIENT_TYPES:
+                for topic in subscribed_topics:
+                    check_parent(group, topic)
             client_settings.complete_for_consumer(settings, group)
             session.consumer = _with_version(consumer, self.proxy.brokers.clocks.now_ms())
         else:
@@ -137,7 +150,7 @@ def _to_consumer_data(caller: Caller, settings: pb.Settings) -> ConsumerData:
         client_settings.to_subscription(caller.topic(entry.topic, SUB), entry.expression)
         for entry in settings.subscription.subscriptions
     )
-    is_push_consumer = settings.client_type == pb.PUSH_CONSUMER
+    is_push_consumer = settings.client_type in (pb.PUSH_CONSUMER, pb.LITE_PUSH_CONSUMER)
     return ConsumerData(
         group_name=caller.group(settings.subscription.group),
         consume_type=ConsumeType.CONSUME_PASSIVELY

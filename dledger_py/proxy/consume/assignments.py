@@ -11,6 +11,7 @@ from attrs import define
 from dledger_py.access.permissions import SUB
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.context import ProxyContext
+from dledger_py.proxy.lite_groups import lite_parent
 from dledger_py.proxy.metadata import Topic
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
@@ -30,12 +31,16 @@ class QueryAssignmentHandler:
     async def query(
         self, caller: Caller, request: rpc.QueryAssignmentRequest
     ) -> rpc.QueryAssignmentResponse:
-        """Return one assignment per broker group, or one per queue for a FIFO consumer group."""
+        """Return one assignment per broker group, or one per queue for a FIFO consumer group.
+
+        A lite group is never assigned single queues, because it consumes lite topics instead.
+        """
         self.proxy.sessions.check_supported(caller)
         name, group = caller.topic(request.topic, SUB), caller.group(request.group)
         check_repeated_fields(request.topic, request.endpoints)
         queues = readable_queues(await self.proxy.metadata.topic(name))
-        is_fifo = (await self.proxy.metadata.group(group)).consume_message_orderly
+        config = await self.proxy.metadata.group(group)
+        is_fifo = config.consume_message_orderly and not lite_parent(config)
         response = rpc.QueryAssignmentResponse(status=OK)
         for broker, data in queues.items():
             for queue_id in range(data.read_queue_nums) if is_fifo else [ANY_QUEUE]:

@@ -31,7 +31,6 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.sessions import Session
 from dledger_py.proxy.statuses import ProxyError
-from dledger_py.remoting.commands.pop import Notification
 
 SUSPEND_TIMEOUT_S: Final = 3.0  # This also determines how soon a dead member is detected.
 POLL_INTERVAL_S_MIN: Final = 0.05  # Notifications ignore filters, so pops may be empty.
@@ -48,6 +47,7 @@ class _WaitListKey(NamedTuple):
     expression: str
     assigned_broker: str | None
     queue_id: int
+    lite_client_id: str | None  # Each lite client has its own subscriptions.
 
 
 @define(eq=False)
@@ -145,6 +145,7 @@ class ReceivePolls:
             expression=poll.subscription.sub_string,
             assigned_broker=next(iter(poll.brokers)) if poll.is_assigned else None,
             queue_id=poll.queue_id,
+            lite_client_id=poll.lite_client_id,
         )
         wait_list = self._wait_lists.get(key)
         if wait_list is None:
@@ -186,13 +187,7 @@ class ReceivePolls:
     async def _wait_notified(self, poll: Poll, broker: str) -> None:
         try:
             config = await self.proxy.metadata.group(poll.consumer_group, broker)
-            request = Notification(
-                consumer_group=poll.consumer_group,
-                topic=poll.topic,
-                queue_id=poll.queue_for(config),
-                poll_time=round(1000 * SUSPEND_TIMEOUT_S),
-                order=config.consume_message_orderly,
-            )
+            request = poll.notification_for(config, SUSPEND_TIMEOUT_S)
             reply = await self.proxy.brokers.attempt(
                 poll.caller, broker, request, wait_s=SUSPEND_TIMEOUT_S
             )

@@ -1,8 +1,5 @@
 """Builds the table of gRPC methods for consumers."""
 
-from typing import NoReturn
-
-from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.consume.acknowledgements import AckMessageHandler
 from dledger_py.proxy.consume.assignments import QueryAssignmentHandler
 from dledger_py.proxy.consume.long_polls import ReceivePolls
@@ -13,7 +10,6 @@ from dledger_py.proxy.consume.renewals import Renewals
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.methods import Method, Streaming, Unary
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.statuses import LiteUnsupported
 
 
 def consumer_methods(proxy: ProxyContext) -> dict[str, Method]:
@@ -55,11 +51,4 @@ def consumer_methods(proxy: ProxyContext) -> dict[str, Method]:
         ),
         "GetOffset": Unary(rpc.GetOffsetRequest, rpc.GetOffsetResponse, pull_handler.committed),
         "QueryOffset": Unary(rpc.QueryOffsetRequest, rpc.QueryOffsetResponse, pull_handler.search),
-        "SyncLiteSubscription": Unary(
-            rpc.SyncLiteSubscriptionRequest, rpc.SyncLiteSubscriptionResponse, _reject_lite
-        ),
     }
-
-
-async def _reject_lite(_caller: Caller, _request: rpc.SyncLiteSubscriptionRequest) -> NoReturn:
-    raise LiteUnsupported

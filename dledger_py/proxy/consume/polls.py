@@ -13,12 +13,14 @@ from attrs import define, field, frozen
 from dledger_py.client.transport.retry import CALL_TIMEOUT_S
 from dledger_py.proxy.brokers import DEADLINE_MARGIN_S
 from dledger_py.proxy.callers import Caller
-from dledger_py.proxy.consume.receipts import Delivery
+from dledger_py.proxy.consume.receipts import Delivery, Pop
+from dledger_py.proxy.lite_groups import check_parent, lite_parent
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.groups import GroupConfig
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
-from dledger_py.remoting.commands.pop import ANY_QUEUE, FROM_LAST, PopMessage
+from dledger_py.remoting.commands.lite import PopLiteMessage
+from dledger_py.remoting.commands.pop import ANY_QUEUE, FROM_LAST, Notification, PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 
 ATTEMPT_ID_CHARS_MAX: Final = 256  # the brokers' limit
@@ -45,26 +47,38 @@ class Poll:
     """Identifies an ordered pop. After a lost response, a retry with this id gets the same
     messages.
     """
+    is_lite: bool
+    """Whether the call receives messages from the lite topics that its client subscribes to."""
     until: float
 
-    def queue_for(self, config: GroupConfig) -> int:
-        """Return the id of the queue to pop from, based on the consumer group's settings."""
-        return self.queue_id if config.consume_message_orderly else ANY_QUEUE
-
-    def request_for(self, config: GroupConfig) -> PopMessage:
+    def request_for(self, config: GroupConfig) -> Pop:
         """Build the pop request. `config` must come from the broker group that will receive it.
 
-        **Raises** ProxyError if the attempt id is too long.
+        **Raises** ProxyError if the attempt id is too long, or if a lite group names a topic other
+        than its parent.
         """
         is_fifo = config.consume_message_orderly
-        if is_fifo and len(self.attempt_id) > ATTEMPT_ID_CHARS_MAX:
+        if (is_fifo or self.is_lite) and len(self.attempt_id) > ATTEMPT_ID_CHARS_MAX:
             raise ProxyError(
                 pb.BAD_REQUEST, f"the attempt id exceeds {ATTEMPT_ID_CHARS_MAX} characters"
+            )
+        if lite_parent(config):
+            check_parent(config, self.topic)
+        if self.is_lite:
+            return PopLiteMessage(
+                client_id=self.caller.client_id,
+                consumer_group=self.consumer_group,
+                topic=self.topic,
+                max_msg_num=self.batch_size,
+                invisible_time=self.invisible_ms,
+                poll_time=0,
+                attempt_id=self.attempt_id,
+                one_queue=True,  # A failing message must not delay other lite topics in its batch.
             )
         return PopMessage(
             consumer_group=self.consumer_group,
             topic=self.topic,
-            queue_id=self.queue_for(config),
+            queue_id=self._queue_for(config),
             max_msg_nums=self.batch_size,
             invisible_time=self.invisible_ms,
             poll_time=0,
@@ -77,6 +91,24 @@ class Poll:
             # messages in other queues do not use up a delivery attempt without being processed.
             one_queue=is_fifo or None,
         )
+
+    def notification_for(self, config: GroupConfig, wait_s: float) -> Notification:
+        """Build the request that waits until the pop from `request_for` would find messages."""
+        return Notification(
+            consumer_group=self.consumer_group,
+            topic=self.topic,
+            queue_id=self._queue_for(config),
+            poll_time=round(1000 * wait_s),
+            order=config.consume_message_orderly,
+            lite_client_id=self.lite_client_id,
+        )
+
+    @property
+    def lite_client_id(self) -> str | None:
+        return self.caller.client_id if self.is_lite else None
+
+    def _queue_for(self, config: GroupConfig) -> int:
+        return self.queue_id if config.consume_message_orderly else ANY_QUEUE
 
 
 @frozen

@@ -15,12 +15,11 @@ import trio
 from attrs import define, field
 
 from dledger_py.proxy.consume.polls import Poll, Receive, ReceivedBatch
-from dledger_py.proxy.consume.receipts import Delivery, parse_deliveries
+from dledger_py.proxy.consume.receipts import Delivery, Pop, parse_deliveries
 from dledger_py.proxy.consume.renewals import Renewals
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
-from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
@@ -136,7 +135,7 @@ class PopSender:
             self.release(poll, batch)
         return True
 
-    async def _attempt(self, poll: Poll, broker: str, request: PopMessage) -> list[Delivery]:
+    async def _attempt(self, poll: Poll, broker: str, request: Pop) -> list[Delivery]:
         """Send one pop request and return its messages.
 
         **Raises** ProxyError if the request fails.

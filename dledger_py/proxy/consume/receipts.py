@@ -1,7 +1,8 @@
 """Receipt handles, which identify received messages, and the broker requests that use them.
 
-A receipt handle consists of the broker's pop handle and the message's log position, so any proxy
-can process it.
+A receipt handle consists of the broker's pop handle, the message's log position and, for a lite
+pop, the name of the lite topic. Any proxy can therefore process it, and the `lite_topic` fields of
+the clients' requests are not needed.
 
 Invariant: a dead letter is stored before the original message is acknowledged.
 
@@ -9,7 +10,7 @@ Source: RocketMQ's ReceiptHandle.java.
 """
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, TypeAlias
 
 from attrs import evolve, frozen
 from google.protobuf.duration_pb2 import Duration
@@ -20,23 +21,33 @@ from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError, Transient
+from dledger_py.remoting.commands.lite import (
+    PopLiteMessage,
+    lite_name_error,
+    parse_lite_order_counts,
+    split_lite_queue_name,
+)
 from dledger_py.remoting.commands.pop import (
     RENEWABLE,
     AckMessage,
     ChangeInvisibleTime,
     Handle,
     MalformedHandle,
+    Origin,
     PopMessage,
     PopReply,
     decode_handle,
     parse_popped,
 )
 from dledger_py.remoting.commands.send_back import SendBack
+from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import Record, decode_records
 
 INVISIBLE_MS_MAX: Final = 12 * 3_600_000  # the brokers' limit
-HANDLE_CHARS_MAX: Final = 512  # enough for seven numbers and a broker name
+HANDLE_CHARS_MAX: Final = 512  # enough for seven numbers, a broker name and a lite topic
+
+Pop: TypeAlias = PopMessage | PopLiteMessage
 
 _NOT_FOUND_CODES: Final = (
     ResponseCode.NO_MESSAGE,
@@ -63,10 +74,12 @@ class ReceiptHandle:
     topic: str
     handle: Handle
     position: int | None
+    lite_topic: str | None = None
 
     def encode(self) -> str:
         """Encode the receipt handle as a string for the client."""
-        return f"{self.handle.encode()} {-1 if self.position is None else self.position}"
+        text = f"{self.handle.encode()} {-1 if self.position is None else self.position}"
+        return f"{text} {self.lite_topic}" if self.lite_topic else text
 
     def renewable(self) -> "ReceiptHandle":
         """Return the form of this handle that stays valid when the invisible time changes."""
@@ -101,6 +114,7 @@ class ReceiptHandle:
             queue_id=handle.queue_id,
             extra_info=handle.encode(),
             offset=handle.offset,
+            lite_topic=self.lite_topic,
         )
         if (
             await brokers.call(caller, handle.broker_name, request, accept=(0, *_NOT_FOUND_CODES))
@@ -123,6 +137,7 @@ class ReceiptHandle:
             offset=handle.offset,
             invisible_time=invisible_ms,
             suspend=suspend,
+            lite_topic=self.lite_topic,
         )
         try:
             pop_ms = (await brokers.call(caller, handle.broker_name, request)).header.pop_time
@@ -170,7 +185,17 @@ class Delivery:
     """
 
 
-def parse_deliveries(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> Iterator[Delivery]:
+def parse_deliveries(broker: str, pop: Pop, reply: Reply[PopReply]) -> Iterator[Delivery]:
+    """Return the messages in a pop response.
+
+    **Raises** Malformed or ValueError during the iteration if the response is invalid.
+    """
+    if isinstance(pop, PopLiteMessage):
+        return _lite_deliveries(broker, pop, reply)
+    return _queue_deliveries(broker, pop, reply)
+
+
+def _queue_deliveries(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> Iterator[Delivery]:
     """Yield the messages in a pop response, whose header and body list them in the same order."""
     header = reply.header
     locations = (
@@ -198,6 +223,36 @@ def parse_deliveries(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> It
         yield Delivery(record, receipt, count)
 
 
+def _lite_deliveries(
+    broker: str, pop: PopLiteMessage, reply: Reply[PopReply]
+) -> Iterator[Delivery]:
+    """Yield the messages in a lite pop response, whose properties contain their locations."""
+    header, records = reply.header, decode_records(reply.body)
+    counts = parse_lite_order_counts(header.order_count_info, len(records))
+    for record, count in zip(records, counts, strict=True):
+        names = split_lite_queue_name(record.property(props.MULTI_DISPATCH) or "")
+        if names is None:
+            raise ValueError(f"the message at position {record.physical_offset} has no lite topic")
+        handle = Handle(
+            first_offset=0,
+            pop_ms=header.pop_time,
+            invisible_ms=header.invisible_time,
+            revive_qid=header.revive_qid,
+            origin=Origin.TOPIC,
+            broker_name=broker,
+            queue_id=0,
+            offset=int(record.property(props.MULTI_QUEUE_OFFSET) or ""),
+        )
+        receipt = ReceiptHandle(
+            group=pop.consumer_group,
+            topic=pop.topic,
+            handle=handle,
+            position=record.physical_offset,
+            lite_topic=names[1],
+        )
+        yield Delivery(record, receipt, count)
+
+
 def decode_receipt(text: str, *, group: str, topic: str) -> ReceiptHandle:
     """Parse a string that `ReceiptHandle.encode` produced.
 
@@ -207,11 +262,13 @@ def decode_receipt(text: str, *, group: str, topic: str) -> ReceiptHandle:
         handle = decode_handle(text) if len(text) <= HANDLE_CHARS_MAX else None
     except MalformedHandle:
         handle = None
-    if handle is None or handle.queue_id >= 2**31:
+    digits, _, lite_topic = " ".join(text[:HANDLE_CHARS_MAX].split(" ")[8:]).partition(" ")
+    if handle is None or handle.queue_id >= 2**31 or (lite_topic and lite_name_error(lite_topic)):
         raise ProxyError(pb.INVALID_RECEIPT_HANDLE, f"invalid receipt handle {text[:100]!r}")
-    rest = " ".join(text.split(" ")[8:])
-    position = int(rest) if rest.isdecimal() and len(rest) <= 18 else None
-    return ReceiptHandle(group=group, topic=topic, handle=handle, position=position)
+    position = int(digits) if digits.isdecimal() and len(digits) <= 18 else None
+    return ReceiptHandle(
+        group=group, topic=topic, handle=handle, position=position, lite_topic=lite_topic or None
+    )
 
 
 def checked_invisible_ms(duration: Duration, *, min_ms: int) -> int:

@@ -24,7 +24,9 @@ from dledger_py.proxy.consume.polls import Poll
 from dledger_py.proxy.consume.receipts import Delivery, checked_invisible_ms
 from dledger_py.proxy.consume.renewals import INVISIBLE_MS, Renewals
 from dledger_py.proxy.context import ProxyContext
+from dledger_py.proxy.lite_groups import LITE_CLIENT_TYPES, lite_parent
 from dledger_py.proxy.messages import to_grpc_message
+from dledger_py.proxy.metadata import Topic
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError
@@ -111,6 +113,7 @@ class ReceiveMessageHandler:
         # that it does not wait on an empty queue while other queues have messages.
         assigned_queues = queues.get(queue.broker.name) if request.auto_renew else None
         has_queue = assigned_queues is not None and 0 <= queue.id < assigned_queues.read_queue_nums
+        is_lite = await self._is_lite(caller, group, topic)
         return Poll(
             caller=caller,
             consumer_group=group,
@@ -119,20 +122,36 @@ class ReceiveMessageHandler:
             subscription=subscription,
             brokers=queues if assigned_queues is None else (queue.broker.name,),
             is_assigned=assigned_queues is not None,
-            queue_id=queue.id if has_queue else ANY_QUEUE,
+            queue_id=queue.id if has_queue and not is_lite else ANY_QUEUE,
             batch_size=min(max(1, request.batch_size), RECEIVE_BATCH),
             invisible_ms=invisible_ms,
             attempt_id=request.attempt_id or secrets.token_hex(16),
+            is_lite=is_lite,
             until=until,
+        )
+
+    async def _is_lite(self, caller: Caller, group: str, topic: Topic) -> bool:
+        """Check whether a call comes from a lite consumer.
+
+        The request does not include the client's type. A client that has moved from another proxy
+        may have no session, so its consumer group decides in that case.
+        """
+        session = self.proxy.sessions.get(caller)
+        if session and session.settings.client_type in LITE_CLIENT_TYPES:
+            return True
+        return topic.message_type == "LITE" and bool(
+            lite_parent(await self.proxy.metadata.group(group))
         )
 
 
 def _is_excluded(delivery: Delivery, tags: Collection[str]) -> bool:
     """Check whether a message fails the tag filter. Brokers compare only tag hashes.
 
-    A retry is never excluded, because it has already passed an earlier filter.
+    A retry is never excluded, because it has already passed an earlier filter. Filters do not apply
+    to lite topics.
     """
-    if not tags or delivery.receipt.handle.origin is not Origin.TOPIC:
+    receipt = delivery.receipt
+    if not tags or receipt.lite_topic or receipt.handle.origin is not Origin.TOPIC:
         return False
     return delivery.record.property(TAGS) not in tags
 
@@ -142,6 +161,8 @@ def _encode(delivery: Delivery, *, is_renewed: bool) -> bytes:
     message.topic.name = receipt.topic
     system = message.system_properties
     system.receipt_handle = (receipt.renewable() if is_renewed else receipt).encode()
+    if receipt.lite_topic:
+        system.queue_offset = receipt.handle.offset
     if delivery.earlier_pops:
         system.delivery_attempt = delivery.earlier_pops + 1
     return rpc.ReceiveMessageResponse(message=message).SerializeToString()

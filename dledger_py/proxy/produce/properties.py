@@ -13,9 +13,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.clocks import BrokerClocks
-from dledger_py.proxy.messages import BORN_HOST, PRIORITY, RESERVED, TRACE_CONTEXT
+from dledger_py.proxy.messages import BORN_HOST, RESERVED, TRACE_CONTEXT
+from dledger_py.proxy.names import check_lite_topic
 from dledger_py.proxy.proto import definition_pb2 as pb
-from dledger_py.proxy.statuses import LiteUnsupported, ProxyError
+from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.wire import properties as props
 
 USER_PROPERTIES_MAX: Final = 128
@@ -52,7 +53,10 @@ def properties_of(message: pb.Message, caller: Caller, clocks: BrokerClocks) -> 
     if system.HasField("priority"):
         if system.priority < 0:
             raise ProxyError(pb.BAD_REQUEST, "priority cannot be negative")
-        properties[PRIORITY] = str(system.priority)
+        properties[props.PRIORITY] = str(system.priority)
+    if lite_topic := system.lite_topic:
+        check_lite_topic(lite_topic)
+        properties[props.LITE_TOPIC] = lite_topic
     if trace := system.trace_context:
         properties[TRACE_CONTEXT] = _checked_bounded_text(
             trace, "trace context", pb.BAD_REQUEST, TEXT_CHARS_MAX
@@ -103,13 +107,14 @@ def _user_properties(message: pb.Message, system: pb.SystemProperties) -> dict[s
 def _check_supported(system: pb.SystemProperties, user_properties: dict[str, str]) -> None:
     """Reject a message that uses a feature that the broker would silently ignore."""
     message_type = system.message_type
-    if message_type == pb.LITE or system.lite_topic or "__LITE_TOPIC" in user_properties:
-        raise LiteUnsupported
     if message_type not in _TYPES:
-        reason = f"unknown message type {message_type}; use NORMAL, FIFO, DELAY or TRANSACTION"
+        reason = (
+            f"unknown message type {message_type};"
+            " use NORMAL, FIFO, DELAY, TRANSACTION, PRIORITY or LITE"
+        )
     elif system.body_encoding not in _ENCODINGS:
         reason = f"unknown body encoding {system.body_encoding}; use IDENTITY or GZIP"
-    elif user_properties.get("INNER_MULTI_DISPATCH"):
+    elif user_properties.get(props.MULTI_DISPATCH):
         reason = "INNER_MULTI_DISPATCH is not supported; send the message to each topic"
     else:
         return

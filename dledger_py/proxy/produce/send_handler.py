@@ -3,9 +3,9 @@
 Invariants:
 - All messages in a request are validated before the first one is sent. Each message then succeeds
   or fails individually.
-- Messages in the same message group are stored in order. If one of them fails, the later ones in
-  the same request are not stored.
-- A message group maps to the same queue as in RocketMQ's proxy.
+- Messages in the same message group or lite topic are stored in order. If one of them fails, the
+  later ones in the same request are not stored.
+- A message group or lite topic maps to the same queue as in RocketMQ's proxy.
 
 Source: RocketMQ's SendMessageActivity.java, ProducerProcessor.java.
 """
@@ -55,6 +55,11 @@ class _Send:
     born_ms: int
     entry: rpc.SendResultEntry
 
+    @property
+    def order_key(self) -> str | None:
+        """The message group or lite topic within which the message is ordered, if any."""
+        return self.properties.get(props.SHARDING_KEY) or self.properties.get(props.LITE_TOPIC)
+
 
 @define(eq=False)
 class SendMessageHandler:
@@ -103,7 +108,7 @@ class SendMessageHandler:
             if message.topic != messages[0].topic:
                 raise ProxyError(pb.MESSAGE_CORRUPTED, "topic in message is not same")
             send = self._validate(caller, topic, message, response.entries.add(status=OK))
-            sequences.setdefault(send.properties.get(props.SHARDING_KEY, number), []).append(send)
+            sequences.setdefault(send.order_key or number, []).append(send)
         async with trio.open_nursery() as nursery:
             for sends in sequences.values():
                 nursery.start_soon(self._store_in_order, caller, topic, sends)
@@ -120,7 +125,7 @@ class SendMessageHandler:
                 return
 
     async def _store(self, caller: Caller, topic: Topic, send: _Send) -> None:
-        broker, queue_id = self._choose_queue(topic, send.properties.get(props.SHARDING_KEY))
+        broker, queue_id = self._choose_queue(topic, send.order_key)
         fields = {  # `commands.send` defines these single-letter keys.
             "a": topic.name,
             "b": topic.name,
@@ -162,17 +167,22 @@ class SendMessageHandler:
         properties = properties_of(message, caller, self.proxy.brokers.clocks)
         if topic.message_type != MIXED:
             topic.check_type(type_of(properties))
+        if props.LITE_TOPIC in properties and topic.message_type != "LITE":
+            raise ProxyError(
+                pb.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
+                f"topic {topic.name} has no lite topics, because its message type is not LITE",
+            )
         sys_flag = records.COMPRESSED if system.body_encoding == pb.GZIP else 0
         if props.TRANSACTION_PREPARED in properties:
             sys_flag |= records.TRANSACTION_PREPARED
         return _Send(body, properties, sys_flag, milliseconds(system.born_timestamp), entry)
 
-    def _choose_queue(self, topic: Topic, group: str | None) -> tuple[str, int]:
+    def _choose_queue(self, topic: Topic, order_key: str | None) -> tuple[str, int]:
         queues = topic.writable
         if not queues:
             raise ProxyError(pb.FORBIDDEN, "no writable queue")
-        if group:
-            return queues[consistent_hash(records.tags_code(group), len(queues))]
+        if order_key:
+            return queues[consistent_hash(records.tags_code(order_key), len(queues))]
         counter, has_leader = next(topic.round_robin_counter), self.proxy.brokers.has_leader
         if len(topic.queues) > 1 and not all(map(has_leader, topic.queues)):
             queues = tuple(queue for queue in queues if has_leader(queue[0])) or queues
