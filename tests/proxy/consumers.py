@@ -2,6 +2,9 @@
 
 from datetime import timedelta
 
+import trio
+
+from dledger_py.proxy.consume import renewals
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from tests.proxy.harness import message
@@ -62,6 +65,15 @@ async def forward(client, text):
         group=GROUP, topic=TOPIC, receipt_handle=text
     )
     return (await client.call(request)).status
+
+
+async def renew(site, after_s=renewals.RENEW_AFTER_S):
+    """Scan for renewals as if `after_s` had passed, and return the number of remaining leases."""
+    watchers = site.service.proxy.sessions.watchers
+    (leases,) = [watcher for watcher in watchers if isinstance(watcher, renewals.Renewals)]
+    async with trio.open_nursery() as nursery:
+        leases.start_due(nursery, trio.current_time() + after_s)
+    return leases.count
 
 
 async def in_flight(site):

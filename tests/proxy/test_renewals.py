@@ -3,7 +3,6 @@
 from math import inf
 
 import pytest
-import trio
 
 from dledger_py.proxy.consume import renewals as limits
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -16,6 +15,7 @@ from tests.proxy.consumers import (
     in_flight,
     receive,
     receiving,
+    renew,
     seen,
     send,
 )
@@ -25,15 +25,6 @@ async def pushed(site, *bodies, client_id="client"):
     await site.create_topic()
     await send(site.client(), *bodies, message_group="g")
     return handles(await receive(site.client(client_id), auto_renew=True))
-
-
-async def renew(site, after_s=limits.RENEW_AFTER_S):
-    """Scan for renewals as if `after_s` had passed, and return the number of remaining leases."""
-    watchers = site.service.proxy.sessions.watchers
-    (renewals,) = [watcher for watcher in watchers if isinstance(watcher, limits.Renewals)]
-    async with trio.open_nursery() as nursery:
-        renewals.start_due(nursery, trio.current_time() + after_s)
-    return renewals.count
 
 
 @pytest.mark.parametrize("is_fifo", [False, True])
