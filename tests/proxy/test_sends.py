@@ -82,7 +82,7 @@ async def test_a_request_with_an_illegal_message_stores_nothing(site):
         (pb.BAD_REQUEST, message(born_host=INJECTED)),
         (pb.BAD_REQUEST, message(priority=-1)),
         (pb.BAD_REQUEST, message(message_type=pb.TRANSACTION, **slow)),
-        (pb.NOT_IMPLEMENTED, message(lite_topic="chat")),
+        (pb.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, message(lite_topic="chat")),
     ):
         assert code == (await client.send(message(), illegal)).status.code
     for topic in ("", "t" * 128, "orders\n", "RMQ_SYS_TRANS_HALF_TOPIC", "rmq_sys_wheel_timer"):
